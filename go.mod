@@ -62,6 +62,8 @@ require github.com/coder/websocket v1.8.15
 
 require github.com/andybalholm/brotli v1.3.0
 
+require golang.org/x/exp v0.0.0-20260824195058-e88cd73687aa // indirect
+
 require (
 	github.com/KimMachineGun/automemlimit v1.0.2
 	github.com/pbnjay/memory v0.0.0-20210728143218-7b4eea64cf58 // indirect

@@ -11,7 +11,7 @@
 //	handshake_test.go  the same: handshakes as responder
 //
 // The last two also measure wireguard-go's device in the same run. Benchmarks of individual components are next to their code:
-// encryption, handshake steps and timers in vpn, super-packets in vpn/tun, steering in node/internal/session, placement in
+// encryption, handshake steps and timers in vpn, super-packets in vpn/packet, steering in node/internal/session, placement in
 // cluster/placement, the store in cluster. The command peers, a separate module, measures processes in network namespaces.
 //
 //	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load

@@ -22,7 +22,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/session/vip"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // Defaults of a [Config].
@@ -34,7 +34,7 @@ const (
 	DefaultPool      = membership.DefaultPool
 	DefaultDataplane = DataplaneAuto
 
-	DefaultForwarding = string(tun.ForwardAuto)
+	DefaultForwarding = string(kernel.ForwardAuto)
 	LetsEncrypt       = "letsencrypt" // default of --admin-acme; Config.AdminACME is then empty
 )
 
@@ -95,7 +95,7 @@ type Config struct {
 	AllowLocalServers bool
 	// OpenFirewall allows adding rules to the host's firewall so that device traffic is forwarded.
 	OpenFirewall bool
-	// Forwarding selects what the host forwards besides device traffic, see tun.Forwarding; "": DefaultForwarding.
+	// Forwarding selects what the host forwards besides device traffic, see kernel.Forwarding; "": DefaultForwarding.
 	Forwarding string
 	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if there is
 	// no port forward.
@@ -308,7 +308,7 @@ func (c *Config) Validate() error {
 	default:
 		return api.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
 	}
-	if err := tun.Forwarding(cmp.Or(c.Forwarding, DefaultForwarding)).Validate(); err != nil {
+	if err := kernel.Forwarding(cmp.Or(c.Forwarding, DefaultForwarding)).Validate(); err != nil {
 		return api.Hintf("use auto, tunnel or all", "%w", err)
 	}
 	if _, err := c.listenPort(DefaultPort); err != nil {

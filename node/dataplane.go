@@ -26,7 +26,8 @@ import (
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
+	"gatemesh/vpn/netstack"
 )
 
 // dataplane manages the interface through which device traffic leaves this gateway: a TUN device or the userspace stack.
@@ -39,10 +40,10 @@ type dataplane struct {
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
 
-	engine    atomic.Pointer[vpn.Gateway]   // nil until the run method is called
-	kernel    atomic.Pointer[tun.Kernel]    // the current kernel TUN device; nil: none
-	userspace atomic.Pointer[tun.Userspace] // the current userspace stack; nil: none
-	reported  tun.Host                      // the state last passed to onHost
+	engine    atomic.Pointer[vpn.Gateway]      // nil until the run method is called
+	kernel    atomic.Pointer[kernel.Dataplane] // the current kernel TUN device; nil: none
+	userspace atomic.Pointer[netstack.Stack]   // the current userspace stack; nil: none
+	reported  kernel.Status                    // the state last passed to onHost
 }
 
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
@@ -57,9 +58,9 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 		switch d.device, err = d.openTUN(); {
 		case err == nil:
 			return d, nil
-		case cfg.Dataplane == DataplaneTUN || (!errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported)):
+		case cfg.Dataplane == DataplaneTUN || (!errors.Is(err, kernel.ErrNoPermission) && !errors.Is(err, kernel.ErrUnsupported)):
 			return nil, explainTUN(err, cfg.Container)
-		case tun.Privileged():
+		case kernel.Privileged():
 			cfg.Log.Warn("no TUN device; using the userspace data plane", "err", err)
 		}
 	}
@@ -70,8 +71,8 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
-	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
-		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes, Guards: d.guards, Branch: d.pool.store.BranchID,
+	dev, err := d.pool.openUserspace(netstack.Config{
+		MTU: d.mtu, Dial: dialer.DialContext, Routed: netstack.HostRoutes, Guards: d.guards, Branch: d.pool.store.BranchID,
 		Memory: debug.SetMemoryLimit(-1), Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
@@ -102,19 +103,19 @@ func (n *Node) cleanAfterReset() error {
 
 // CleanHost removes what the stopped or killed gateway with the given data directory has left in the kernel. It does nothing
 // without the privileges for a TUN device.
-func CleanHost(data string, log *slog.Logger) error { return tun.Clean(data, log) }
+func CleanHost(data string, log *slog.Logger) error { return kernel.Clean(data, log) }
 
-// guards implements tun.UserspaceConfig.Guards.
+// guards implements netstack.Config.Guards.
 func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	engine := d.engine.Load()
 	return engine == nil || engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
 }
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
-	k, err := d.pool.openTUN(tun.Config{
+	k, err := d.pool.openTUN(kernel.Config{
 		MTU:          d.mtu,
 		Port:         d.port,
-		Forwarding:   tun.Forwarding(d.cfg.Forwarding),
+		Forwarding:   kernel.Forwarding(d.cfg.Forwarding),
 		OpenFirewall: d.cfg.OpenFirewall,
 		StateDir:     d.cfg.Data,
 		Log:          d.cfg.Log.With("component", "tun"),
@@ -223,7 +224,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 // triesTUN reports whether openDataplane will try to open a TUN device and has a chance of succeeding.
 func (c *Config) triesTUN() bool {
 	return c.TUN == nil && (c.Dataplane == DataplaneTUN ||
-		(c.Dataplane == DataplaneAuto && tun.Privileged()))
+		(c.Dataplane == DataplaneAuto && kernel.Privileged()))
 }
 
 // checkPool returns an error if adding prefix to the pool would conflict with this host's addresses or routes.
@@ -239,12 +240,12 @@ func explainTUN(err error, container bool) error {
 	switch {
 	case err == nil || errors.As(err, &known):
 		return err
-	case errors.Is(err, tun.ErrNoPermission) && container:
+	case errors.Is(err, kernel.ErrNoPermission) && container:
 		return api.Hintf("run the container with --user 0 --cap-add NET_ADMIN --device /dev/net/tun and a --sysctl for forwarding, "+
 			"or omit --dataplane", "open TUN device: %w", err)
-	case errors.Is(err, tun.ErrNoPermission):
+	case errors.Is(err, kernel.ErrNoPermission):
 		return api.Hintf("run as root, or omit --dataplane", "open TUN device: %w", err)
-	case errors.Is(err, tun.ErrUnsupported):
+	case errors.Is(err, kernel.ErrUnsupported):
 		return api.Hintf("leave --dataplane out", "open TUN device: %w", err)
 	}
 	return fmt.Errorf("open TUN device: %w", err)
@@ -322,13 +323,13 @@ func (d *dataplane) serve(ctx context.Context, engine *vpn.Gateway, sessions *se
 	var g errgroup.Group
 	g.Go(func() error { defer stop(); return engine.Run(ctx) })
 	if k := d.kernel.Load(); k != nil {
-		k.Watch(watch, func(h tun.Host) { d.onHost(h, sessions) })
+		k.Watch(watch, func(h kernel.Status) { d.onHost(h, sessions) })
 	}
 	return g.Wait()
 }
 
 // onHost moves devices to other gateways while the host's configuration is broken, and logs when a problem begins or ends.
-func (d *dataplane) onHost(h tun.Host, sessions *session.Manager) {
+func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	log, was := d.cfg.Log, d.reported
 	d.reported = h
 	var why string
@@ -351,11 +352,11 @@ func (d *dataplane) onHost(h tun.Host, sessions *session.Manager) {
 }
 
 // host returns the state of the host. The second result is false if the data plane does not depend on the host's configuration.
-func (d *dataplane) host() (tun.Host, bool) {
+func (d *dataplane) host() (kernel.Status, bool) {
 	if k := d.kernel.Load(); k != nil {
-		return k.Host(), true
+		return k.Status(), true
 	}
-	return tun.Host{}, false
+	return kernel.Status{}, false
 }
 
 // checkEcho returns an error if the userspace data plane cannot send pings. A [Config.TUN] test device needs no host sockets.
@@ -363,7 +364,7 @@ func (d *dataplane) checkEcho() error {
 	if d.cfg.TUN != nil {
 		return nil
 	}
-	return tun.CheckEcho()
+	return netstack.CheckEcho()
 }
 
 // thisHost returns a string that identifies the machine. It prefers the kernel's boot ID to the host name, because containers and

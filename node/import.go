@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/service"
+	"gatemesh/vpn/kernel"
 	"gatemesh/vpn/tun"
 )
 
@@ -51,7 +52,7 @@ func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) 
 	_, plan, err := service.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool())
 	if !cfg.triesTUN() {
 		plan.Userspace = service.UserspaceReason(cfg.Dataplane)
-	} else if why := tun.Available(); why != nil {
+	} else if why := kernel.Available(); why != nil {
 		plan.Userspace = why.Error()
 	}
 	plan.Obstacle = checkServerPort(&cfg, server.Port, 0)

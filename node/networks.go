@@ -21,7 +21,7 @@ import (
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/conntrack"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The mesh must
@@ -114,7 +114,7 @@ func (n *Node) readAddresses() (network.OwnHost, error) {
 	if err != nil {
 		return network.OwnHost{}, fmt.Errorf("list the host's addresses: %w", err)
 	}
-	routes, err := tun.OnLinkRoutes()
+	routes, err := kernel.OnLinkRoutes()
 	if err != nil {
 		return network.OwnHost{}, err
 	}
@@ -169,11 +169,11 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 		Self: n.self, Store: n.store, Engine: engine, MTU: plane.mtu, Log: n.log,
 		HostChanged: host.Changed, Ping: n.cfg.probeExit,
 		Away: func(why string) { n.setProbeFault(&n.probeFaults.path, why) },
-		Kernel: func() (network.PathKernel, tun.Host) {
+		Kernel: func() (network.PathKernel, kernel.Status) {
 			if k := plane.kernel.Load(); k != nil && !n.sessions.Has(session.DataplaneDown|session.HostBroken) {
-				return k, k.Host()
+				return k, k.Status()
 			}
-			return nil, tun.Host{}
+			return nil, kernel.Status{}
 		},
 	})
 }

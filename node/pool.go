@@ -18,7 +18,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
+	"gatemesh/vpn/netstack"
 )
 
 const (
@@ -48,11 +49,11 @@ type poolRouter struct {
 
 // hostUses lists the addresses that the host depends on. Routes and peers are limited to those within the pool.
 type hostUses struct {
-	servers, hops, routes, peers []tun.Use
+	servers, hops, routes, peers []kernel.Use
 	read                         time.Time
 }
 
-func (h hostUses) all() []tun.Use { return slices.Concat(h.servers, h.hops, h.routes, h.peers) }
+func (h hostUses) all() []kernel.Use { return slices.Concat(h.servers, h.hops, h.routes, h.peers) }
 
 func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	r := &poolRouter{store: store, log: log, changed: make(chan struct{}, 1)}
@@ -64,14 +65,14 @@ func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 // host's open connections. readHost looks for peers in a prefix only until that prefix is routed into the tunnel, because later
 // connections from the prefix come from devices. The peers found earlier are remembered.
 func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
-	routed := func(u tun.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
-	h = hostUses{servers: tun.NameServers(), read: time.Now()}
-	h.peers = slices.DeleteFunc(slices.Clone(r.host.peers), func(u tun.Use) bool { return !routed(u) })
-	if h.hops, err = tun.NextHops(r.name); err != nil {
+	routed := func(u kernel.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
+	h = hostUses{servers: kernel.NameServers(), read: time.Now()}
+	h.peers = slices.DeleteFunc(slices.Clone(r.host.peers), func(u kernel.Use) bool { return !routed(u) })
+	if h.hops, err = kernel.NextHops(r.name); err != nil {
 		return h, err
 	}
 	for _, p := range prefixes {
-		routes, err := tun.OverlappingRoutes(p, r.name)
+		routes, err := kernel.OverlappingRoutes(p, r.name)
 		if err != nil {
 			return h, err
 		}
@@ -79,11 +80,11 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 		if slices.Contains(r.plan.routed, p) {
 			continue
 		}
-		peers, err := tun.Peers(p)
+		peers, err := kernel.Peers(p)
 		if err != nil {
 			r.log.Warn("not all connections of this host could be checked against the pool", "err", err)
 		}
-		h.peers = append(h.peers, slices.DeleteFunc(peers, func(u tun.Use) bool {
+		h.peers = append(h.peers, slices.DeleteFunc(peers, func(u kernel.Use) bool {
 			_, err := r.store.DeviceIn(u.Prefix) // skip devices, whose connections may remain from before a restart
 			return err == nil || routed(u)
 		})...)
@@ -97,13 +98,13 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 
 // members returns the mesh addresses of all gateways. It reads them from the store, because just after a restart the host has no
 // open connections that would reveal them.
-func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
+func (r *poolRouter) members(pool cluster.Pool) (all []kernel.Use, err error) {
 	inner := innerAddresses(pool) // never exclude these, even if a gateway advertises one: that would break the pool
 	gateways, err := r.store.Gateways()
 	for _, g := range gateways {
 		for _, at := range g.Mesh {
 			if !hasAddr(inner, at.Addr()) {
-				all = append(all, tun.UseOf("peer gateway", at.Addr()))
+				all = append(all, kernel.UseOf("peer gateway", at.Addr()))
 			}
 		}
 	}
@@ -115,7 +116,7 @@ func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
 func (r *poolRouter) check(prefix netip.Prefix) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, userspace := r.device.(*tun.Userspace); userspace || slices.Contains(r.plan.routed, prefix) {
+	if _, userspace := r.device.(*netstack.Stack); userspace || slices.Contains(r.plan.routed, prefix) {
 		return nil
 	}
 	h, err := r.readHost([]netip.Prefix{prefix})
@@ -137,7 +138,7 @@ func (r *poolRouter) check(prefix netip.Prefix) error {
 func (r *poolRouter) checkImported(pool cluster.Pool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, userspace := r.device.(*tun.Userspace); userspace {
+	if _, userspace := r.device.(*netstack.Stack); userspace {
 		return nil
 	}
 	h, err := r.readHost(pool.Prefixes)
@@ -151,14 +152,14 @@ func (r *poolRouter) checkImported(pool cluster.Pool) error {
 }
 
 // replan brings r.plan up to date.
-func (r *poolRouter) replan(kernel bool) error {
+func (r *poolRouter) replan(plane bool) error {
 	pool, err := r.store.PoolInUse()
 	if err != nil {
 		return fmt.Errorf("read pool: %w", err)
 	}
 	var host hostUses
-	var members []tun.Use
-	if kernel {
+	var members []kernel.Use
+	if plane {
 		if host = r.host; r.hostIsStale() || !slices.Equal(pool.Prefixes, r.pool.Prefixes) {
 			if host, err = r.readHost(pool.Prefixes); err != nil {
 				return err
@@ -179,11 +180,11 @@ func (r *poolRouter) hostIsStale() bool {
 	if len(r.plan.collisions) > 0 {
 		limit = time.Second // notice a fix quickly
 	}
-	return time.Since(r.host.read) > limit || !slices.Equal(tun.NameServers(), r.host.servers)
+	return time.Since(r.host.read) > limit || !slices.Equal(kernel.NameServers(), r.host.servers)
 }
 
 // openTUN opens the kernel TUN device with the pool's prefixes. It fails if none of them can be routed.
-func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
+func (r *poolRouter) openTUN(c kernel.Config) (*kernel.Dataplane, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.host.read = time.Time{}
@@ -195,7 +196,7 @@ func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 			"%w", r.plan.collisions[0])
 	}
 	c.Addresses, c.Masquerade, c.Outside = r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)
-	dev, err := tun.Open(c)
+	dev, err := kernel.Open(c)
 	if err != nil {
 		return nil, err
 	}
@@ -205,14 +206,14 @@ func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 }
 
 // openUserspace opens the userspace stack with the pool's addresses.
-func (r *poolRouter) openUserspace(c tun.UserspaceConfig) (*tun.Userspace, error) {
+func (r *poolRouter) openUserspace(c netstack.Config) (*netstack.Stack, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.replan(false); err != nil {
 		return nil, err
 	}
 	c.Addresses = r.plan.addresses()
-	dev, err := tun.NewUserspace(c)
+	dev, err := netstack.New(c)
 	if err == nil {
 		r.device = dev
 	}
@@ -275,15 +276,15 @@ func (r *poolRouter) update(ctx context.Context) {
 // apply configures the data plane according to r.plan.
 func (r *poolRouter) apply() (err error) {
 	switch dev := r.device.(type) {
-	case *tun.Kernel:
+	case *kernel.Dataplane:
 		err = dev.SetPrefixes(r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)...)
 		if err == nil && len(r.plan.outside) > 0 {
 			r.log.Info("some pool addresses are not routed into the tunnel because this host needs them", "for", nameUses(r.plan.outside))
 		}
-	case *tun.Userspace:
+	case *netstack.Stack:
 		err = dev.SetAddresses(r.plan.addresses())
 		for _, p := range r.plan.routed {
-			if routes, err := tun.OverlappingRoutes(p, ""); err == nil && len(routes) > 0 {
+			if routes, err := kernel.OverlappingRoutes(p, ""); err == nil && len(routes) > 0 {
 				r.log.Warn("the pool overlaps routes of this host: devices cannot reach the destinations of those routes",
 					"pool", p, "routes", nameUses(routes))
 			}
@@ -299,7 +300,7 @@ func (r *poolRouter) apply() (err error) {
 // poolPlan says which parts of the pool are routed into the tunnel on this host.
 type poolPlan struct {
 	routed     []netip.Prefix // the pool's prefixes that are routed into the tunnel
-	outside    []tun.Use      // addresses within the routed prefixes that are excluded because the host uses them
+	outside    []kernel.Use   // addresses within the routed prefixes that are excluded because the host uses them
 	masquerade []netip.Prefix // the routed prefixes, plus the pool's ULA
 	own        []netip.Prefix // the gateway's addresses in those prefixes
 	collisions []collision
@@ -308,7 +309,7 @@ type poolPlan struct {
 // collision is a pool prefix whose conflict with the host's addresses cannot be resolved by exceptions.
 type collision struct {
 	prefix netip.Prefix
-	uses   []tun.Use
+	uses   []kernel.Use
 }
 
 func (c collision) Error() string {
@@ -318,7 +319,7 @@ func (c collision) Error() string {
 // planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. A prefix is omitted entirely if
 // the host uses all of it, or uses an address that the tunnel interface itself needs. A prefix that is already routed is never
 // omitted, because it has working devices.
-func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
+func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
 		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // omits the network address, which is not special on Linux
 		for _, u := range uses {
@@ -375,7 +376,7 @@ func (p poolPlan) addresses() (all []netip.Addr) {
 	return all
 }
 
-func prefixesOf(uses []tun.Use) (all []netip.Prefix) {
+func prefixesOf(uses []kernel.Use) (all []netip.Prefix) {
 	for _, u := range uses {
 		if !slices.Contains(all, u.Prefix) {
 			all = append(all, u.Prefix)
@@ -385,7 +386,7 @@ func prefixesOf(uses []tun.Use) (all []netip.Prefix) {
 }
 
 // nameUses formats the first few uses for a message.
-func nameUses(uses []tun.Use) string {
+func nameUses(uses []kernel.Use) string {
 	const few = 8
 	var names []string
 	for _, u := range uses[:min(len(uses), few)] {
@@ -420,10 +421,10 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 	for _, p := range r.plan.routed { // after a partition, a device may have one of the gateway's own addresses
 		own, broadcasts := r.pool.Local(p)
 		for _, a := range own {
-			taken = append(taken, tun.UseOf("inner address", a))
+			taken = append(taken, kernel.UseOf("inner address", a))
 		}
 		for _, a := range broadcasts {
-			taken = append(taken, tun.UseOf("broadcast address", a))
+			taken = append(taken, kernel.UseOf("broadcast address", a))
 		}
 	}
 	for _, u := range taken {

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 func TestPlanPool(t *testing.T) {
@@ -25,8 +25,8 @@ func TestPlanPool(t *testing.T) {
 		{"10.0.0.0/8", pool, "[10.1.0.0/16] [] 1"}, // a route that comes later takes no device off the network
 		{"10.1.0.0/24", pool, "[10.1.0.0/16] [10.1.0.0/24] 1"},
 	} {
-		use := tun.Use{Prefix: netip.MustParsePrefix(x.use), Text: x.use}
-		plan := planPool(cluster.Pool{Prefixes: pool}, x.routed, []tun.Use{use, use})
+		use := kernel.Use{Prefix: netip.MustParsePrefix(x.use), Text: x.use}
+		plan := planPool(cluster.Pool{Prefixes: pool}, x.routed, []kernel.Use{use, use})
 		if got := fmt.Sprint(plan.routed, plan.outside, len(plan.collisions)); got != x.want {
 			t.Errorf("%s, with %v routed: %s, want %s", x.use, x.routed, got, x.want)
 		}
@@ -43,7 +43,7 @@ func TestPlanImportedPool(t *testing.T) {
 		"10.2.0.7/32":   "[10.1.0.254/24] [10.1.0.0/24] 1",
 		"10.1.0.254/32": "[] [10.2.0.7/32] 1",
 	} {
-		plan := planPool(pool, nil, []tun.Use{{Prefix: netip.MustParsePrefix(use)}})
+		plan := planPool(pool, nil, []kernel.Use{{Prefix: netip.MustParsePrefix(use)}})
 		if got := fmt.Sprint(plan.own, plan.masquerade, len(plan.collisions)); got != want {
 			t.Errorf("%s: %s, want %s", use, got, want)
 		}

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/tun"
 	"gatemesh/vpn/udp"
 )
@@ -124,7 +125,7 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 // transmitSupers is like transmit, for a TUN queue that delivers GSO super-packets. Packets that are ready together are sent as
 // a batch.
 func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
-	in := make([]byte, tun.VnetSize+1<<16)
+	in := make([]byte, packet.VnetSize+1<<16)
 	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
 	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
 	pause := backoff{log: g.cfg.Log}
@@ -149,7 +150,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 // superTransmitter collects packets in one contiguous buffer, each with room for header, padding and tag.
 type superTransmitter struct {
 	transmitter
-	splitter tun.Splitter
+	splitter packet.Splitter
 	buffer   []byte
 	used     int
 	packets  [][]byte
@@ -164,7 +165,7 @@ func (t *superTransmitter) take(b []byte) {
 		t.g.count.badPacket.Add(1)
 		return
 	}
-	if t.throttles(b[tun.VnetSize:]) {
+	if t.throttles(b[packet.VnetSize:]) {
 		return
 	}
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {

@@ -9,7 +9,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 const defaultMTU = 1420
@@ -78,7 +78,7 @@ type Device struct {
 }
 
 // Mapping translates between the LAN addresses behind a device and the addresses that the cluster sees.
-type Mapping = tun.Mapping
+type Mapping = packet.Mapping
 
 // LookupFunc finds an enrolled, enabled device. Handshake workers call it concurrently, and Refresh calls it in the caller's
 // goroutine. It may read from disk: no lock is held, and the packet path does not wait for it. The Device's slices must not be

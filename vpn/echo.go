@@ -6,7 +6,7 @@ import (
 	"net/netip"
 	"sync"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 // Echoes are test packets of a chosen size that follow the path of device packets: into the TUN, or to another gateway's
@@ -65,7 +65,7 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
 		mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
-			_, _ = g.tun().Write([][]byte{tun.EchoRequest(from, to, id, size, headerSize)}, headerSize) // a failure shows as a missing reply
+			_, _ = g.tun().Write([][]byte{packet.EchoRequest(from, to, id, size, headerSize)}, headerSize) // a failure shows as a missing reply
 		})
 		if !responded || mtu == 0 || mtu >= size {
 			return responded && mtu == 0
@@ -76,8 +76,8 @@ func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) b
 }
 
 // takeEcho reports whether a packet from the TUN is a response to EchoHost, and delivers it if so.
-func (g *Gateway) takeEcho(packet []byte) bool {
-	id, mtu, ok := tun.EchoResponse(packet)
+func (g *Gateway) takeEcho(pkt []byte) bool {
+	id, mtu, ok := packet.EchoResponse(pkt)
 	return ok && g.echoes.respond(id, mtu)
 }
 

@@ -7,6 +7,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/tun"
 	"gatemesh/vpn/udp"
 )
@@ -112,8 +113,8 @@ type sink struct{ supers *[][]byte }
 
 func (s sink) ReadSuper([]byte, bool) (int, error) { return 0, io.EOF }
 
-func (s sink) Writer() func(*[tun.VnetSize]byte, [][]byte) error {
-	return func(header *[tun.VnetSize]byte, pieces [][]byte) error {
+func (s sink) Writer() func(*[packet.VnetSize]byte, [][]byte) error {
+	return func(header *[packet.VnetSize]byte, pieces [][]byte) error {
 		b := header[:]
 		for _, p := range pieces {
 			b = append(b, p...)
@@ -123,8 +124,8 @@ func (s sink) Writer() func(*[tun.VnetSize]byte, [][]byte) error {
 	}
 }
 
-func (q *mergingQueue) Writer() func(*[tun.VnetSize]byte, [][]byte) error {
-	return func(header *[tun.VnetSize]byte, pieces [][]byte) error {
+func (q *mergingQueue) Writer() func(*[packet.VnetSize]byte, [][]byte) error {
+	return func(header *[packet.VnetSize]byte, pieces [][]byte) error {
 		b := header[:]
 		for _, p := range pieces {
 			b = append(b, p...)
@@ -139,9 +140,9 @@ func (q *mergingQueue) Writer() func(*[tun.VnetSize]byte, [][]byte) error {
 	}
 }
 
-// splitAll is what a tun.Splitter makes of a copy of a vnet header and a packet.
+// splitAll is what a packet.Splitter makes of a copy of a vnet header and a packet.
 func splitAll(super []byte) (packets [][]byte, err error) {
-	var s tun.Splitter
+	var s packet.Splitter
 	if err := s.Begin(append([]byte(nil), super...)); err != nil {
 		return nil, err
 	}

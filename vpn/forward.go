@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 // A packet enters from a device, a trunk or the TUN, and its destination decides where it leaves:
@@ -193,21 +193,21 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		return
 	}
 	if p.SYN && g.mtuOf(from) < g.cfg.MTU { // hosts behind the device do not know its MTU
-		tun.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
+		packet.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
 	}
 	if last.peer != from || last.packet != p {
 		last.peer, last.trunk, last.packet = from, nil, p
 		last.hop = g.fromDevice(from, &last.packet, now)
 	}
-	switch h, packet := last.hop, m[headerSize:][:n]; {
-	case h.kind == toTUN && p.Src.Is6() && g.refuses(packet), h.kind == unreachable && !g.wanted(packet):
+	switch h, pkt := last.hop, m[headerSize:][:n]; {
+	case h.kind == toTUN && p.Src.Is6() && g.refuses(pkt), h.kind == unreachable && !g.wanted(pkt):
 		r.finishRun(now)                               // update the endpoint first, so that the error goes to the device's current address
-		g.reply(from, tun.Unreachable(packet, 0), now) // so that the application falls back to IPv4 at once
+		g.reply(from, packet.Unreachable(pkt, 0), now) // so that the application falls back to IPv4 at once
 	case h.kind == exitLost:
 		r.finishRun(now)
-		g.reply(from, tun.Reset(packet), now)
+		g.reply(from, packet.Reset(pkt), now)
 	case h.kind == toResolver, h.kind == toControl:
-		r.answer(h.kind, from, packet, now)
+		r.answer(h.kind, from, pkt, now)
 	default:
 		r.forward(h, m, n, now)
 	}
@@ -227,12 +227,12 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 		last.peer, last.trunk, last.packet = nil, from, p
 		last.hop = g.fromGateway(from, &last.packet, now)
 	}
-	h, packet := last.hop, m[headerSize:][:n]
-	if h.kind == toTrunk && !tun.DecrementTTL(packet) { // three gateways can form a routing loop
+	h, pkt := last.hop, m[headerSize:][:n]
+	if h.kind == toTrunk && !packet.DecrementTTL(pkt) { // three gateways can form a routing loop
 		h.kind = unreachable
 	}
-	if h.kind == toTUN && p.Src.Is6() && g.refuses(packet) {
-		r.refuseByTrunk(from, packet, now)
+	if h.kind == toTUN && p.Src.Is6() && g.refuses(pkt) {
+		r.refuseByTrunk(from, pkt, now)
 		return
 	}
 	r.forward(h, m, n, now)
@@ -245,7 +245,7 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 		r.out = append(r.out, m[:headerSize+n])
 	case toPeer, toTrunk:
 		if r.last.packet.SYN { // the host clamps only packets that pass through the TUN
-			tun.ClampMSS(m[headerSize:][:n], r.g.cfg.MTU)
+			packet.ClampMSS(m[headerSize:][:n], r.g.cfg.MTU)
 		}
 		o := &r.onward
 		if h != o.hop {
@@ -312,14 +312,14 @@ func withRoom(packet []byte) []byte {
 
 // Send sends a locally generated IP packet to the device with its destination address, whichever gateway serves that device. It
 // copies the packet and does not block.
-func (g *Gateway) Send(packet []byte) {
-	packet, _, dst, ok := tun.ParseIP(packet)
+func (g *Gateway) Send(pkt []byte) {
+	pkt, _, dst, ok := packet.ParseIP(pkt)
 	if !ok {
 		g.count.badPacket.Add(1)
 	} else if h := g.deviceHop(dst); h.kind == unreachable {
 		g.countDropped(h)
 	} else {
-		(&transmitter{g: g}).sendHop(h, [][]byte{withRoom(packet)}, []int{len(packet)}, g.now())
+		(&transmitter{g: g}).sendHop(h, [][]byte{withRoom(pkt)}, []int{len(pkt)}, g.now())
 	}
 }
 
@@ -335,22 +335,22 @@ type unreachables struct {
 }
 
 // add queues an ICMP error about an undeliverable IP packet. It does not retain the packet.
-func (u *unreachables) add(packet []byte, now time.Duration) {
+func (u *unreachables) add(pkt []byte, now time.Duration) {
 	if now-u.second >= time.Second {
 		u.second, u.sent = now, 0
 	}
 	if u.sent >= unreachablePerSecond {
 		return
 	}
-	if b := tun.Unreachable(packet, headerSize); b != nil {
+	if b := packet.Unreachable(pkt, headerSize); b != nil {
 		u.sent++
 		u.errors = append(u.errors, b)
 	}
 }
 
 // wanted calls Config.Wanted with the destination of a packet.
-func (g *Gateway) wanted(packet []byte) bool {
-	_, _, dst, ok := tun.ParseIP(packet)
+func (g *Gateway) wanted(pkt []byte) bool {
+	_, _, dst, ok := packet.ParseIP(pkt)
 	return ok && g.cfg.Wanted != nil && g.cfg.Wanted(dst)
 }
 
@@ -388,8 +388,8 @@ func (g *Gateway) reply(p *peer, answer []byte, now time.Duration) {
 }
 
 // refuseByTrunk sends an ICMP unreachable error from an exit to a device that another gateway serves.
-func (r *receiver) refuseByTrunk(from *trunk, packet []byte, now time.Duration) {
-	if b := tun.Unreachable(packet, 0); b != nil {
+func (r *receiver) refuseByTrunk(from *trunk, pkt []byte, now time.Duration) {
+	if b := packet.Unreachable(pkt, 0); b != nil {
 		r.forward(hop{kind: toTrunk, trunk: from}, withRoom(b), len(b), now)
 	}
 }
@@ -410,16 +410,16 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 		if sizes[i] == 0 {
 			continue
 		}
-		packet := b[headerSize:][:sizes[i]]
-		tun.ClampMSS(packet, mtu)
-		if len(packet) <= mtu {
+		pkt := b[headerSize:][:sizes[i]]
+		packet.ClampMSS(pkt, mtu)
+		if len(pkt) <= mtu {
 			continue
 		}
 		due := max(now, time.Duration(to.tooBigDue.Load())) + tooBigInterval
-		if due > now+time.Second || p.Parse(packet) == 0 || p == told {
+		if due > now+time.Second || p.Parse(pkt) == 0 || p == told {
 			continue
 		}
-		if answer := tun.TooBig(packet, mtu); answer != nil {
+		if answer := packet.TooBig(pkt, mtu); answer != nil {
 			told = p
 			to.tooBigDue.Store(int64(due)) // a race can allow one extra error
 			t.sendAs(to, answer, now)

@@ -9,7 +9,7 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/netstack"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -111,7 +111,7 @@ func TestOwnDatagramsDoNotLoop(t *testing.T) {
 
 func TestNoHairpinInUserspace(t *testing.T) {
 	g := idle(t)
-	u, err := tun.NewUserspace(tun.UserspaceConfig{})
+	u, err := netstack.New(netstack.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}

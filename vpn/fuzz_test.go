@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/vpn/tun"
-	"gatemesh/vpn/vpntest"
-
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/packet"
+	"gatemesh/vpn/vpntest"
 )
 
 // recorder is a bind that keeps what would leave.
@@ -144,12 +144,12 @@ func FuzzInner(f *testing.F) {
 		r.datagram(buffer, len(m), from, now)
 		r.flush(now)
 		select {
-		case packet := <-network.Packets():
-			if got, src, _, ok := tun.ParseIP(packet); !ok || src != inner || !bytes.Equal(got, packet) {
-				t.Errorf("%x came through", packet)
+		case pkt := <-network.Packets():
+			if got, src, _, ok := packet.ParseIP(pkt); !ok || src != inner || !bytes.Equal(got, pkt) {
+				t.Errorf("%x came through", pkt)
 			}
 		default:
-			if _, src, _, ok := tun.ParseIP(b); ok && src == inner {
+			if _, src, _, ok := packet.ParseIP(b); ok && src == inner {
 				t.Errorf("%x did not come through", b)
 			}
 		}
@@ -177,12 +177,12 @@ func FuzzTUN(f *testing.F) {
 		out.sent = nil
 		sizes := []int{copy(buffers[0][headerSize:], b), copy(buffers[1][headerSize:], b)}
 		t.sendBatch(buffers, sizes, now)
-		packet, _, dst, ok := tun.ParseIP(b)
+		pkt, _, dst, ok := packet.ParseIP(b)
 		if want := ok && dst == inner; want != (len(out.sent) == 2) {
 			tt.Fatalf("%d messages for %x", len(out.sent), b)
 		}
 		for _, m := range out.sent {
-			if plain, v := far.opener.open(m); v != opened || !bytes.HasPrefix(plain, packet) || (len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(packet) <= defaultMTU) {
+			if plain, v := far.opener.open(m); v != opened || !bytes.HasPrefix(plain, pkt) || (len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(pkt) <= defaultMTU) {
 				tt.Errorf("%v: %x", v, plain)
 			}
 		}

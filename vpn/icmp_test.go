@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -39,7 +39,7 @@ func TestUnreachableDevicesAreReported(t *testing.T) {
 		for i, want := range [][]byte{lost, lost6, lost} {
 			select {
 			case e := <-dev.Packets():
-				if told := tun.Unreachable(want, 0); !bytes.Equal(e, told) {
+				if told := packet.Unreachable(want, 0); !bytes.Equal(e, told) {
 					t.Errorf("%x, want %x", e, told)
 				}
 			default:

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -252,15 +252,15 @@ func TestIPPackets(t *testing.T) {
 	v6 := decode("6000000000013b40" + "fd000000000000000000000000000001" + "fd000000000000000000000000000002" + "0a")
 	v6[4], v6[5] = 0, 1
 	for name, b := range map[string][]byte{"IPv4": v4, "IPv6": v6} {
-		packet, src, dst, ok := tun.ParseIP(append(slices.Clone(b), 0, 0, 0))
-		if !ok || !bytes.Equal(packet, b) {
-			t.Errorf("%s: %x, %v", name, packet, ok)
+		pkt, src, dst, ok := packet.ParseIP(append(slices.Clone(b), 0, 0, 0))
+		if !ok || !bytes.Equal(pkt, b) {
+			t.Errorf("%s: %x, %v", name, pkt, ok)
 		}
 		if got := src.String() + " " + dst.String(); got != "1.2.3.4 5.6.7.8" && got != "fd00::1 fd00::2" {
 			t.Errorf("%s: %s", name, got)
 		}
 		for n := range b {
-			if _, _, _, ok := tun.ParseIP(b[:n]); ok {
+			if _, _, _, ok := packet.ParseIP(b[:n]); ok {
 				t.Errorf("%s: cut to %d bytes", name, n)
 			}
 		}
@@ -272,7 +272,7 @@ func TestIPPackets(t *testing.T) {
 	mapped := slices.Clone(v6)
 	copy(mapped[8:], decode("00000000000000000000ffff01020304"))
 	for name, b := range map[string][]byte{"length": long, "header": short, "IPv4-mapped": mapped, "version": decode("55000015000000004011000001020304050607080a")} {
-		if _, _, _, ok := tun.ParseIP(b); ok {
+		if _, _, _, ok := packet.ParseIP(b); ok {
 			t.Errorf("wrong %s", name)
 		}
 	}
@@ -282,9 +282,9 @@ func FuzzIPPacket(f *testing.F) {
 	f.Add([]byte("\x45\x00\x00\x15\x00\x00\x00\x00\x40\x11\x00\x00\x01\x02\x03\x04\x05\x06\x07\x08\x0a"))
 	f.Add(append([]byte{0x60, 0, 0, 0, 0xff, 0xff}, make([]byte, 40)...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		packet, src, dst, ok := tun.ParseIP(b)
-		if ok && (len(packet) < 20 || len(packet) > len(b) || !src.IsValid() || src.Is4() != dst.Is4()) {
-			t.Errorf("%x: %x %v %v", b, packet, src, dst)
+		pkt, src, dst, ok := packet.ParseIP(b)
+		if ok && (len(pkt) < 20 || len(pkt) > len(b) || !src.IsValid() || src.Is4() != dst.Is4()) {
+			t.Errorf("%x: %x %v %v", b, pkt, src, dst)
 		}
 	})
 }

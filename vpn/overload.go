@@ -1,7 +1,7 @@
 package vpn
 
 import (
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/udp"
 )
 
@@ -110,7 +110,7 @@ type backlog struct {
 }
 
 // throttles counts the super-packet that the splitter has begun, and reports whether it is to be dropped unsplit.
-func (t *superTransmitter) throttles(packet []byte) bool {
+func (t *superTransmitter) throttles(pkt []byte) bool {
 	b, n := &t.backlog, t.splitter.Count()
 	if t.splitter.IsTCP() {
 		b.packets = max(b.packets-n, 0)
@@ -120,7 +120,7 @@ func (t *superTransmitter) throttles(packet []byte) bool {
 	if t.fair.setCongested(b.packets == standingQueue); !t.fair.congested {
 		return false
 	}
-	if _, _, dst, ok := tun.ParseIP(packet); !ok || !t.fair.throttles(t.g.allowed.lookup(dst)) {
+	if _, _, dst, ok := packet.ParseIP(pkt); !ok || !t.fair.throttles(t.g.allowed.lookup(dst)) {
 		return false
 	}
 	t.g.count.throttled.Add(uint64(n))

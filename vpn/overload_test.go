@@ -10,6 +10,7 @@ import (
 	"slices"
 	"testing"
 
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/tun"
 	"gatemesh/vpn/udp"
 	"gatemesh/vpn/vpntest"
@@ -96,7 +97,7 @@ func (q *kernelQueue) Receive(batch []udp.Segments) (int, error) {
 func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 	switch s := q.next(wait); {
 	case s != nil:
-		return tun.VnetSize + copy(b[tun.VnetSize:], s.packet), nil
+		return packet.VnetSize + copy(b[packet.VnetSize:], s.packet), nil
 	case wait:
 		return 0, os.ErrClosed
 	}
@@ -191,16 +192,16 @@ func TestBulkTCPIsNotThrottled(t *testing.T) {
 		if err := tx.splitter.Begin(b); err != nil {
 			t.Fatal(err)
 		}
-		return tx.throttles(b[tun.VnetSize:])
+		return tx.throttles(b[packet.VnetSize:])
 	}
-	single := append(make([]byte, tun.VnetSize), udpPacket("192.168.0.1", heavyAddr.String(), 7, 1, 4)...)
-	super := make([]byte, tun.VnetSize+20+20+4*1000)
+	single := append(make([]byte, packet.VnetSize), udpPacket("192.168.0.1", heavyAddr.String(), 7, 1, 4)...)
+	super := make([]byte, packet.VnetSize+20+20+4*1000)
 	super[1] = 1                  // TCP over IPv4
 	le.PutUint16(super[4:], 1000) // segment size
 	le.PutUint16(super[6:], 20)   // start of the TCP header
 	le.PutUint16(super[8:], 16)   // offset of the checksum
-	ip := super[tun.VnetSize:]
-	copy(ip, single[tun.VnetSize:][:20])
+	ip := super[packet.VnetSize:]
+	copy(ip, single[packet.VnetSize:][:20])
 	binary.BigEndian.PutUint16(ip[2:], uint16(len(ip)))
 	ip[9], ip[20+12] = 6, 5<<4 // protocol, and length of the TCP header
 

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 const (
@@ -131,17 +131,17 @@ func (g *Gateway) reportHeard(p *peer, now time.Duration) {
 
 // Deliver sends a packet to a device as if it had come from the TUN. It is for packets that the device's former gateway
 // has forwarded. It copies the packet, does not block, and reports whether there is a session.
-func (g *Gateway) Deliver(k Key, packet []byte) bool {
+func (g *Gateway) Deliver(k Key, pkt []byte) bool {
 	p := g.peer(k)
-	if p == nil || p.paused.Load() || len(packet) > bufferSize-headerSize-tagSize-paddingMultiple {
+	if p == nil || p.paused.Load() || len(pkt) > bufferSize-headerSize-tagSize-paddingMultiple {
 		return false
 	}
-	packet, _, dst, ok := tun.ParseIP(packet)
+	pkt, _, dst, ok := packet.ParseIP(pkt)
 	if !ok || (g.allowed.lookup(dst) != p && !p.inLAN(dst)) { // the former gateway may already have translated the destination to a LAN address
 		g.count.badPacket.Add(1)
 		return false
 	}
-	(&transmitter{g: g}).sendRun(p, [][]byte{withRoom(packet)}, []int{len(packet)}, g.now())
+	(&transmitter{g: g}).sendRun(p, [][]byte{withRoom(pkt)}, []int{len(pkt)}, g.now())
 	return true
 }
 

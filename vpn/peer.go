@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 // peer is the state of one device that has a session here or is getting one.
@@ -20,10 +20,10 @@ type peer struct {
 	secretOf *clusterIdentity // the cluster key from which secret was computed; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
-	endpoint atomic.Pointer[endpoint]     // confirmed address; nil: none yet
-	current  atomic.Pointer[keypair]      // nil: none, packets are staged
-	mappings atomic.Pointer[tun.Mappings] // nil: none
-	dead     atomic.Bool                  // the session has ended: nothing may be sent or accepted any more
+	endpoint atomic.Pointer[endpoint]        // confirmed address; nil: none yet
+	current  atomic.Pointer[keypair]         // nil: none, packets are staged
+	mappings atomic.Pointer[packet.Mappings] // nil: none
+	dead     atomic.Bool                     // the session has ended: nothing may be sent or accepted any more
 
 	paused          atomic.Bool  // nothing is sealed
 	transferred     atomic.Bool  // paused because a final export transferred the session
@@ -145,7 +145,7 @@ func (p *peer) nextExpiry() (at time.Duration) {
 // The gateway that serves a device translates its packets right after decryption and right before encryption. Source checks,
 // rules, flows and trunks therefore see only the cluster's addresses.
 
-func (p *peer) setMappings(m tun.Mappings) {
+func (p *peer) setMappings(m packet.Mappings) {
 	if len(m) == 0 {
 		p.mappings.Store(nil)
 		return

@@ -9,7 +9,6 @@ import (
 
 	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
 )
 
 // routes holds the packet path's routing state, apart from the devices served here. Readers take no lock.
@@ -42,8 +41,10 @@ func (r *routes) init() {
 // through the TUN, and therefore through the host's firewall. The flag is ignored for the userspace stack, which cannot send
 // such packets back. Before the first call, all packets pass and hairpin is on.
 func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
-	_, userspace := g.tun().(*tun.Userspace)
-	g.routes.policy.Store(&policy{f, hairpin && !userspace})
+	if dev, ok := g.tun().(interface{ Terminates() bool }); ok && dev.Terminates() {
+		hairpin = false
+	}
+	g.routes.policy.Store(&policy{f, hairpin})
 }
 
 // Guards calls [filter.Filter.Guards] on the current filter. It returns true if there is no filter.

@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 // A program that waits for data does not notice that its TCP connection is lost, and a reset works only with the right sequence
@@ -124,8 +124,8 @@ func (g *Gateway) sendTickles(queue tickleQueue) {
 		}
 		sent[c.peer]++
 		if !c.peer.paused.Load() && !c.peer.dead.Load() {
-			packet := tun.Tickle(c.Remote, c.Device, uint32(a.tries)*tickleSpread)
-			t.sendRun(c.peer, [][]byte{withRoom(packet)}, []int{len(packet)}, now)
+			pkt := packet.Tickle(c.Remote, c.Device, uint32(a.tries)*tickleSpread)
+			t.sendRun(c.peer, [][]byte{withRoom(pkt)}, []int{len(pkt)}, now)
 		}
 		if queue[c] = (tickleAttempt{a.tries + 1, now + tickleRetry}); a.tries+1 == tickleTries {
 			delete(queue, c)

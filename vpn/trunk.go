@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 )
 
 // Trunk describes another cluster member, for the tunnel to that member.
@@ -229,13 +229,13 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		if n == 0 {
 			continue
 		}
-		packet := b[headerSize:][:n]
-		if !alive || g.isTrunkDatagram(packet) {
+		pkt := b[headerSize:][:n]
+		if !alive || g.isTrunkDatagram(pkt) {
 			dropped++
 			continue
 		}
 		if mtu != 0 {
-			tun.ClampMSS(packet, mtu)
+			packet.ClampMSS(pkt, mtu)
 		}
 		if kp != nil && (mtu == 0 || n <= mtu) {
 			if message, ok := sealPacket(kp, b, n, g.cfg.MTU); ok {
@@ -243,7 +243,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 				continue
 			}
 		}
-		if m.Fallback(packet) {
+		if m.Fallback(pkt) {
 			viaFallback += uint64(n)
 		} else {
 			dropped++

@@ -9,7 +9,7 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -72,12 +72,12 @@ func TestExitRefusesIPv6ByTrunk(t *testing.T) {
 	g.SetFilter(filter.Compile(openPolicy()), false)
 	g.dev.Store(new(wgtun.Device(withoutIPv6{g.tun()})))
 	from, r := g.trunkTo(PartnerID{2}), &receiver{g: g}
-	receive := func(packet []byte) { r.fromTrunk(from, withRoom(packet), g.now()) }
+	receive := func(pkt []byte) { r.fromTrunk(from, withRoom(pkt), g.now()) }
 
-	packet := udpPacket("fd00::2", "2001:db8::1", 1, 7, 0)
-	receive(packet)
+	pkt := udpPacket("fd00::2", "2001:db8::1", 1, 7, 0)
+	receive(pkt)
 	o := &r.onward
-	if len(r.out) != 0 || o.hop.trunk != from || len(o.sizes) != 1 || !bytes.Equal(o.buffers[0][headerSize:][:o.sizes[0]], tun.Unreachable(packet, 0)) {
+	if len(r.out) != 0 || o.hop.trunk != from || len(o.sizes) != 1 || !bytes.Equal(o.buffers[0][headerSize:][:o.sizes[0]], packet.Unreachable(pkt, 0)) {
 		t.Errorf("%d packets for the TUN, and %x for %+v", len(r.out), o.buffers, o.hop)
 	}
 	if receive(udpPacket("10.0.0.2", "192.0.2.9", 1, 7, 0)); len(r.out) != 1 {

@@ -133,7 +133,7 @@ func TestLabSetupLost(t *testing.T) {
 func TestLabFirewall(t *testing.T) {
 	lab := newLab(t)
 	g, host := lab.Gateway("gw1"), lab.Host("host")
-	const rules = "../../vpn/tun/testdata/"
+	const rules = "../../vpn/kernel/testdata/"
 	reload := func(command string) { g.Run("sh", "-ec", "nft flush ruleset; "+command) }
 	reload("nft -f " + rules + "firewalld.nft")
 	c := gatewayWithClient(t, lab, g)

@@ -24,7 +24,7 @@ func TestLabServiceUser(t *testing.T) {
 	}
 	g, host := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534), lab.Host("host")
 	g.Capabilities = strings.Fields(strings.ReplaceAll(strings.ToLower(string(ambient[1])), "cap_", ""))
-	g.Run("nft", "-f", "../../vpn/tun/testdata/firewalld.nft")
+	g.Run("nft", "-f", "../../vpn/kernel/testdata/firewalld.nft")
 	g.Run("ip", "route", "add", "blackhole", "10.77.0.0/24")
 	c := gatewayWithClient(t, lab, g, "--open-firewall", "--virtual-address", virtualLAN.String(), "--dns", ":53")
 	waitEcho(lab, c, host.LAN, "through a gateway that is not root")

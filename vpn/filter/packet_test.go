@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -84,7 +84,7 @@ func TestPacketsOfOneFlowAreEqual(t *testing.T) {
 	}
 }
 
-// FuzzPass shows that Parse refuses what tun.ParseIP does, and that no bytes get round the rules: bob may do nothing, and
+// FuzzPass shows that Parse refuses what packet.ParseIP does, and that no bytes get round the rules: bob may do nothing, and
 // nobody may reach a link-local address.
 func FuzzPass(f *testing.F) {
 	for _, a := range families {
@@ -100,9 +100,9 @@ func FuzzPass(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var p Packet
 		n := p.Parse(b)
-		packet, src, dst, ok := tun.ParseIP(b)
-		if ok != (n > 0) || (ok && (n != len(packet) || src != p.Src || dst != p.Dst)) {
-			t.Fatalf("%d bytes, %+v; ParseIP: %d, %v", n, p, len(packet), ok)
+		pkt, src, dst, ok := packet.ParseIP(b)
+		if ok != (n > 0) || (ok && (n != len(pkt) || src != p.Src || dst != p.Dst)) {
+			t.Fatalf("%d bytes, %+v; ParseIP: %d, %v", n, p, len(pkt), ok)
 		}
 		if !ok {
 			return

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/netip"
 	"os"
@@ -13,7 +14,11 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
-	"golang.zx2c4.com/wireguard/tun"
+	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/vpn/packet"
+	"gatemesh/vpn/packet/packettest"
 )
 
 // The kernel is in the middle and gives the expected result. What is written to one interface it forwards to another
@@ -32,7 +37,7 @@ type differential struct {
 }
 
 func newDifferential(t *testing.T) *differential {
-	needKernel(t)
+	testenv.NeedKernel(t)
 	runtime.LockOSThread() // for good: the thread ends with its namespace
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 		t.Fatal(err)
@@ -87,7 +92,7 @@ func (d *differential) ours(name string) ([]Queue, bool) {
 	d.t.Helper()
 	device, queues, err := create(name, 1500)
 	d.must(err)
-	t := &Kernel{Device: device, queues: queues}
+	t := &Device{Device: device, queues: queues}
 	d.t.Cleanup(func() { d.must(queues.close()) })
 	d.device(name, device)
 	opened, udp := t.Queues(2)
@@ -97,16 +102,16 @@ func (d *differential) ours(name string) ([]Queue, bool) {
 	return opened, udp
 }
 
-func (d *differential) modules(name string) tun.Device {
+func (d *differential) modules(name string) wgtun.Device {
 	d.t.Helper()
-	device, err := tun.CreateTUN(name, 1500)
+	device, err := wgtun.CreateTUN(name, 1500)
 	d.must(err)
 	d.device(name, device)
 	return device
 }
 
 // device sets an interface up and closes it at the end.
-func (d *differential) device(name string, device tun.Device) {
+func (d *differential) device(name string, device wgtun.Device) {
 	d.t.Helper()
 	ended := make(chan struct{})
 	go func() { // else its goroutines would wait for ever
@@ -122,18 +127,20 @@ func (d *differential) device(name string, device tun.Device) {
 }
 
 // last is a packet that ends a run.
-func last() shape { return shape{protocol: protocolUDP, flow: 99, ttl: 64, payload: 3} }
+func last() packettest.Shape {
+	return packettest.Shape{Protocol: packet.ProtocolUDP, Flow: 99, TTL: 64, Payload: 3}
+}
 
 // collect reads packets until the last one is among them, and then until read has none if it drains.
 func (d *differential) collect(drains bool, read func() ([][]byte, error)) (packets [][]byte) {
 	d.t.Helper()
-	mark := last().build()
+	mark := last().Build()
 	seen := false
 	for waited := 0; waited < 10000; {
 		some, err := read()
 		d.must(err)
 		for _, p := range some {
-			_, src, _, ok := ParseIP(p)
+			_, src, _, ok := packet.ParseIP(p)
 			switch {
 			case !ok || (src != netip.MustParseAddr("10.1.0.9") && src != netip.MustParseAddr("fd01::9")): // the kernel's own
 			case len(p) == len(mark) && bytes.Equal(p[12:], mark[12:]):
@@ -181,21 +188,21 @@ func nonblocking(f *os.File, b []byte) (n int, err error) {
 }
 
 // streams are the cases: each is the packets of one run.
-func streams() map[string][]shape {
-	all := make(map[string][]shape)
-	stream := func(name string, n int, change func(i int, s *shape)) {
+func streams() map[string][]packettest.Shape {
+	all := make(map[string][]packettest.Shape)
+	stream := func(name string, n int, change func(i int, s *packettest.Shape)) {
 		for _, six := range []bool{false, true} {
-			for _, protocol := range []byte{protocolTCP, protocolUDP} {
-				s := shape{six: six, protocol: protocol, ttl: 64, fragment: 0x4000, flags: tcpACK, window: 700, seq: 1<<32 - 3000, id: 1<<16 - 3, payload: 1000}
-				var shapes []shape
+			for _, protocol := range []byte{packet.ProtocolTCP, packet.ProtocolUDP} {
+				s := packettest.Shape{IPv6: six, Protocol: protocol, TTL: 64, Fragment: 0x4000, Flags: packettest.ACK, Window: 700, Seq: 1<<32 - 3000, ID: 1<<16 - 3, Payload: 1000}
+				var shapes []packettest.Shape
 				for i := range n {
 					x := s
 					if change != nil {
 						change(i, &x)
 					}
 					shapes = append(shapes, x)
-					s.seq += uint32(x.payload)
-					s.id++
+					s.Seq += uint32(x.Payload)
+					s.ID++
 				}
 				all[fmt.Sprintf("%s/%s/%d", name, map[bool]string{false: "IPv4", true: "IPv6"}[six], protocol)] = shapes
 			}
@@ -203,34 +210,34 @@ func streams() map[string][]shape {
 	}
 	stream("one", 1, nil)
 	stream("many", 150, nil)
-	stream("small", 200, func(_ int, s *shape) { s.payload = 9 })
-	stream("short last", 10, func(i int, s *shape) { s.payload -= 100 * (i / 9) })
-	stream("short in the middle", 10, func(i int, s *shape) { s.payload -= i % 5 })
-	stream("push", 20, func(i int, s *shape) { s.flags |= tcpPSH * byte(i%7/6) })
-	stream("FIN", 20, func(i int, s *shape) { s.flags |= tcpFIN * byte(i/19) })
-	stream("URG", 20, func(i int, s *shape) { s.flags |= 0x20 * byte(i%3/2); s.urgent = uint16(i % 3) })
-	stream("ECN echo", 20, func(_ int, s *shape) { s.flags |= tcpECE; s.tos = 2 })
-	stream("window reduced", 20, func(i int, s *shape) { s.flags |= tcpCWR * byte(i%4/3) })
-	stream("congestion experienced", 20, func(i int, s *shape) { s.tos = 2 + byte(i%5/4) })
-	stream("TTL", 20, func(i int, s *shape) { s.ttl -= byte(i / 10) })
-	stream("flow label", 20, func(i int, s *shape) { s.flowLabel = byte(i / 10) })
-	stream("options of TCP", 20, func(i int, s *shape) { s.tcpOptions = 1 + byte(i/10) })
-	stream("options of IP", 20, func(i int, s *shape) { s.options = i % 3 / 2 })
-	stream("fragments", 20, func(i int, s *shape) {
+	stream("small", 200, func(_ int, s *packettest.Shape) { s.Payload = 9 })
+	stream("short last", 10, func(i int, s *packettest.Shape) { s.Payload -= 100 * (i / 9) })
+	stream("short in the middle", 10, func(i int, s *packettest.Shape) { s.Payload -= i % 5 })
+	stream("push", 20, func(i int, s *packettest.Shape) { s.Flags |= packettest.PSH * byte(i%7/6) })
+	stream("FIN", 20, func(i int, s *packettest.Shape) { s.Flags |= packettest.FIN * byte(i/19) })
+	stream("URG", 20, func(i int, s *packettest.Shape) { s.Flags |= 0x20 * byte(i%3/2); s.Urgent = uint16(i % 3) })
+	stream("ECN echo", 20, func(_ int, s *packettest.Shape) { s.Flags |= packettest.ECE; s.TOS = 2 })
+	stream("window reduced", 20, func(i int, s *packettest.Shape) { s.Flags |= packettest.CWR * byte(i%4/3) })
+	stream("congestion experienced", 20, func(i int, s *packettest.Shape) { s.TOS = 2 + byte(i%5/4) })
+	stream("TTL", 20, func(i int, s *packettest.Shape) { s.TTL -= byte(i / 10) })
+	stream("flow label", 20, func(i int, s *packettest.Shape) { s.FlowLabel = byte(i / 10) })
+	stream("options of TCP", 20, func(i int, s *packettest.Shape) { s.TCPOptions = 1 + byte(i/10) })
+	stream("options of IP", 20, func(i int, s *packettest.Shape) { s.Options = i % 3 / 2 })
+	stream("fragments", 20, func(i int, s *packettest.Shape) {
 		if i%4 == 3 {
-			s.fragment = 0x2000
+			s.Fragment = 0x2000
 		}
 	})
-	stream("no DF", 20, func(i int, s *shape) { s.fragment = 0; s.id += uint16(i / 10 * 5) })
-	stream("no checksum", 20, func(i int, s *shape) { s.noChecksum = i%4 == 3 })
-	stream("reordered", 20, func(i int, s *shape) {
+	stream("no DF", 20, func(i int, s *packettest.Shape) { s.Fragment = 0; s.ID += uint16(i / 10 * 5) })
+	stream("no checksum", 20, func(i int, s *packettest.Shape) { s.NoChecksum = i%4 == 3 })
+	stream("reordered", 20, func(i int, s *packettest.Shape) {
 		if i%6 == 5 {
-			s.seq += 5000
+			s.Seq += 5000
 		}
 	})
-	stream("empty", 20, func(i int, s *shape) {
+	stream("empty", 20, func(i int, s *packettest.Shape) {
 		if i%4 == 3 {
-			s.payload = 0
+			s.Payload = 0
 		}
 	})
 	return all
@@ -248,7 +255,7 @@ func TestWritesEqualTheModules(t *testing.T) {
 	for name, shapes := range streams() {
 		var mine, theirs [][]byte
 		for _, s := range append(shapes, last()) {
-			p := append(make([]byte, testOffset), s.build()...)
+			p := append(make([]byte, testOffset), s.Build()...)
 			mine, theirs = append(mine, p), append(theirs, bytes.Clone(p))
 		}
 		d.must(w.Write(mine, testOffset))
@@ -275,7 +282,7 @@ func TestReadsEqualTheModules(t *testing.T) {
 	supers := 0
 	read := func() (packets [][]byte, err error) {
 		for _, q := range queues {
-			b := make([]byte, VnetSize+1<<16)
+			b := make([]byte, packet.VnetSize+1<<16)
 			n, err := q.ReadSuper(b, false)
 			if err != nil {
 				return nil, err
@@ -307,7 +314,7 @@ func TestReadsEqualTheModules(t *testing.T) {
 			d.route(to)
 			var packets [][]byte
 			for _, s := range append(shapes, last()) {
-				packets = append(packets, append(make([]byte, testOffset), s.build()...))
+				packets = append(packets, append(make([]byte, testOffset), s.Build()...))
 			}
 			d.must(w.Write(packets, testOffset))
 		}
@@ -332,7 +339,7 @@ func (d *differential) compare(name string, got, want [][]byte) {
 	byFlow := func(packets [][]byte) map[string][][]byte {
 		flows := make(map[string][][]byte)
 		for _, p := range packets {
-			f := flowOf(p)
+			f := packettest.FlowOf(p)
 			if p[0]>>4 == 4 && p[6]&0x3f != 0 {
 				f += " fragments" // which the kernel may put into another queue
 			}
@@ -357,4 +364,28 @@ func buffersOf(n int) [][]byte {
 		buffers[i] = make([]byte, 1<<16)
 	}
 	return buffers
+}
+
+// testOffset is where packets begin in their buffers.
+const testOffset = 16
+
+// splitAll is what a Splitter makes of a copy of a vnet header and a packet.
+func splitAll(super []byte) (packets [][]byte, err error) {
+	var s packet.Splitter
+	if err := s.Begin(append([]byte(nil), super...)); err != nil {
+		return nil, err
+	}
+	for n := s.Size(); n > 0; n = s.Size() {
+		p := make([]byte, n)
+		s.Next(p)
+		packets = append(packets, p)
+		if len(packets) > 1<<16 {
+			return nil, io.ErrShortBuffer
+		}
+	}
+	return packets, nil
+}
+
+func writeSysctl(key, value string) error {
+	return os.WriteFile("/proc/sys/"+key, []byte(value), 0o600)
 }

@@ -9,8 +9,9 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
-	"golang.zx2c4.com/wireguard/tun"
+	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/poll"
 )
 
@@ -35,7 +36,7 @@ type queueSet struct {
 
 // create creates a TUN interface. The returned device is the interface's first queue. No further queues are available on some
 // kernels, or if the interface already existed.
-func create(name string, mtu int) (tun.Device, *queueSet, error) {
+func create(name string, mtu int) (wgtun.Device, *queueSet, error) {
 	q := new(queueSet)
 	fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
@@ -47,10 +48,10 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	}
 	if err != nil {
 		unix.Close(fd)
-		device, err := tun.CreateTUN(name, mtu)
+		device, err := wgtun.CreateTUN(name, mtu)
 		return device, q, err
 	}
-	device, _, err := tun.CreateUnmonitoredTUNFromFD(fd) // a monitored device would poll every second; see watchLink
+	device, _, err := wgtun.CreateUnmonitoredTUNFromFD(fd) // a monitored device would poll every second; see watchLink
 	if err != nil {
 		return nil, nil, err // fd is now owned by an os.File in wireguard-go
 	}
@@ -125,10 +126,10 @@ func (q *queueSet) close() (err error) {
 	return err
 }
 
-var _ MultiQueue = (*Kernel)(nil)
+var _ MultiQueue = (*Device)(nil)
 
 // Queues implements MultiQueue.
-func (t *Kernel) Queues(n int) (queues []Queue, udp bool) {
+func (t *Device) Queues(n int) (queues []Queue, udp bool) {
 	first := t.Device.File()
 	name, err := t.Name()
 	if err != nil || !hasVnet(first) {
@@ -156,7 +157,7 @@ func hasVnet(f *os.File) (is bool) {
 	return is
 }
 
-// kernelQueue is one queue of a Kernel.
+// kernelQueue is one queue of a Device.
 type kernelQueue struct {
 	raw syscall.RawConn
 
@@ -206,8 +207,8 @@ func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 }
 
 // Writer implements Queue. The function that it returns writes to the TUN device.
-func (q *kernelQueue) Writer() func(*[VnetSize]byte, [][]byte) error {
-	var vectors [maxSegments + 1]unix.Iovec
+func (q *kernelQueue) Writer() func(*[packet.VnetSize]byte, [][]byte) error {
+	var vectors [packet.MaxSegments + 1]unix.Iovec
 	var n int
 	var errno syscall.Errno
 	writev := func(fd uintptr) bool {
@@ -215,9 +216,9 @@ func (q *kernelQueue) Writer() func(*[VnetSize]byte, [][]byte) error {
 		return errno != unix.EAGAIN
 	}
 	try := func(fd uintptr) { writev(fd) }
-	return func(header *[VnetSize]byte, pieces [][]byte) error {
+	return func(header *[packet.VnetSize]byte, pieces [][]byte) error {
 		vectors[0].Base = &header[0]
-		vectors[0].SetLen(VnetSize)
+		vectors[0].SetLen(packet.VnetSize)
 		for i, p := range pieces {
 			vectors[i+1].Base = &p[0]
 			vectors[i+1].SetLen(len(p))

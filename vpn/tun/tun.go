@@ -1,300 +1,21 @@
-// Package tun connects device traffic to the gateway's host. [Kernel] uses a TUN interface with routes, forwarding and NAT
-// (Linux, as root). [Userspace] uses ordinary sockets for TCP, UDP and ICMP echo (any system, without privileges).
-//
-//	devices ◄─► gateway ◄─► Kernel    ◄─► routes, nft ◄─► networks of the host
-//	devices ◄─► gateway ◄─► Userspace ◄─► sockets     ◄─► networks of the host
-//
-// Both implement wireguard-go's tun.Device. Kernel is also a [MultiQueue]: it exchanges super-packets (GSO/GRO) of up to 64 KB,
-// each holding many packets of one flow. [BatchWriter] builds super-packets and [Splitter] segments them. Userspace merges
-// and segments TCP inside its Write and Read.
+// Package tun is the gateway's TUN device. On Linux, a [Device] is a [MultiQueue]: it exchanges super-packets of up to 64 KB
+// over several queues. Package kernel makes the host forward the device's packets.
 package tun
 
 import (
-	"errors"
-	"fmt"
-	"log/slog"
-	"net/netip"
-	"regexp"
 	"runtime"
-	"slices"
 
-	"golang.zx2c4.com/wireguard/tun"
+	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/packet"
 )
 
 // DefaultMTU leaves room for IPv6, UDP and WireGuard in packets of 1500 bytes.
 const DefaultMTU = 1420
 
-// DefaultName lets the kernel choose the number: gatemesh0, gatemesh1, …
-const DefaultName = "gatemesh%d"
-
-var (
-	// ErrNoPermission is wrapped by Open's errors if this process may not create an interface or change forwarding: it
-	// lacks CAP_NET_ADMIN, has no access to /dev/net/tun, or /proc/sys is read-only.
-	ErrNoPermission = errors.New("no permission to create a network interface")
-
-	// ErrUnsupported is wrapped by Open's errors if this system is not Linux or its kernel lacks a part of nftables.
-	ErrUnsupported = errors.New("no kernel data plane on this system")
-)
-
-// Forwarding says whether the host forwards transit traffic: packets that neither come from the tunnel nor go into it.
-type Forwarding string
-
-// The values of Forwarding. All of them permit port forwards and the bridges of Docker, Podman, libvirt, LXC and Incus.
-const (
-	ForwardAuto   Forwarding = "auto"   // forward transit traffic only for address families that the host already forwarded
-	ForwardTunnel Forwarding = "tunnel" // never forward transit traffic
-	ForwardAll    Forwarding = "all"    // always forward transit traffic, subject to the host's firewall
-)
-
-// Validate returns an error unless m is one of the constants.
-func (m Forwarding) Validate() error {
-	if m != ForwardAuto && m != ForwardTunnel && m != ForwardAll {
-		return fmt.Errorf("there is no forwarding mode %q", m)
-	}
-	return nil
-}
-
-// Config configures [Open].
-type Config struct {
-	// Name is the name of the interface: at most 15 letters, digits, underscores, hyphens or dots. A %d in the name is replaced
-	// by the first free number. If Name is empty, DefaultName is used.
-	Name string
-
-	// MTU is the interface's MTU in bytes. 0 means 1420. With IPv6 it must be at least 1280.
-	MTU int
-
-	// Addresses are the gateway's own addresses inside the tunnel. Each has the prefix length of its pool, and the pool is
-	// routed to the interface. An address family is forwarded only if it occurs in Addresses or Masquerade.
-	Addresses []netip.Prefix
-
-	// Masquerade lists the source prefixes that get source NAT when they leave through other interfaces. The prefixes are routed
-	// to the tunnel interface, even if it has no address in them. If Masquerade is empty, the LAN needs a return route to the
-	// devices.
-	Masquerade []netip.Prefix
-
-	// Outside lists IPv4 ranges that are cut out of the routes to the pools. The host keeps reaching these ranges over its own
-	// routes, even after those routes change. Packets from the interface with a source in these ranges are dropped.
-	Outside []netip.Prefix
-
-	// Networks lists the networks behind devices and the networks that are exempt from NAT.
-	Networks Networks
-
-	// Port is the gateway's UDP port. Datagrams sent from this port to addresses in a branch bypass the tunnel interface. 0
-	// disables the bypass.
-	Port uint16
-
-	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
-	Forwarding Forwarding
-
-	// OpenFirewall allows adding accept rules to the host's own firewall where it would drop packets from the interface or their
-	// replies. Close removes the rules.
-	OpenFirewall bool
-
-	// StateDir is an existing directory for tun.json, the record of changes to the host. If StateDir is empty, no record is
-	// kept, and the changes of a killed gateway stay until the next boot.
-	StateDir string
-
-	// Log receives warnings. nil: none.
-	Log *slog.Logger
-
-	noLabels bool // the kernel has no conntrack labels; set by Open
-}
-
-// Host is a snapshot of the host's ability to forward device packets for a Kernel.
-type Host struct {
-	Interface string
-	Fault     error // why the setup cannot be maintained; nil if it is in place
-	BypassErr error // why the bypass for Config.Port could not be set up
-
-	TunnelOnly []string // families ("IPv4", "IPv6") that are forwarded only for the tunnel; read only
-
-	RuleTexts map[string]string // text of each rule in the gateway's nft table, by comment; read only
-
-	IPv6Disabled bool
-	NoIPv6Route  bool // no IPv6 route to the internet
-
-	OpenFirewall bool     // copy of Config.OpenFirewall
-	Blocking     []string // see [BlockingChains]; read only
-	Blocking4    []string // the subset of Blocking that blocks IPv4; read only
-	Blocking6    []string // the subset of Blocking that blocks IPv6; read only
-	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
-	FirewallErr  error    // why the firewall could not be read or opened
-}
-
-// withDefaults fills in defaults and validates c.
-func (c Config) withDefaults() (Config, error) {
-	if c.Name == "" {
-		c.Name = DefaultName
-	}
-	if c.MTU == 0 {
-		c.MTU = DefaultMTU
-	}
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
-	if c.Forwarding == "" {
-		c.Forwarding = ForwardAuto
-	}
-	if err := c.Forwarding.Validate(); err != nil {
-		return c, err
-	}
-	if len(c.Name) > 15 || !validName.MatchString(c.Name) {
-		return c, fmt.Errorf("interface name %q: want at most 15 of A-Z a-z 0-9 _ - and dot", c.Name)
-	}
-	least := 576 // RFC 791: minimum that every IPv4 host accepts
-	for _, p := range slices.Concat(c.Addresses, c.Masquerade) {
-		if !p.IsValid() || p.Addr().Is4In6() {
-			return c, errors.New("invalid prefix among the interface's addresses or masqueraded sources")
-		}
-		if p.Addr().Is6() {
-			least = 1280 // RFC 8200 section 5
-		}
-	}
-	if c.MTU < least || c.MTU > 65535 {
-		return c, fmt.Errorf("MTU %d: want %d to 65535", c.MTU, least)
-	}
-	return c, nil
-}
-
-// family reports whether c has an address or a masqueraded source of the family.
-func (c Config) family(is func(netip.Addr) bool) bool {
-	for _, p := range slices.Concat(c.Addresses, c.Masquerade) {
-		if is(p.Addr()) {
-			return true
-		}
-	}
-	return false
-}
-
-func (c Config) withoutIPv6() Config {
-	is6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
-	c.Addresses = slices.DeleteFunc(slices.Clone(c.Addresses), is6)
-	c.Masquerade = slices.DeleteFunc(slices.Clone(c.Masquerade), is6)
-	c.Networks.Branches = ofFamily(c.Networks.Branches, netip.Addr.Is4)
-	return c
-}
-
-// validName is stricter than the kernel, because interface names also appear in nft rules and in /proc/sys paths.
-var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]*(%d)?[A-Za-z0-9_.-]*$`)
-
-// Networks lists the prefixes that a Kernel handles besides the pools. Prefixes have no host bits.
-type Networks struct {
-	// Branches are the networks behind devices. Like the pools, they are routed to the interface and masqueraded.
-	Branches []netip.Prefix
-
-	// ByDevice groups Branches by device. Each group shares one flow limit.
-	ByDevice [][]netip.Prefix
-
-	// Kept are the parts of Branches that are not routed to the interface, so that the host still reaches them over its existing
-	// routes. Packets from the interface with a source in Kept are dropped.
-	Kept []netip.Prefix
-
-	// Routed are destination networks that see the devices' real addresses. Flows to them are not tracked, which also exempts
-	// them from NAT. Tracking would fail because replies may return through another gateway, and conntrack treats one-sided
-	// connections as invalid.
-	Routed []netip.Prefix
-
-	// RoutedByOthers are the routed networks that only other gateways serve. If this host is attached to such a network, it may
-	// receive packets with device addresses from that network.
-	RoutedByOthers []netip.Prefix
-
-	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
-	// NAT apply as they would to a plain WireGuard server.
-	NoNAT []netip.Prefix
-
-	// NATAddresses replace the host's own address in the source NAT of TCP and UDP.
-	NATAddresses []NATAddress
-}
-
-// NATAddress is a virtual address that devices get as their source. The host need not hold the address at the moment.
-type NATAddress struct {
-	Address netip.Addr
-	To      []netip.Prefix // the destinations for which the address is used; those of the other IP version are ignored
-}
-
-// Equal reports whether both have the same prefixes in the same order.
-func (n Networks) Equal(o Networks) bool {
-	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
-		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) &&
-		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) &&
-		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool { return a.Address == b.Address && slices.Equal(a.To, b.To) })
-}
-
-// tunnelled returns Branches without Kept.
-func (n Networks) tunnelled() (all []netip.Prefix) {
-	for _, p := range n.Branches {
-		all = append(all, subtract(p, n.Kept)...)
-	}
-	return all
-}
-
-// ofFamily returns a new slice with the prefixes whose address satisfies a predicate, such as netip.Addr.Is4.
-func ofFamily(all []netip.Prefix, is func(netip.Addr) bool) []netip.Prefix {
-	return slices.DeleteFunc(slices.Clone(all), func(p netip.Prefix) bool { return !is(p.Addr()) })
-}
-
-// probedBranches limits how many branches per family the firewall check samples, because each one takes time.
-const probedBranches = 8
-
-// sources returns the source prefixes that the host's firewall must accept. The first result applies to tracked flows, and the
-// second to the untracked flows of routed networks.
-func (c Config) sources() (tracked, untracked []netip.Prefix) {
-	tracked = slices.Clone(c.Addresses)
-	for _, is := range []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6} {
-		branches := ofFamily(c.Networks.Branches, is)
-		tracked = append(tracked, branches[:min(len(branches), probedBranches)]...)
-		if len(ofFamily(c.Networks.Routed, is)) > 0 {
-			untracked = append(untracked, ofFamily(tracked, is)...)
-		}
-	}
-	return tracked, untracked
-}
-
-// HostUse lists the IPv4 and IPv6 addresses that the host itself uses.
-type HostUse struct {
-	Local  []Use // the host's addresses, on-link networks, routers and name servers
-	Remote []Use // the host's other routes, except default routes
-	Peers  []Use // remote addresses of the host's connections
-}
-
-// Link is the result of [LinkAround].
-type Link struct {
-	Name     string // interface name
-	ProxyARP bool   // the prefix is IPv4 and the interface has proxy ARP enabled
-}
-
-// Path is a route that device packets take through the host, with a destination to probe.
-type Path struct {
-	Kind      PathKind
-	From      netip.Addr // an unused pool address
-	To        netip.Addr
-	Interface string       // outgoing interface for To; "" if there is no route
-	Subnet    netip.Prefix // Interface's subnet that contains To; zero if To is not on-link
-	Own       netip.Addr   // for ToSubnet: the host's address in Subnet
-}
-
-// PathKind is the kind of a Path's destination.
-type PathKind uint8
-
-// The kinds of a Path.
-const (
-	ToInner     PathKind = iota // the gateway's own address in the tunnel
-	ToRouter                    // a next hop of the host
-	ToNeighbour                 // one of PathQuery.Neighbours
-	ToHost                      // one of PathQuery.Hosts
-	ToSubnet                    // an arbitrary on-link address, only for [Kernel.Explain]; never send to it
-)
-
-// PathQuery lists candidate addresses that may answer an echo request.
-type PathQuery struct {
-	Neighbours []netip.Addr          // used only if on-link
-	Hosts      []netip.Addr          // used whether on-link or not
-	Taken      func(netip.Addr) bool // reports whether an address is assigned to a device
-}
-
 // MultiQueue is a tun.Device with several parallel queues, which carry super-packets prefixed with vnet headers.
 type MultiQueue interface {
-	tun.Device
+	wgtun.Device
 	// Queues opens up to n queues and reports whether they accept UDP super-packets. It must be called only once. If it returns
 	// any queues, the caller must use them instead of the device's Read and Write. Closing the device closes the queues.
 	Queues(n int) (queues []Queue, udp bool)
@@ -306,7 +27,7 @@ type Queue interface {
 	// blocking. Only one goroutine may call it. After Close it returns os.ErrClosed.
 	ReadSuper(b []byte, wait bool) (int, error)
 	// Writer returns a function that writes a vnet header and the pieces of a packet, for use by one goroutine.
-	Writer() func(header *[VnetSize]byte, pieces [][]byte) error
+	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error
 }
 
 // MaxQueues returns the maximum number of queues per interface: one per processor, up to eight.
@@ -314,29 +35,29 @@ func MaxQueues() int { return max(1, min(runtime.GOMAXPROCS(0), 8)) }
 
 // BatchWriter merges packets into super-packets and writes them to one queue. It is not safe for concurrent use.
 type BatchWriter struct {
-	coalescer
-	to     func(header *[VnetSize]byte, pieces [][]byte) error
-	header [VnetSize]byte
+	merger packet.Coalescer
+	to     func(header *[packet.VnetSize]byte, pieces [][]byte) error
+	header [packet.VnetSize]byte
 }
 
 // NewBatchWriter returns a writer for q. udp says whether q accepts UDP super-packets.
 func NewBatchWriter(q Queue, udp bool) *BatchWriter {
-	return &BatchWriter{coalescer: coalescer{udp: udp}, to: q.Writer()}
+	return &BatchWriter{merger: packet.Coalescer{UDP: udp}, to: q.Writer()}
 }
 
 // Write writes IP packets, each starting at offset in its buffer, and may modify their headers. It continues after errors and
 // returns the last one.
 func (w *BatchWriter) Write(packets [][]byte, offset int) (err error) {
 	for _, p := range packets {
-		w.add(p[offset:])
+		w.merger.Add(p[offset:])
 	}
-	for i := range w.supers[:w.n] {
-		s := &w.supers[i]
-		s.finish().put(&w.header)
-		if e := w.to(&w.header, s.pieces); e != nil {
+	supers := w.merger.Supers()
+	for i := range supers {
+		supers[i].Finish(&w.header)
+		if e := w.to(&w.header, supers[i].Pieces()); e != nil {
 			err = e
 		}
 	}
-	w.reset()
+	w.merger.Reset()
 	return err
 }

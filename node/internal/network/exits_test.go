@@ -13,7 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 func TestOrderExits(t *testing.T) {
@@ -96,9 +96,9 @@ func FuzzExitReport(f *testing.F) {
 }
 
 func TestPlanBranches(t *testing.T) {
-	uses := func(text string) (all []tun.Use) {
+	uses := func(text string) (all []kernel.Use) {
 		for f := range strings.FieldsSeq(text) {
-			all = append(all, tun.Use{Prefix: netip.MustParsePrefix(f), Text: f})
+			all = append(all, kernel.Use{Prefix: netip.MustParsePrefix(f), Text: f})
 		}
 		return all
 	}
@@ -113,7 +113,7 @@ func TestPlanBranches(t *testing.T) {
 		{"the same route", "", "10.20.0.0/16", "", "[10.20.0.0/16]"},
 		{"the host's LAN", "10.0.0.0/8 10.20.0.1/32", "", "", "[10.20.0.0/16]"},
 	} {
-		plan = planBranches(branches, tun.HostUse{Local: uses(step.local), Remote: uses(step.remote), Peers: uses(step.peers)}, plan)
+		plan = planBranches(branches, kernel.HostUse{Local: uses(step.local), Remote: uses(step.remote), Peers: uses(step.peers)}, plan)
 		if fmt.Sprint(plan.Kept) != step.kept || (plan.check(nil) == nil) != (step.kept == "[]") {
 			t.Errorf("%s: the host keeps %v, and says %v", step.what, plan.Kept, plan.check(nil))
 		}

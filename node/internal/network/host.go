@@ -18,7 +18,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/prefixmap"
 	"gatemesh/node/api"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 const (
@@ -36,7 +36,7 @@ type Host struct {
 	problem atomic.Pointer[api.Check] // nil: none
 
 	mu      sync.Mutex // guards the fields below
-	kernel  *tun.Kernel
+	kernel  *kernel.Dataplane
 	plan    hostPlan
 	applied bool // plan has been applied to kernel
 }
@@ -49,9 +49,9 @@ func NewHost(self gateway.ID, store *cluster.Store, log *slog.Logger) *Host {
 }
 
 // Attach configures a newly opened interface, which replaces the previous one. Check reports any problem.
-func (h *Host) Attach(k *tun.Kernel) {
+func (h *Host) Attach(k *kernel.Dataplane) {
 	h.mu.Lock()
-	h.applied = h.plan.Equal(tun.Networks{})
+	h.applied = h.plan.Equal(kernel.Networks{})
 	first := h.kernel == nil
 	h.kernel = k
 	h.mu.Unlock()
@@ -106,11 +106,11 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	if errors.Is(err2, cluster.ErrNotFound) { // at the first start
 		err2 = nil
 	}
-	var use tun.HostUse
+	var use kernel.HostUse
 	var err3 error
 	branches := h.store.Branches()
 	if len(branches) > 0 {
-		use, err3 = tun.ReadHostUse(h.kernel.Host().Interface)
+		use, err3 = kernel.ReadHostUse(h.kernel.Status().Interface)
 	}
 	if starting {
 		use.Peers = nil
@@ -131,7 +131,7 @@ func (h *Host) Check() []api.Check {
 
 // hostPlan is the kernel configuration for the networks, with the conflicts found in it.
 type hostPlan struct {
-	tun.Networks
+	kernel.Networks
 	clashes []clash
 }
 
@@ -139,7 +139,7 @@ type hostPlan struct {
 type clash struct {
 	device  string
 	network netip.Prefix
-	use     tun.Use
+	use     kernel.Use
 }
 
 // planBranches decides which branch addresses are routed into the tunnel. It excludes the addresses that the host itself uses, with
@@ -150,7 +150,7 @@ type clash struct {
 //
 // The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
 // connection closes. Newer connections already run through the tunnel.
-func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
+func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (plan hostPlan) {
 	routed := prefixmap.New[bool]()
 	for _, p := range was.Branches {
 		routed.Insert(p, true)
@@ -159,7 +159,7 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 		plan.ByDevice = append(plan.ByDevice, b.Networks)
 		for _, p := range b.Networks {
 			plan.Branches = append(plan.Branches, p)
-			keep := func(uses []tun.Use, counts func(netip.Prefix) bool) {
+			keep := func(uses []kernel.Use, counts func(netip.Prefix) bool) {
 				for _, u := range uses {
 					if u.Prefix.Overlaps(p) && counts(u.Prefix) {
 						plan.keep(clash{b.Name, p, u})
@@ -203,11 +203,11 @@ func (p *hostPlan) addRouted(networks []cluster.Network, self gateway.ID, virtua
 }
 
 // natAddresses returns the NAT addresses of the networks that a gateway can hold.
-func natAddresses(networks []cluster.Network, g cluster.Gateway) (all []tun.NATAddress) {
+func natAddresses(networks []cluster.Network, g cluster.Gateway) (all []kernel.NATAddress) {
 	for _, n := range networks {
 		for _, a := range n.NAT {
 			if slices.Contains(g.Virtual, a) {
-				all = append(all, tun.NATAddress{Address: a, To: n.Routes})
+				all = append(all, kernel.NATAddress{Address: a, To: n.Routes})
 			}
 		}
 	}

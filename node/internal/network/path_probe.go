@@ -14,7 +14,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 const (
@@ -95,7 +95,7 @@ func (p prober) sizes(attempt int) []int {
 
 // path is a route through the host or a link to another gateway, with its probe results.
 type path struct {
-	tun.Path                // zero for a link
+	kernel.Path             // zero for a link
 	gateway      gateway.ID // the peer, for a link
 	name         string     // name of the gateway at the far end; "": none
 	isRemembered bool       // probed because it answered earlier; see the function remembered
@@ -152,7 +152,7 @@ func (p path) isDoubted() bool {
 func (p path) isDown() bool { return p.empty >= roundsToConfirm }
 
 // isBlocked reports whether the last round showed that this host drops device packets but not its own.
-func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == tun.ToInner) }
+func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == kernel.ToInner) }
 
 // isDiverted reports whether the host has lost the link on which a remembered address answered. A probe of that address would
 // now take another route, usually the default route, and an unrelated host might answer.
@@ -162,7 +162,7 @@ func (p path) isDiverted() bool { return p.isRemembered && p.Interface != p.via 
 func (p path) passes() bool { return !p.isLink() && p.size > 0 }
 
 // isForwarded reports whether the last round was answered from beyond the host.
-func (p path) isForwarded() bool { return p.passes() && p.Kind != tun.ToInner }
+func (p path) isForwarded() bool { return p.passes() && p.Kind != kernel.ToInner }
 
 // isFull reports whether a full-size echo was answered recently.
 func (p path) isFull(mtu int) bool { return p.size == mtu && p.skipped < maxSkipped }
@@ -198,8 +198,8 @@ func restingLinks(paths []path) map[gateway.ID]bool {
 // or route that led to them.
 func remembered(was []path, neighbours []netip.Addr, now time.Time) (all []netip.Addr) {
 	for _, p := range was {
-		if p.proven && ((p.Kind == tun.ToNeighbour && slices.Contains(neighbours, p.To)) ||
-			(p.Kind == tun.ToRouter && (!p.isRemembered || now.Sub(p.listed) < routerMemory))) {
+		if p.proven && ((p.Kind == kernel.ToNeighbour && slices.Contains(neighbours, p.To)) ||
+			(p.Kind == kernel.ToRouter && (!p.isRemembered || now.Sub(p.listed) < routerMemory))) {
 			all = append(all, p.To)
 		}
 	}
@@ -232,14 +232,14 @@ const (
 
 // explained returns a failed path with its cause filled in, if the host's configuration reveals one. It skips addresses that
 // have never answered any ping.
-func (p path) explained(explain func(tun.Path) string, host tun.Host) path {
+func (p path) explained(explain func(kernel.Path) string, host kernel.Status) path {
 	if !p.proven && !p.isBlocked() {
 		return p
 	}
 	lastWorking := p.Path
 	lastWorking.Interface = p.via
 	p.cause = explain(lastWorking)
-	p.certain = p.cause != "" && (p.proven || p.Kind == tun.ToInner)
+	p.certain = p.cause != "" && (p.proven || p.Kind == kernel.ToInner)
 	blocking := host.Blocking6
 	if p.To.Is4() {
 		blocking = host.Blocking4
@@ -273,7 +273,7 @@ func findingOf(p path, all []path) finding {
 		return broken
 	case p.isBlocked() && (p.proven || (!sibling && !isVouchedFor(p, all))):
 		return filtered
-	case p.proven && ((p.Kind == tun.ToRouter && !p.isRemembered) || (p.Kind != tun.ToHost && !sibling)): // tun.ToHost has its own check
+	case p.proven && ((p.Kind == kernel.ToRouter && !p.isRemembered) || (p.Kind != kernel.ToHost && !sibling)): // kernel.ToHost has its own check
 		return unanswered
 	}
 	return harmless
@@ -282,8 +282,8 @@ func findingOf(p path, all []path) finding {
 // isVouchedFor reports whether the failure of path p may be intended. That requires a configured probe target that answers in the
 // same IP family as p. The answer proves that the host forwards device traffic in general, so a firewall may be blocking only p.
 func isVouchedFor(p path, all []path) bool {
-	return p.Kind != tun.ToInner && p.cause == "" &&
-		slices.ContainsFunc(all, func(q path) bool { return q.Kind == tun.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
+	return p.Kind != kernel.ToInner && p.cause == "" &&
+		slices.ContainsFunc(all, func(q path) bool { return q.Kind == kernel.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
 }
 
 // pathAssessment is the conclusion about the host from one round.
@@ -299,7 +299,7 @@ type pathAssessment struct {
 //
 // An unanswered path clears v.passing. It also clears v.vouches, but only if the host is confirmed to forward nothing.
 func assessPaths(all []path) (v pathAssessment) {
-	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isDown() })
+	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != kernel.ToInner && p.proven && !p.isDown() })
 	doubted, unfit := false, false
 	for _, p := range all {
 		switch findingOf(p, all) {
@@ -310,7 +310,7 @@ func assessPaths(all []path) (v pathAssessment) {
 		case unanswered:
 			// An unanswered neighbour alone does not clear v.passing. The neighbour may be a faulty gateway, which can evacuate its
 			// devices only if this gateway reports passing networks.
-			doubted, unfit = doubted || p.Kind != tun.ToNeighbour, unfit || !forwards
+			doubted, unfit = doubted || p.Kind != kernel.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
 				v.passing = append(v.passing, p.network)
@@ -333,9 +333,9 @@ func (p path) String() string {
 	switch {
 	case p.isLink():
 		return p.name
-	case p.Kind == tun.ToInner:
+	case p.Kind == kernel.ToInner:
 		return fmt.Sprintf("this gateway at %s", p.To)
-	case p.Kind == tun.ToRouter:
+	case p.Kind == kernel.ToRouter:
 		return fmt.Sprintf("router %s on %s", p.To, p.via)
 	case p.name != "":
 		return fmt.Sprintf("%s at %s on %s", p.name, p.To, p.via)
@@ -351,7 +351,7 @@ func (p path) problem() string {
 	switch {
 	case p.cause != "":
 		return text + ": " + p.cause
-	case p.Kind == tun.ToInner:
+	case p.Kind == kernel.ToInner:
 		return text + ": the host's firewall drops it on input or output"
 	case p.control:
 		return text + ", but the host's own ping does: the host's firewall or NAT drops forwarded packets"
@@ -394,7 +394,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	switch {
 	case p.isLink():
 		return c, false
-	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != tun.ToRouter && p.Kind != tun.ToHost)): // some hosts ignore large pings
+	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != kernel.ToRouter && p.Kind != kernel.ToHost)): // some hosts ignore large pings
 		c.Name, c.Text = mtuCheck, fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu)
 		c.Hint = "give all interfaces and switches of that link the same MTU"
 		return c, true
@@ -451,7 +451,7 @@ func checkLinks(all []path, mtu int) []api.Check {
 
 // checkUnprobed reports the host's subnets in which no address is known to answer pings. For these subnets, only the routes can
 // be examined.
-func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string) (checks []api.Check) {
+func checkUnprobed(all []path, subnets []kernel.Path, explain func(kernel.Path) string) (checks []api.Check) {
 	var names []string
 	for _, s := range subnets {
 		probed := func(p path) bool {

@@ -20,7 +20,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 const (
@@ -36,10 +36,10 @@ type PathEngine interface {
 	SetLinkMTU(id vpn.PartnerID, size int)
 }
 
-// PathKernel is the part of [tun.Kernel] that lists and explains paths through the host.
+// PathKernel is the part of [kernel.Dataplane] that lists and explains paths through the host.
 type PathKernel interface {
-	Paths(tun.PathQuery) ([]tun.Path, error)
-	Explain(tun.Path) string
+	Paths(kernel.PathQuery) ([]kernel.Path, error)
+	Explain(kernel.Path) string
 	Overruns() uint64
 }
 
@@ -52,7 +52,7 @@ type PathsConfig struct {
 	Log    *slog.Logger
 
 	// Kernel returns nil if the data plane is in userspace or known to be broken.
-	Kernel      func() (PathKernel, tun.Host)
+	Kernel      func() (PathKernel, kernel.Status)
 	HostChanged func() bool                                 // see [loop.Host.Changed]
 	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Probe]
 	Away        func(why string)                            // starts evacuating the devices; "" ends the evacuation
@@ -75,7 +75,7 @@ type Paths struct {
 
 	mu         sync.Mutex // guards the fields below, and serializes calls of cfg.Away
 	paths      []path     // replaced by the goroutine that holds p.turn, never modified
-	subnets    []tun.Path
+	subnets    []kernel.Path
 	peers      map[gateway.ID]witness // live peers only
 	addresses  map[gateway.ID][]byte  // addresses of those peers; see decodeAddresses
 	assessment pathAssessment         // of the last conclusive round
@@ -229,7 +229,7 @@ func (p *Paths) proberOf(to path) prober {
 	}
 	echo := func(ctx context.Context, size int) bool { return engine.EchoHost(ctx, to.From, to.To, size) }
 	pr := prober{echo: echo, full: mtu, smaller: []int{vpn.MinEchoSize}}
-	if to.Kind != tun.ToInner {
+	if to.Kind != kernel.ToInner {
 		pr.control = func(ctx context.Context) bool { return p.cfg.Ping(ctx, netip.AddrPortFrom(to.To, 0)) == nil }
 	}
 	return pr
@@ -262,7 +262,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 }
 
 // findPaths returns the paths to probe, with their previous state, and the subnets of the host.
-func (p *Paths) findPaths(kernel PathKernel, alive []gateway.ID, was []path) (paths []path, subnets []tun.Path, err error) {
+func (p *Paths) findPaths(plane PathKernel, alive []gateway.ID, was []path) (paths []path, subnets []kernel.Path, err error) {
 	gateways, err := p.cfg.Store.Gateways()
 	if err != nil {
 		return nil, nil, err
@@ -271,7 +271,7 @@ func (p *Paths) findPaths(kernel PathKernel, alive []gateway.ID, was []path) (pa
 	if own := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])
 	}
-	query, names := tun.PathQuery{Taken: p.isTaken}, map[netip.Addr]string{}
+	query, names := kernel.PathQuery{Taken: p.isTaken}, map[netip.Addr]string{}
 	for _, g := range gateways {
 		if g.Node == p.cfg.Self && g.Probe.IsValid() {
 			query.Hosts = append(query.Hosts, g.Probe.Addr())
@@ -283,7 +283,7 @@ func (p *Paths) findPaths(kernel PathKernel, alive []gateway.ID, was []path) (pa
 			}
 		}
 	}
-	if kernel == nil {
+	if plane == nil {
 		return inherit(paths, was), nil, nil
 	}
 	networks, err := p.cfg.Store.Networks()
@@ -297,12 +297,12 @@ func (p *Paths) findPaths(kernel PathKernel, alive []gateway.ID, was []path) (pa
 	}
 	configured := slices.Clone(query.Hosts)
 	query.Hosts = append(query.Hosts, remembered(was, query.Neighbours, time.Now())...)
-	found, err := kernel.Paths(query)
+	found, err := plane.Paths(query)
 	for _, f := range found {
-		if f.Kind == tun.ToSubnet {
+		if f.Kind == kernel.ToSubnet {
 			subnets = append(subnets, f)
 		} else {
-			isRemembered := f.Kind == tun.ToHost && !slices.Contains(configured, f.To)
+			isRemembered := f.Kind == kernel.ToHost && !slices.Contains(configured, f.To)
 			paths = append(paths, path{Path: f, name: names[f.To], isRemembered: isRemembered, listed: time.Now()})
 		}
 	}
@@ -481,13 +481,13 @@ const (
 // networkID is a checksum of a path's destination subnet, or of its destination address if that is not on-link.
 type networkID uint32
 
-func networkOf(p tun.Path) networkID {
+func networkOf(p kernel.Path) networkID {
 	b, _ := cmp.Or(p.Subnet, netip.PrefixFrom(p.To, p.To.BitLen())).MarshalBinary() // never fails
 	return networkID(crc32.ChecksumIEEE(b))
 }
 
-// encodeAddresses returns a report that has only the addresses. subnets are paths of kind [tun.ToSubnet].
-func encodeAddresses(subnets []tun.Path) pathReport {
+// encodeAddresses returns a report that has only the addresses. subnets are paths of kind [kernel.ToSubnet].
+func encodeAddresses(subnets []kernel.Path) pathReport {
 	r := pathReport{0}
 	for _, s := range subnets[:min(len(subnets), maxReportedAddresses)] {
 		r = append(append(r, byte(s.Own.BitLen()/8)), s.Own.AsSlice()...)

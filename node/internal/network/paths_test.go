@@ -18,7 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // fakeHost is a gateway whose host has the tunnel and a router.
@@ -27,14 +27,14 @@ type fakeHost struct {
 	drops, routerSilent, overloaded, away, hasLeft atomic.Bool // drops: forwarding is off on eth0
 	overruns, echoes                               atomic.Uint64
 
-	extra    atomic.Pointer[tun.Path]   // a third path
-	filtered atomic.Pointer[netip.Addr] // the firewall drops the pings of devices for this address
-	down     atomic.Pointer[string]     // an interface
-	host     atomic.Pointer[tun.Host]
+	extra    atomic.Pointer[kernel.Path] // a third path
+	filtered atomic.Pointer[netip.Addr]  // the firewall drops the pings of devices for this address
+	down     atomic.Pointer[string]      // an interface
+	host     atomic.Pointer[kernel.Status]
 	busy     atomic.Bool // the TUN drops other packets
 
-	neighbour atomic.Pointer[tun.Path]   // a fourth path
-	silent    atomic.Pointer[netip.Addr] // answers nobody
+	neighbour atomic.Pointer[kernel.Path] // a fourth path
+	silent    atomic.Pointer[netip.Addr]  // answers nobody
 }
 
 func (h *fakeHost) isSilent(a netip.Addr) bool {
@@ -61,7 +61,7 @@ func (*fakeHost) SetLinkMTU(vpn.PartnerID, int)                        {}
 // addRouter gives the host a second router, in a /24 or /120.
 func (h *fakeHost) addRouter(address, name string) {
 	to := netip.MustParseAddr(address)
-	h.extra.Store(&tun.Path{Kind: tun.ToRouter, To: to, Interface: name, Subnet: netip.PrefixFrom(to, to.BitLen()-8).Masked()})
+	h.extra.Store(&kernel.Path{Kind: kernel.ToRouter, To: to, Interface: name, Subnet: netip.PrefixFrom(to, to.BitLen()-8).Masked()})
 }
 
 // fakeKernel is the PathKernel of a fakeHost.
@@ -69,8 +69,8 @@ type fakeKernel struct{ *fakeHost }
 
 var fakeInner, fakeRouter = netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("192.0.2.254")
 
-func (k fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
-	all := []tun.Path{{Kind: tun.ToInner, To: fakeInner, Interface: "gatemesh0"}, {Kind: tun.ToRouter, To: fakeRouter, Interface: "eth0"}}
+func (k fakeKernel) Paths(kernel.PathQuery) ([]kernel.Path, error) {
+	all := []kernel.Path{{Kind: kernel.ToInner, To: fakeInner, Interface: "gatemesh0"}, {Kind: kernel.ToRouter, To: fakeRouter, Interface: "eth0"}}
 	if extra := k.extra.Load(); extra != nil {
 		all = append(all, *extra)
 	}
@@ -80,7 +80,7 @@ func (k fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
 	return all, nil
 }
 
-func (k fakeKernel) Explain(p tun.Path) string {
+func (k fakeKernel) Explain(p kernel.Path) string {
 	switch down := k.down.Load(); {
 	case down != nil && *down == p.Interface:
 		return p.Interface + " is down"
@@ -109,10 +109,10 @@ func (h *fakeHost) hasMissed() bool {
 
 func newFakeHost(store *cluster.Store, self gateway.ID) *fakeHost {
 	h := new(fakeHost)
-	h.host.Store(new(tun.Host))
+	h.host.Store(new(kernel.Status))
 	h.Paths = NewPaths(PathsConfig{
 		Self: self, Store: store, Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
-		Kernel: func() (PathKernel, tun.Host) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
+		Kernel: func() (PathKernel, kernel.Status) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
 		Away: func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) },
 		Ping: func(_ context.Context, to netip.AddrPort) error {
 			if h.routerSilent.Load() || h.isSilent(to.Addr()) {
@@ -228,7 +228,7 @@ func TestPaths(t *testing.T) {
 		a.addRouter("2001:db8::1", "eth0")
 		b.addRouter("2001:db8::1", "eth0")
 		a.filtered.Store(&a.extra.Load().To)
-		a.host.Store(&tun.Host{Blocking: []string{"six"}, Blocking6: []string{"six"}})
+		a.host.Store(&kernel.Status{Blocking: []string{"six"}, Blocking6: []string{"six"}})
 		time.Sleep(time.Minute)
 		a.want(t, api.Warn, "chain six", false)
 		a.filtered.Store(&fakeRouter)
@@ -237,7 +237,7 @@ func TestPaths(t *testing.T) {
 	})
 	withTwoHosts(t, "a chain drops all", func(t *testing.T, a, _ *fakeHost) {
 		a.filtered.Store(&fakeRouter)
-		a.host.Store(&tun.Host{Blocking: []string{"four"}, Blocking4: []string{"four"}})
+		a.host.Store(&kernel.Status{Blocking: []string{"four"}, Blocking4: []string{"four"}})
 		time.Sleep(2 * settled)
 		a.want(t, api.Fail, "chain four", true)
 	})
@@ -265,7 +265,7 @@ func TestPaths(t *testing.T) {
 		a.addRouter("10.0.1.1", "eth1")
 		b.addRouter("10.0.1.1", "eth1")
 		addressOfA := netip.MustParseAddr("2001:db8::a")
-		b.neighbour.Store(&tun.Path{Kind: tun.ToNeighbour, To: addressOfA, Interface: "eth1"})
+		b.neighbour.Store(&kernel.Path{Kind: kernel.ToNeighbour, To: addressOfA, Interface: "eth1"})
 		time.Sleep(settled)
 		a.down.Store(new("eth1"))
 		b.silent.Store(&addressOfA)
@@ -327,11 +327,11 @@ func TestPaths(t *testing.T) {
 		a.addRouter("10.0.1.1", "eth1")
 		time.Sleep(settled)
 		lan := *a.extra.Load()
-		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "eth0"}) // where a stranger would answer
+		a.extra.Store(&kernel.Path{Kind: kernel.ToHost, To: lan.To, Interface: "eth0"}) // where a stranger would answer
 		a.down.Store(new("eth1"))
 		time.Sleep(settled)
 		a.want(t, api.Warn, "eth1 is down", false)
-		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "bond0", Subnet: lan.Subnet})
+		a.extra.Store(&kernel.Path{Kind: kernel.ToHost, To: lan.To, Interface: "bond0", Subnet: lan.Subnet})
 		time.Sleep(settled)
 		a.want(t, api.OK, "10.0.1.1 on bond0", false)
 	})
@@ -341,7 +341,7 @@ func TestPaths(t *testing.T) {
 		h.drops.Store(true)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		h.cfg.Kernel = func() (PathKernel, tun.Host) { cancel(); return nil, tun.Host{} }
+		h.cfg.Kernel = func() (PathKernel, kernel.Status) { cancel(); return nil, kernel.Status{} }
 		h.Probe(ctx)
 		if h.Probe(t.Context()); len(h.Check()) > 0 {
 			t.Errorf("without a kernel: %v", h.Check())
@@ -350,11 +350,11 @@ func TestPaths(t *testing.T) {
 }
 
 func TestSubnetBehindAPolicyRouteIsProbed(t *testing.T) {
-	subnet := tun.Path{Kind: tun.ToSubnet, To: netip.MustParseAddr("10.0.1.1"), Interface: "eth1", Subnet: netip.MustParsePrefix("10.0.1.0/24")}
-	neighbour := path{Path: tun.Path{Kind: tun.ToNeighbour, To: netip.MustParseAddr("10.0.1.7"), Interface: "eth2"}}
+	subnet := kernel.Path{Kind: kernel.ToSubnet, To: netip.MustParseAddr("10.0.1.1"), Interface: "eth1", Subnet: netip.MustParsePrefix("10.0.1.0/24")}
+	neighbour := path{Path: kernel.Path{Kind: kernel.ToNeighbour, To: netip.MustParseAddr("10.0.1.7"), Interface: "eth2"}}
 	for size, want := range map[int]int{1420: 0, 0: 1} {
 		all := []path{neighbour.after(sample{size: size}, 1420, time.Time{})}
-		if c := checkUnprobed(all, []tun.Path{subnet}, func(tun.Path) string { return "routed to eth2" }); len(c) != want {
+		if c := checkUnprobed(all, []kernel.Path{subnet}, func(kernel.Path) string { return "routed to eth2" }); len(c) != want {
 			t.Errorf("after a reply of %d bytes: %v", size, c)
 		}
 	}
@@ -388,7 +388,7 @@ func TestLateReplyCounts(t *testing.T) {
 
 func FuzzPathReport(f *testing.F) {
 	own := []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}
-	r := encodeAddresses([]tun.Path{{Own: own[0]}, {Own: own[1]}}).with([]networkID{7}, uplinkHistory{state: api.ProbeAnswered}, time.Now())
+	r := encodeAddresses([]kernel.Path{{Own: own[0]}, {Own: own[1]}}).with([]networkID{7}, uplinkHistory{state: api.ProbeAnswered}, time.Now())
 	addresses, passing, history := r.split()
 	if _, w := decodeUplink(history, time.Now()); !slices.Equal(decodeAddresses(addresses), own) ||
 		!slices.Equal(passing, []networkID{7}) || w.state != api.ProbeAnswered {

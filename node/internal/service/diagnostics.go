@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // OwnDiagnostics holds the diagnostics inputs that come from neither the store nor the running components.
@@ -154,11 +154,11 @@ func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
 }
 
 func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {
-	var h tun.Host
+	var h kernel.Status
 	if r := s.running.Load(); r != nil {
 		h, _ = r.Host()
 	}
-	return diagnostics.Text(tun.Describe(h)), nil
+	return diagnostics.Text(kernel.Describe(h)), nil
 }
 
 // knownWords returns the secrets and names to redact from this gateway's diagnostics.

@@ -19,6 +19,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
+	"gatemesh/vpn/kernel"
+	"gatemesh/vpn/netstack"
 	"gatemesh/vpn/tun"
 )
 
@@ -275,31 +277,31 @@ func multicastInterfaces() (up []net.Interface) {
 
 // CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If kernel is true, it checks
 // for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
-func CheckHost(kernel, openFirewall bool) []api.Check {
+func CheckHost(plane, openFirewall bool) []api.Check {
 	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
-	if !kernel {
-		return append(all, checkUserspace(tun.CheckEcho()))
+	if !plane {
+		return append(all, checkUserspace(netstack.CheckEcho()))
 	}
 	all = append(all, api.Check{Name: "forwarding", Result: api.OK, Text: "will be switched on by the gateway"})
 	if openFirewall {
 		return append(all, api.Check{Name: "firewall", Result: api.OK, Text: "will be opened by the gateway"})
 	}
-	h := tun.Host{Interface: fmt.Sprintf(tun.DefaultName, 0)}
+	h := kernel.Status{Interface: fmt.Sprintf(kernel.DefaultName, 0)}
 	anyPool := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("fd00::/8")}
-	h.Blocking, h.FirewallErr = tun.BlockingChains(h.Interface, anyPool)
+	h.Blocking, h.FirewallErr = kernel.BlockingChains(h.Interface, anyPool)
 	return append(all, CheckFirewall(h))
 }
 
 func hostChecks(r *Running) []api.Check {
-	h, kernel := r.Host()
-	if !kernel {
+	h, plane := r.Host()
+	if !plane {
 		return []api.Check{checkUserspace(r.CheckEcho())}
 	}
 	all := []api.Check{CheckForwarding(h)}
 	if c := CheckFirewall(h); c.Result != api.OK { // report only problems; it takes a probe to confirm success
 		all = append(all, c)
 	}
-	return append(all, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
+	return append(all, checkFlows(h.Interface, kernel.DroppedFlows(h.Interface))...)
 }
 
 // checkFlows warns if devices have reached their limit of tracked flows.
@@ -315,7 +317,7 @@ func checkFlows(name string, dropped uint64) []api.Check {
 }
 
 // checkBypass warns if the host has refused the policy routing for the WireGuard port.
-func checkBypass(h tun.Host) []api.Check {
+func checkBypass(h kernel.Status) []api.Check {
 	if h.BypassErr == nil {
 		return nil
 	}
@@ -326,18 +328,18 @@ func checkBypass(h tun.Host) []api.Check {
 	}}
 }
 
-// checkUserspace reports which protocols the userspace data plane carries. echo is the result of tun.CheckEcho.
+// checkUserspace reports which protocols the userspace data plane carries. echo is the result of netstack.CheckEcho.
 func checkUserspace(echo error) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane carries TCP, UDP and ping itself"}
 	if echo != nil {
-		c.Result, c.Hint = api.Warn, tun.EchoHint
+		c.Result, c.Hint = api.Warn, netstack.EchoHint
 		c.Text = "the userspace data plane carries TCP and UDP, but no ping: " + echo.Error()
 	}
 	return c
 }
 
 // CheckForwarding reports whether the host forwards device traffic. Missing IPv6 is not a failure.
-func CheckForwarding(h tun.Host) api.Check {
+func CheckForwarding(h kernel.Status) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "switched on for IPv4 and IPv6"}
 	switch {
 	case h.Fault != nil:
@@ -356,7 +358,7 @@ func CheckForwarding(h tun.Host) api.Check {
 }
 
 // CheckFirewall reports whether the host's firewall passes device traffic, with a hint on how to open it.
-func CheckFirewall(h tun.Host) api.Check {
+func CheckFirewall(h kernel.Status) api.Check {
 	c := api.Check{Name: "firewall", Result: api.OK, Text: "no nftables chain blocks devices"}
 	if len(h.Blocking) == 0 {
 		if h.FirewallErr != nil {

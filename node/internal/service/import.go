@@ -14,7 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // Import implements [api.ImportServer].
@@ -214,7 +214,7 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
 	}
-	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, tun.LinkAround)
+	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, kernel.LinkAround)
 	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
 		plan.Capacity = (n/step + 1) * step
 	}
@@ -363,8 +363,8 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 	return all, nil
 }
 
-// linkFunc is the type of [tun.LinkAround].
-type linkFunc func(netip.Prefix) (tun.Link, error)
+// linkFunc is the type of [kernel.LinkAround].
+type linkFunc func(netip.Prefix) (kernel.Link, error)
 
 // routedByServer returns the imported prefixes that should be exempt from NAT. A prefix qualifies if the server evidently routed
 // it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded, which works in any
@@ -392,8 +392,8 @@ func (s *Service) checkNoNAT(r *Running) []api.Check {
 	if err = cmp.Or(err, err2); err != nil {
 		return []api.Check{{Name: "routes", Result: api.Fail, Text: err.Error()}}
 	}
-	_, kernel := r.Host()
-	return evaluateNoNAT(own, pool.All(), kernel, tun.LinkAround)
+	_, plane := r.Host()
+	return evaluateNoNAT(own, pool.All(), plane, kernel.LinkAround)
 }
 
 // evaluateNoNAT implements checkNoNAT for a gateway with exempt prefixes. kernel is true if it has a TUN interface.

@@ -8,19 +8,19 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // testLinks is a host with proxy ARP on eth1, and none on eth2.
-func testLinks(p netip.Prefix) (tun.Link, error) {
-	for network, link := range map[string]tun.Link{
+func testLinks(p netip.Prefix) (kernel.Link, error) {
+	for network, link := range map[string]kernel.Link{
 		"192.168.7.0/24": {Name: "eth1", ProxyARP: true}, "192.168.8.0/24": {Name: "eth2"}, "2001:db8:7::/64": {Name: "eth1"},
 	} {
 		if netip.MustParsePrefix(network).Contains(p.Addr()) {
 			return link, nil
 		}
 	}
-	return tun.Link{}, nil
+	return kernel.Link{}, nil
 }
 
 func TestRoutedByServer(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // ListNetworks implements [api.ListNetworks].
@@ -289,7 +289,7 @@ func (s *Service) checkNetworkConflicts() (all []api.Check) {
 }
 
 // checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
-func checkStateful(h tun.Host) []api.Check {
+func checkStateful(h kernel.Status) []api.Check {
 	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
 		return nil
 	}

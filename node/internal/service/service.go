@@ -31,7 +31,7 @@ import (
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/kernel"
 )
 
 // Config holds the dependencies that a Service has from the start. All fields but Network are required.
@@ -74,9 +74,9 @@ type Config struct {
 // Running holds the components that exist only after the gateway has joined a cluster.
 type Running struct {
 	Cluster     membership.Cluster
-	Dataplane   string                  // the data plane in use
-	Host        func() (tun.Host, bool) // returns false if the data plane is not TUN
-	CheckEcho   func() error            // returns an error if the userspace data plane cannot carry ping
+	Dataplane   string                       // the data plane in use
+	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
+	CheckEcho   func() error                 // returns an error if the userspace data plane cannot carry ping
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor

@@ -34,7 +34,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/netstack"
 )
 
 // Engine carries the packets of devices, as [vpn.Gateway] does.
@@ -312,16 +312,16 @@ const (
 
 // limits divides the forwarding resources among query sources.
 type limits struct {
-	waiting *tun.Quota // limits the queries waiting to be forwarded
-	sockets *tun.Quota // limits the distinct questions in flight
-	retries *tun.Quota // used instead of the sockets quota if all resolvers for a question are dead
+	waiting *netstack.Quota // limits the queries waiting to be forwarded
+	sockets *netstack.Quota // limits the distinct questions in flight
+	retries *netstack.Quota // used instead of the sockets quota if all resolvers for a question are dead
 }
 
 func newLimits(branchOf func(netip.Addr) string) limits {
 	return limits{
-		waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
-		sockets: tun.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
-		retries: tun.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
+		waiting: netstack.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
+		sockets: netstack.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
+		retries: netstack.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
 	}
 }
 

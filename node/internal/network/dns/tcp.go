@@ -22,7 +22,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 
 	"gatemesh/internal/loop"
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/netstack"
 )
 
 // Limits of TCP, for each of the two servers. RFC 7766, section 6.2.
@@ -44,7 +44,7 @@ func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	context.AfterFunc(ctx, func() { l.Close() })
-	conns := tun.NewQuota(maxConns, maxConnsOfEach, branchOf)
+	conns := netstack.NewQuota(maxConns, maxConnsOfEach, branchOf)
 	for ctx.Err() == nil {
 		c, err := l.Accept()
 		if err != nil {

@@ -1,0 +1,387 @@
+package kernel
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/vpn/conntrack"
+)
+
+// deviceNet is a routerNet with a device that outlives the gateway's process. The servers are in lan, and far is the uplink.
+//
+//	device: d0 ─ helper ─ gatemesh0: gw ─ lan
+//	                                  └── far (default route)
+type deviceNet struct {
+	*routerNet
+	device string
+	tun    *os.File // d0
+	order  tunOrder // opens the gateway
+}
+
+func newDeviceNet(t *testing.T, forwards bool) *deviceNet {
+	n := &deviceNet{routerNet: newRouterNet(t, "g1"), order: gatewayOrder(t, 1)}
+	n.device, n.order.Relay = n.gw+"-device", true
+	n.run("ip", "netns", "add", n.device)
+	t.Cleanup(func() { n.run("ip", "netns", "del", n.device) })
+	n.tun = n.addTUN(n.device, "d0", "10.101.7.9/16", "fd00:1::9/64")
+	n.ip([]string{"-n", n.device}, "route add 192.0.2.0/24 dev d0", "route add 2001:db8::/64 dev d0")
+	n.ip([]string{"-n", n.gw}, "route add default via 10.99.0.5", "route add default via fd99::5")
+	if forwards {
+		n.in("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+	}
+	n.count(n.far, "ip daddr 10.101.0.0/16", "ip6 daddr fd00:1::/64")
+	n.count(n.lan, "tcp flags rst")
+	return n
+}
+
+func (n *testNet) addTUN(ns, name, address4, address6 string) *os.File {
+	n.t.Helper()
+	link := &netlink.Tuntap{
+		LinkAttrs: netlink.LinkAttrs{Name: name}, Mode: netlink.TUNTAP_MODE_TUN, Flags: netlink.TUNTAP_NO_PI, Queues: 1, NonPersist: true,
+	}
+	n.within(ns, func() error { return netlink.LinkAdd(link) })
+	n.t.Cleanup(func() { link.Fds[0].Close() })
+	n.ip([]string{"-n", ns}, "link set "+name+" mtu 1420 up", "address add "+address4+" dev "+name, "address add "+address6+" dev "+name+" nodad")
+	return link.Fds[0]
+}
+
+// count adds counters for the packets that arrive in a namespace. See counted.
+func (n *testNet) count(ns string, matches ...string) {
+	n.t.Helper()
+	n.run("ip", "netns", "exec", ns, "nft",
+		"table inet count { chain c { type filter hook prerouting priority raw; "+strings.Join(matches, " counter; ")+" counter; }; }")
+}
+
+// awaitCounted waits until no counter of a namespace is zero.
+func (n *testNet) awaitCounted(ns string) {
+	n.t.Helper()
+	for deadline := time.Now().Add(30 * time.Second); slices.Contains(strings.Fields(n.counted(ns)), "0"); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			n.t.Fatalf("packets do not arrive: the counters are %s", n.counted(ns))
+		}
+	}
+}
+
+func (n *deviceNet) start() *tunProcess {
+	n.t.Helper()
+	gw := startHelperWithFiles(n.t, n.gw, []*os.File{n.tun})
+	gw.must(n.order)
+	return gw
+}
+
+// endings are the ways in which a gateway's process ends.
+var endings = map[string]func(*tunProcess){
+	"closed": func(gw *tunProcess) { gw.must(tunOrder{Do: "close", ID: "1"}) },
+	"killed": (*tunProcess).kill,
+}
+
+func (n *deviceNet) expectNoLeakOrReset() {
+	n.t.Helper()
+	if got := n.counted(n.far); got != "0 0" {
+		n.t.Errorf("IPv4 and IPv6 packets for the device on the uplink: %s", got)
+	}
+	if got := n.counted(n.lan); got != "0" {
+		n.t.Errorf("the server got %s resets", got)
+	}
+}
+
+// connection is both ends of a TCP connection or a UDP flow.
+type connection struct{ device, server net.Conn }
+
+// udpServer is the server's end of a UDP flow.
+type udpServer struct {
+	*net.UDPConn
+	peer net.Addr
+}
+
+func (s udpServer) Write(b []byte) (int, error) { return s.WriteTo(b, s.peer) }
+func (s udpServer) RemoteAddr() net.Addr        { return s.peer }
+
+// connect opens a TCP connection and a UDP flow for each IP version. The server has not sent any data yet.
+func (n *deviceNet) connect() (all []connection) {
+	n.t.Helper()
+	for _, at := range []endpoint{n.near4, n.near6} {
+		var l net.Listener
+		var tcp, udp connection
+		n.within(n.lan, func() (err error) { l, err = net.Listen("tcp", net.JoinHostPort(at.addr, "0")); return err })
+		n.within(n.device, func() (err error) {
+			defer l.Close()
+			if tcp.device, err = net.DialTimeout("tcp", l.Addr().String(), 30*time.Second); err == nil {
+				tcp.server, err = l.Accept()
+			}
+			return err
+		})
+		server := udpServer{UDPConn: n.listen(at)}
+		n.within(n.device, func() (err error) {
+			if udp.device, err = net.Dial("udp", server.LocalAddr().String()); err == nil {
+				_, _ = udp.device.Write([]byte("?")) // an error shows as a loss
+				_ = server.SetReadDeadline(time.Now().Add(30 * time.Second))
+				_, server.peer, err = server.ReadFrom(make([]byte, 1))
+			}
+			return err
+		})
+		udp.server = server
+		n.t.Cleanup(func() { tcp.device.Close(); tcp.server.Close(); udp.device.Close() })
+		all = append(all, tcp, udp)
+	}
+	return all
+}
+
+// carry sends one message, and waits for it. Whatever was sent before must be a single dot.
+func carry(t *testing.T, from, to net.Conn) {
+	t.Helper()
+	_, err := from.Write([]byte("!"))
+	_ = to.SetReadDeadline(time.Now().Add(30 * time.Second))
+	for b := []byte("."); err == nil && b[0] == '.'; {
+		_, err = to.Read(b)
+	}
+	if err != nil {
+		t.Fatalf("%s from %s to %s: %v", from.LocalAddr().Network(), from.LocalAddr(), to.LocalAddr(), err)
+	}
+}
+
+// pushWhileAway lets the server send on each connection, and waits until the packets have reached the gateway's host.
+func (n *deviceNet) pushWhileAway(all []connection) {
+	n.t.Helper()
+	var matches []string
+	for _, c := range all {
+		local := netip.MustParseAddrPort(c.server.LocalAddr().String())
+		matches = append(matches, fmt.Sprintf("%s sport %d", c.server.LocalAddr().Network(), local.Port()))
+	}
+	n.count(n.gw, matches...)
+	for _, c := range all {
+		if _, err := c.server.Write([]byte(".")); err != nil {
+			n.t.Fatal(err)
+		}
+	}
+	n.awaitCounted(n.gw)
+	n.in("nft", "delete", "table", "inet", "count")
+}
+
+func TestConnectionsSurviveRestart(t *testing.T) {
+	for name, end := range endings {
+		for _, forwards := range testenv.Size([]bool{true}, []bool{true, false}) {
+			t.Run(fmt.Sprintf("%s, host forwards %v", name, forwards), func(t *testing.T) {
+				n := newDeviceNet(t, forwards)
+				gw := n.start()
+				all := n.connect()
+				end(gw)
+				n.pushWhileAway(all)
+				n.start()
+				for _, c := range all { // the server first, because a device's packet could create the same mapping again
+					carry(t, c.server, c.device)
+					carry(t, c.device, c.server)
+				}
+				n.expectNoLeakOrReset()
+				if got := n.in("nft", "list", "tables"); got != "table inet gatemesh0" {
+					t.Errorf("tables after the restart: %q", got)
+				}
+			})
+		}
+	}
+}
+
+// What stays in the kernel does not hinder a plain WireGuard server with the same pool.
+func TestAnotherTunnelTakesOver(t *testing.T) {
+	for name, end := range endings {
+		t.Run(name, func(t *testing.T) {
+			n := newDeviceNet(t, true)
+			gw := n.start()
+			old := n.connect()
+			end(gw)
+			// With equal priorities, either NAT chain may be the first to see a flow.
+			n.in("nft", `table inet theirs { chain c { type nat hook postrouting priority srcnat + 1; oifname "g0" masquerade; }; }`)
+			wg := n.addTUN(n.gw, "wg0", "10.101.0.1/16", "fd00:1::1/64")
+			go io.Copy(struct{ io.Writer }{wg}, struct{ io.Reader }{n.tun}) // one packet at a time, until the files are closed
+			go io.Copy(struct{ io.Writer }{n.tun}, struct{ io.Reader }{wg})
+			for _, c := range n.connect() { // a UDP flow shows the loss of its first reply
+				carry(t, c.server, c.device)
+			}
+			for _, c := range old {
+				carry(t, c.device, c.server)
+				carry(t, c.server, c.device)
+			}
+			n.expectNoLeakOrReset()
+		})
+	}
+}
+
+func (n *deviceNet) hasTranslated() (found bool) {
+	n.t.Helper()
+	n.within(n.gw, func() (err error) { found, err = conntrack.Table{}.HasTranslated(); return err })
+	return found
+}
+
+func TestClean(t *testing.T) {
+	for name, end := range endings {
+		t.Run(name, func(t *testing.T) {
+			n := newDeviceNet(t, false)
+			before, clean := n.state(), tunOrder{Do: "clean", Config: n.order.Config}
+			gw, cleaner := n.start(), startHelper(t, n.gw)
+			all, running := n.connect(), n.in("nft", "-s", "list", "chains")
+			cleaner.must(clean)
+			n.expectForwarding("after Clean beside a running gateway", "1", "1")
+			if got := n.in("nft", "-s", "list", "chains"); got != running {
+				t.Errorf("Clean has changed the table of a running gateway to:\n%s", got)
+			}
+			for _, c := range all {
+				carry(t, c.server, c.device)
+			}
+
+			end(gw)
+			if n.in("nft", "list", "tables") == "" || !n.hasTranslated() {
+				t.Fatal("the gateway has left nothing to clean")
+			}
+			cleaner.must(clean)
+			n.expectState("after Clean", before)
+			expectNoRecord(t, n.order)
+			if n.hasTranslated() {
+				t.Error("Clean has left translated connections")
+			}
+			if cleaner.must(clean); cleaner.stderr.String() != "" {
+				t.Errorf("Clean has logged %s", cleaner.stderr)
+			}
+		})
+	}
+}
+
+func TestCleanWithoutRecord(t *testing.T) {
+	n := newRouterNet(t, "g1")
+	gw, cleaner := startHelper(t, n.gw), startHelper(t, n.gw)
+	gw.must(gatewayOrder(t, 1))
+	gw.kill()
+	cleaner.must(tunOrder{Do: "clean", Config: Config{StateDir: t.TempDir()}})
+	n.closed("after Clean with another directory")
+	cleaner.kill() // waits for the log
+	if !strings.Contains(cleaner.stderr.String(), "table=gatemesh0") {
+		t.Errorf("no warning of the table that stays: %s", cleaner.stderr)
+	}
+}
+
+// The table that one gateway has left goes with the host's last gateway, if the connections have ended by then.
+func TestNothingStaysWithoutConnections(t *testing.T) {
+	n := newDeviceNet(t, false)
+	before := n.state()
+	gw, other := n.start(), startHelper(t, n.gw)
+	other.must(gatewayOrder(t, 2))
+	n.connect()
+	endings["closed"](gw)
+	if got := n.in("nft", "list", "tables"); !strings.Contains(got, connectionsTable.table) {
+		t.Fatalf("tables: %q", got)
+	}
+	n.within(n.gw, func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) })
+	other.must(tunOrder{Do: "close", ID: "2"})
+	n.expectState("after the last Close", before)
+}
+
+// newNATAddressNet starts a gateway that holds a NAT address for each IP version.
+func newNATAddressNet(t *testing.T) (*deviceNet, *tunProcess, []netip.Addr) {
+	n := newDeviceNet(t, false)
+	to := mustPrefixes("192.0.2.0/24 2001:db8::/64")
+	addresses := []netip.Addr{netip.MustParseAddr("192.0.2.250"), netip.MustParseAddr("2001:db8::250")}
+	for _, a := range addresses {
+		n.order.Config.Networks.NATAddresses = append(n.order.Config.Networks.NATAddresses, NATAddress{a, to})
+	}
+	n.order.Config.Port = 51820
+	n.changeNATAddresses("add")
+	return n, n.start(), addresses
+}
+
+func (n *deviceNet) changeNATAddresses(verb string) {
+	n.t.Helper()
+	n.ip([]string{"-n", n.gw}, "address "+verb+" 192.0.2.250/32 dev g0", "address "+verb+" 2001:db8::250/128 dev g0 nodad preferred_lft 0")
+}
+
+func TestNATAddress(t *testing.T) {
+	n, gw, addresses := newNATAddressNet(t)
+	n.in("nft", "table inet router { chain out { type nat hook postrouting priority srcnat; masquerade; }; }")
+	all := n.connect()
+	for _, c := range all {
+		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); !slices.Contains(addresses, from.Addr()) || from.Port() < conntrack.FirstPort {
+			t.Errorf("the server sees %s", from)
+		}
+	}
+	n.changeNATAddresses("delete") // the mappings stay
+	n.changeNATAddresses("add")
+	for _, c := range all {
+		carry(t, c.server, c.device)
+		carry(t, c.device, c.server)
+	}
+
+	elsewhere := mustPrefixes("192.0.2.128/25 2001:db8:1::/64")
+	gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{
+		NATAddresses: []NATAddress{{addresses[0], elsewhere}, {addresses[1], elsewhere}},
+	}}})
+	for _, c := range n.connect() {
+		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); slices.Contains(addresses, from.Addr()) {
+			t.Errorf("a server outside the network sees %s", from)
+		}
+	}
+}
+
+// Packets whose mapping has not been copied yet get no answer and leave no entry. Services at the NAT address still work.
+func TestNATAddressWithoutMapping(t *testing.T) {
+	n, _, addresses := newNATAddressNet(t)
+	for i, server := range []endpoint{n.near4, n.near6} {
+		at := func(port uint16) netip.AddrPort { return netip.AddrPortFrom(addresses[i], port) }
+		const mapped = 40000
+		sender := n.listen(server)
+		reaches := func(port uint16, tries int) bool {
+			var c *net.UDPConn
+			n.within(n.gw, func() (err error) { c, err = net.ListenUDP("udp", &net.UDPAddr{Port: int(port)}); return err })
+			defer c.Close()
+			return source(sender, c, net.UDPAddrFromAddrPort(at(port)), tries) != ""
+		}
+		if !reaches(53, manyTries) || !reaches(n.order.Config.Port, manyTries) || reaches(mapped, 2) {
+			t.Errorf("%s must accept datagrams for low ports and for the devices' port, and no others", addresses[i])
+		}
+		n.within(n.lan, func() error { return sendACK(netip.MustParseAddr(server.addr), at(mapped)) })
+
+		var l net.Listener
+		n.within(n.gw, func() (err error) { l, err = net.Listen("tcp", fmt.Sprint(":", mapped+1)); return err })
+		go serveAll(l, serveEcho)
+		n.within(n.lan, func() error {
+			defer l.Close()
+			c, err := net.DialTimeout("tcp", at(mapped+1).String(), 30*time.Second)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			return echo(c)
+		})
+		n.within(n.gw, func() error {
+			flows, err := netlink.ConntrackTableList(netlink.ConntrackTable, unix.AF_UNSPEC)
+			if i := slices.IndexFunc(flows, func(f *netlink.ConntrackFlow) bool { return f.Forward.DstPort == mapped }); i >= 0 {
+				t.Errorf("an entry has taken the port: %s", flows[i])
+			}
+			return err
+		})
+	}
+	n.expectNoLeakOrReset()
+}
+
+// sendACK sends a segment from the middle of a connection.
+func sendACK(from netip.Addr, to netip.AddrPort) error {
+	segment := make(header.TCP, header.TCPMinimumSize)
+	segment.Encode(&header.TCPFields{SrcPort: 443, DstPort: to.Port(), SeqNum: 1, AckNum: 1, DataOffset: header.TCPMinimumSize, Flags: header.TCPFlagAck})
+	rawPacket(from, to.Addr(), unix.IPPROTO_TCP, segment, header.TCPChecksumOffset) // sets the checksum
+	c, err := net.DialIP("ip:6", &net.IPAddr{IP: from.AsSlice()}, &net.IPAddr{IP: to.Addr().AsSlice()})
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	_, err = c.Write(segment)
+	return err
+}

@@ -1,0 +1,259 @@
+package kernel
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/google/nftables/xt"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a pool if it
+// drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may accept some of these
+// connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees iptables-nft but not
+// iptables-legacy. It needs CAP_NET_ADMIN.
+func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
+	return blockingChains(name, pools, false)
+}
+
+func blockingChains(name string, pools []netip.Prefix, routed bool) (chains []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	tunnel, forward := portOf(name), s.forwardChains()
+	for _, pool := range pools {
+		ways, err := uplinks(pool.Addr().Is4(), name)
+		if err != nil {
+			return nil, err
+		}
+		for _, c := range forward {
+			passes := func(uplink port) bool {
+				p := probe{devices: pool, tunnel: tunnel, uplink: uplink, protocol: unix.IPPROTO_TCP, routed: routed}
+				there, _ := s.drops(c, p, false)
+				p.reply = true
+				back, _ := s.drops(c, p, false)
+				return !there && !back
+			}
+			if len(ways) > 0 && !slices.ContainsFunc(ways, passes) && !slices.Contains(chains, chainName(c)) {
+				chains = append(chains, chainName(c))
+			}
+		}
+	}
+	if s.err != nil {
+		return nil, s.err
+	}
+	return chains, nil
+}
+
+func portOf(name string) port {
+	if link, err := netlink.LinkByName(name); err == nil {
+		return port{name, link.Attrs().Index}
+	}
+	return port{name: name}
+}
+
+// guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like accept
+// packets to these bridges even if the firewall is otherwise closed.
+var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr|lx[cd]br|incusbr)`)
+
+// uplinks returns the interfaces by which packets from the tunnel may leave the host, for IPv4 or IPv6.
+func uplinks(v4 bool, tunnel string) (ways []port, err error) {
+	names, err := linkNames()
+	if err != nil {
+		return nil, err
+	}
+	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, fmt.Errorf("list addresses: %w", err)
+	}
+	for _, a := range addresses {
+		p := port{names[a.LinkIndex], a.LinkIndex}
+		if (a.IP.To4() != nil) == v4 && a.IP.IsGlobalUnicast() && p.name != tunnel && p.name != "lo" &&
+			!guestBridge.MatchString(p.name) && !slices.Contains(ways, p) {
+			ways = append(ways, p)
+		}
+	}
+	return ways, nil
+}
+
+// ensureFirewall implements Config.OpenFirewall. Failing to open the firewall does not fail the setup; the error is stored in
+// t.notOpened.
+func (t *Dataplane) ensureFirewall(c Config) (changed bool, _ error) {
+	if c.OpenFirewall {
+		changed, t.notOpened = openFirewall(c)
+	}
+	return changed, nil
+}
+
+// openFirewall adds accept rules for packets from the tunnel, and their replies, to each chain that would drop them. A separate
+// table would not work, because any chain can drop a packet that another chain has accepted.
+func openFirewall(cfg Config) (changed bool, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return false, err
+	}
+	defer s.close()
+	tracked, untracked := cfg.sources()
+	ways := directions(portOf(cfg.Name))
+	for _, c := range s.forwardChains() {
+		for _, p := range ways {
+			pools := tracked
+			if p.routed {
+				pools = untracked
+			}
+			opened, failure := s.openChain(c, p, pools)
+			changed, err = changed || (opened && failure == nil), cmp.Or(err, failure)
+		}
+	}
+	return changed, cmp.Or(err, s.err)
+}
+
+// directions returns a probe for each rule that openFirewall may add to a chain.
+func directions(tunnel port) []probe {
+	return []probe{
+		{tunnel: tunnel},
+		{tunnel: tunnel, reply: true},
+		{tunnel: tunnel, routed: true},
+		{tunnel: tunnel, reply: true, routed: true},
+	}
+}
+
+// openChain ensures that base chain c has the accept rule for p's direction if any pool needs the rule, and removes the rule
+// otherwise. The rule is placed after specific drop rules and before the catch-all drop. openChain reports whether the chain was
+// blocking the traffic.
+//
+// Chains that c jumps to are never changed. Such a chain may also be used for input traffic, or by rules that drop packets on
+// purpose, and an accept rule there would let those packets through too.
+func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
+	rules, comment := s.rules(c.Table, c.Name), p.comment()
+	end, closedAt := 0, map[int][]probe{} // the accept rule covers all pools, so it must come after each pool's own rules
+	for _, p.devices = range pools {
+		if all, at := s.drops(c, p, true); all {
+			end, closedAt[at] = max(end, at), append(closedAt[at], p)
+		} else {
+			end = max(end, min(at+1, len(rules)))
+		}
+	}
+	closed := closedAt[end]
+	forbids := func(r *nftables.Rule) bool {
+		return slices.ContainsFunc(closed, func(p probe) bool { return s.mayDrop(r, p) })
+	}
+	own := slices.IndexFunc(rules[:end], func(r *nftables.Rule) bool { return hasComment(r, comment) })
+	switch {
+	case s.err != nil:
+		return false, s.err
+	case len(closed) == 0:
+		return false, s.remove(c, comment)
+	case own >= 0 && !slices.ContainsFunc(rules[own:end], forbids):
+		return false, nil
+	case end < len(rules):
+		return own < 0, s.accept(c, p, rules[end].Handle)
+	}
+	return own < 0, s.accept(c, p, 0)
+}
+
+// closeFirewall removes the rules of openFirewall.
+func closeFirewall(name string) error {
+	s, err := openRuleset()
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	for _, c := range s.forwardChains() {
+		for _, p := range directions(port{name: name}) {
+			err = cmp.Or(err, s.remove(c, p.comment()))
+		}
+	}
+	return cmp.Or(err, s.err)
+}
+
+// comment returns the comment of the accept rule for p's direction.
+func (p probe) comment() string {
+	switch {
+	case p.routed && p.reply:
+		return "gatemesh: routed to " + p.tunnel.name
+	case p.routed:
+		return "gatemesh: routed from " + p.tunnel.name
+	case p.reply:
+		return "gatemesh: replies to " + p.tunnel.name
+	}
+	return "gatemesh: from " + p.tunnel.name
+}
+
+// accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of which it is
+// inserted. A handle of 0 appends the rule.
+func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
+	name, comment := p.tunnel.name, p.comment()
+	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
+		return err
+	}
+	key, state := expr.MetaKeyIIFNAME, []expr.Any(nil)
+	if p.reply {
+		key = expr.MetaKeyOIFNAME
+	}
+	if p.reply || p.routed {
+		state = inState(c, p)
+	}
+	r := &nftables.Rule{Table: c.Table, Chain: c, Position: before, UserData: commentData(comment), Exprs: slices.Concat(
+		[]expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Register: 1, Data: append([]byte(name), 0)}},
+		state,
+		[]expr.Any{&expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept}},
+	)}
+	if before == 0 {
+		s.conn.AddRule(r)
+	} else {
+		s.conn.InsertRule(r)
+	}
+	return s.commit(c)
+}
+
+// inState returns a conntrack match. If p.routed is set, it matches untracked packets; otherwise it matches established and
+// related packets. For a chain managed by iptables-nft, the result is an xt match. A native `ct state` match would make iptables
+// reject the whole table, which breaks Docker and ufw.
+func inState(c *nftables.Chain, p probe) []expr.Any {
+	related := expr.CtStateBitRELATED
+	if p.routed {
+		related = 0
+	}
+	if c.Name == "FORWARD" && c.Table.Family != nftables.TableFamilyINet {
+		var info xt.ConntrackMtinfo3
+		info.MatchFlags, info.StateMask = uint16(xt.ConntrackState), uint16(p.xtState()|related)
+		return []expr.Any{&expr.Match{Name: "conntrack", Rev: 3, Info: &info}}
+	}
+	return []expr.Any{
+		&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(p.state() | related), Xor: native32(0)},
+		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)},
+	}
+}
+
+// remove deletes the chain's rules with the given comment.
+func (s *ruleset) remove(c *nftables.Chain, comment string) error {
+	for _, r := range s.rules(c.Table, c.Name) {
+		if !hasComment(r, comment) {
+			continue
+		}
+		if err := cmp.Or(s.conn.DelRule(r), s.commit(c)); err != nil && !errors.Is(err, unix.ENOENT) {
+			return err
+		}
+	}
+	return nil
+}
+
+// commit sends the pending change of a chain.
+func (s *ruleset) commit(c *nftables.Chain) error {
+	delete(s.chains, objectName{c.Table.Family, c.Table.Name, c.Name})
+	if err := s.conn.Flush(); err != nil {
+		return fmt.Errorf("change chain %s: %w", chainName(c), err)
+	}
+	return nil
+}

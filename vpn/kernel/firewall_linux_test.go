@@ -1,0 +1,130 @@
+package kernel
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/internal/testenv"
+)
+
+const (
+	firewalld = "nft -f testdata/firewalld.nft; "
+	ufw       = "iptables-nft-restore testdata/ufw.iptables; "
+	docker    = "iptables-nft-restore testdata/docker.iptables; "
+)
+
+// byHand returns the command that makes a forward chain, and a chain "yes" that accepts.
+func byHand(policy, rules string) string {
+	return "nft 'table inet t { chain yes { accept; }; chain c { type filter hook forward priority 0; policy " + policy + "; " + rules + "; }; }'; "
+}
+
+func newFirewallNet(t *testing.T) *testNet {
+	t.Helper()
+	testenv.NeedPrograms(t, "iptables-nft")
+	n := newTestNet(t)
+	n.in("sh", "-ec", "ip tuntap add docker0 mode tap; ip address add 172.17.0.1/16 dev docker0")
+	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	return n
+}
+
+// blocked checks that the first gateway's device does not get through.
+func (h *tunProcess) blocked(when string, to netip.AddrPort) {
+	h.t.Helper()
+	if h.do(tunOrder{Do: "dial", ID: "1", To: to, Limit: 30 * time.Millisecond}).Error == "" {
+		h.t.Errorf("%s: the device reaches %s", when, to)
+	}
+}
+
+// Each ruleset is also tried with a connection, so the kernel says whether the table is right.
+func TestBlockingChains(t *testing.T) {
+	n := newFirewallNet(t)
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw.must(o)
+	const replies = "ct state vmap { established : accept, invalid : drop }; "
+	for _, test := range []struct{ rules, want string }{
+		{firewalld, "inet firewalld filter_FORWARD"},
+		{firewalld + "nft insert rule inet firewalld filter_FORWARD_ZONES iifname gatemesh0 accept", ""},
+		{ufw, "ip filter FORWARD"},
+		{ufw + "iptables-nft -A ufw-user-forward -i gate+ -j ACCEPT", ""},
+		{docker, "ip filter FORWARD"},
+		{docker + "iptables-nft -I DOCKER-USER -i gatemesh0 -j ACCEPT", "ip filter FORWARD"},
+		{docker + "for d in s d; do iptables-nft -I DOCKER-USER -$d 10.96.0.0/11 -j ACCEPT; done", ""},
+		{"iptables-nft -A FORWARD -m state ! --state ESTABLISHED -m comment --comment no -j REJECT", "ip filter FORWARD"},
+		{byHand("accept", "tcp dport 25 reject; ip saddr 10.101.0.5 drop; meta l4proto udp drop"), ""},
+		{byHand("accept", "iif != g0 log drop"), "inet t c"},
+		{byHand("drop", "return; accept"), "inet t c"},
+		{byHand("drop", "counter") + "nft 'add table inet t { flags dormant; }'", ""},
+		{byHand("drop", replies+"ip daddr 192.0.2.2 tcp dport 7 accept"), ""},
+		{byHand("drop", replies+"iifname vmap { gatemesh0 : jump yes }"), ""},
+		{byHand("drop", replies+"iifname . oifname { gatemesh0 . g0 } accept"), ""},
+		{byHand("drop", replies+"iifname . oifname { g0 . gatemesh0 } accept"), "inet t c"},
+		{byHand("drop", replies+"ip saddr { 10.101.7.0/24, 192.168.0.0/16 } accept"), ""},
+		{byHand("drop", replies+"ip saddr { 10.100.0.0/16, 10.102.0.0/16 } accept"), "inet t c"},
+	} {
+		n.in("sh", "-ec", "nft flush ruleset; "+test.rules)
+		gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config}) // for NAT
+		if got := gw.must(tunOrder{Do: "blocking", Prefix: o.Config.Addresses[0]}).Text; got != test.want {
+			t.Errorf("%s: blocking %q, want %q", test.rules, got, test.want)
+		}
+		if test.want != "" {
+			gw.blocked(test.rules, lan4)
+		} else if a := gw.do(tunOrder{Do: "dial", ID: "1", To: lan4}); a.Error != "" {
+			t.Errorf("%s: %s", test.rules, a.Error)
+		}
+	}
+}
+
+func TestOpenFirewall(t *testing.T) {
+	n := newFirewallNet(t)
+	n.in("sh", "-ec", firewalld+docker+byHand("drop", "tcp dport 8 drop")+"ip6tables-nft -P FORWARD DROP")
+	rules := func() string { // iptables must still be able to read its tables
+		return n.in("sh", "-ec", "iptables-nft -S; ip6tables-nft -S; nft -s list ruleset inet")
+	}
+	before := rules()
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.OpenFirewall = true
+	gw.must(o)
+	gw.reaches("1")
+	gw.blocked("forbidden in particular", netip.AddrPortFrom(lan4.Addr(), echoPort))
+	n.in("sh", "-ec", "iptables-nft-save | iptables-nft-restore; iptables-nft -I FORWARD -j DROP")
+	gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
+	gw.reaches("1")
+	n.in("sh", "-ec", "iptables-nft -D FORWARD -j DROP; iptables-nft -A FORWARD -d 192.0.2.2 -j DROP")
+	gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
+	gw.blocked("forbidden by a rule that was appended later", lan4)
+	n.in("iptables-nft", "-D", "FORWARD", "-d", "192.0.2.2", "-j", "DROP")
+	if got := rules(); strings.Count(got, "gatemesh: from") != 4 || strings.Count(got, "gatemesh: replies") != 3 {
+		t.Errorf("want one rule for each chain and direction that was closed:\n%s", got)
+	}
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	if got := rules(); got != before {
+		t.Errorf("after Close:\n%s", got)
+	}
+
+	gw.must(o)
+	gw.kill()
+	o.Config.OpenFirewall = false
+	startHelper(t, n.gw).must(o)
+	if got := rules(); strings.Contains(got, "gatemesh: from") || strings.Contains(got, "gatemesh: replies") {
+		t.Errorf("after a kill and a start without OpenFirewall:\n%s", got)
+	}
+}
+
+// A rule that closes one pool, here that of IPv6, is no reason to let another one pass its prohibitions.
+func TestOpenFirewallKeepsProhibitionsOfOtherPools(t *testing.T) {
+	n := newFirewallNet(t)
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.OpenFirewall = true
+	gw.must(o)
+	const forbidden = "meta nfproto ipv6 drop; tcp dport 8 drop"
+	for _, rules := range []string{
+		byHand("drop", forbidden), byHand("accept", forbidden), byHand("drop", "jump { "+forbidden+"; accept; }"),
+	} {
+		n.in("sh", "-ec", "nft flush ruleset; "+rules)
+		gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
+		gw.must(tunOrder{Do: "dial", ID: "1", To: lan4})
+		gw.blocked(rules, netip.AddrPortFrom(lan4.Addr(), echoPort))
+	}
+}

@@ -1,0 +1,109 @@
+package kernel
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"gatemesh/vpn/tun"
+)
+
+func mustPrefixes(text string) (all []netip.Prefix) {
+	for f := range strings.FieldsSeq(text) {
+		all = append(all, netip.MustParsePrefix(f))
+	}
+	return all
+}
+
+// The device of the test lives in a branch. The firewall is closed, and lets only tracked replies in.
+func TestBranchesAndRoutedNetworks(t *testing.T) {
+	n := newFirewallNet(t)
+	n.in("sh", "-ec", docker+byHand("drop", "ct state invalid drop; ct state established,related accept; iifname gatemesh0 ct state new accept"))
+	n.set("net.ipv4.conf.all.rp_filter", "1")
+	state := func() string {
+		return n.in("sh", "-ec", "iptables-nft -S; nft -s list ruleset inet; ip route; ip -6 route")
+	}
+	before := state()
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.OpenFirewall, o.Device = true, []netip.Addr{netip.MustParseAddr("10.20.0.9"), netip.MustParseAddr("fd20::9")}
+	gw.must(o)
+	set := func(networks Networks) {
+		gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: networks}})
+	}
+	branches := mustPrefixes("10.20.0.0/16 10.20.0.0/24 fd20::/64")
+
+	set(Networks{Branches: branches})
+	gw.reaches("1")
+
+	n.run("ip", "-n", n.lan, "route", "add", "10.20.0.0/16", "via", "192.0.2.1")
+	n.run("ip", "-n", n.lan, "route", "add", "fd20::/64", "via", "2001:db8::1")
+	routed := Networks{Branches: branches, Routed: mustPrefixes("192.0.2.0/24 2001:db8::/64")}
+	set(routed)
+	for i, to := range []netip.AddrPort{lan4, lan6} {
+		a := gw.must(tunOrder{Do: "dial", ID: "1", To: to})
+		if !strings.HasPrefix(a.Text, fmt.Sprintf("from %s ", o.Device[i])) || a.MSS > tun.DefaultMTU-40 {
+			t.Errorf("routed: the server saw %q, and offered an MSS of %d", a.Text, a.MSS)
+		}
+	}
+	written := n.in("nft", "-at", "list", "table", "inet", "gatemesh0")
+	if set(routed); n.in("nft", "-at", "list", "table", "inet", "gatemesh0") != written {
+		t.Error("the table was written again without a change")
+	}
+
+	routed.Kept = mustPrefixes("10.20.0.8/30")
+	set(routed)
+	if route := n.in("sh", "-c", "ip route get 10.20.0.9 2>&1; true"); strings.Contains(route, "gatemesh0") {
+		t.Errorf("what the host keeps leads into the tunnel: %s", route)
+	}
+	gw.blocked("from what the host keeps", lan4)
+
+	set(Networks{})
+	if got := state(); strings.Contains(got, "10.20.") || strings.Contains(got, "routed") {
+		t.Errorf("without networks:\n%s", got)
+	}
+	set(routed)
+	gw.kill()
+	gw = startHelper(t, n.gw)
+	gw.must(o)
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	if got := state(); got != before {
+		t.Errorf("after a kill, a start and Close:\n%s", got)
+	}
+}
+
+// The gateway leaves the sources of NoNAT alone, so the host's own NAT decides.
+func TestNoNAT(t *testing.T) {
+	n := newFirewallNet(t)
+	n.run("ip", "-n", n.lan, "route", "add", "default", "via", "192.0.2.1")
+	n.run("ip", "-n", n.lan, "route", "add", "default", "via", "2001:db8::1")
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw.must(o)
+	check := func(noNAT string, want4, want6 any) {
+		t.Helper()
+		gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{NoNAT: mustPrefixes(noNAT)}}})
+		for to, want := range map[netip.AddrPort]any{lan4: want4, lan6: want6} {
+			if a := gw.must(tunOrder{Do: "dial", ID: "1", To: to}); !strings.HasPrefix(a.Text, fmt.Sprintf("from %s ", want)) {
+				t.Errorf("no NAT for %s: the server saw %q, want %s", noNAT, a.Text, want)
+			}
+		}
+	}
+	check(o.Device[1].String()+"/128", "192.0.2.1", o.Device[1])
+	check("0.0.0.0/0 ::/0", o.Device[0], o.Device[1])
+	n.in("nft", "table ip own { chain out { type nat hook postrouting priority srcnat; oifname g0 masquerade; }; }")
+	check("0.0.0.0/0 ::/0", "192.0.2.1", o.Device[1])
+}
+
+func TestReadHostUse(t *testing.T) {
+	n := newTestNet(t)
+	n.in("sh", "-ec", "ip route add default via 192.0.2.2; ip route add 10.0.0.0/8 via 192.0.2.2; ip route add fd30::/48 via 2001:db8::2")
+	local, remote, _ := strings.Cut(startHelper(t, n.gw).must(tunOrder{Do: "use"}).Text, "\n")
+	for _, want := range []string{"192.0.2.0/24 dev g0", "own address 2001:db8::1", "next hop 192.0.2.2", "next hop 2001:db8::2"} {
+		if !strings.Contains(local, want) {
+			t.Errorf("no %q in %s", want, local)
+		}
+	}
+	if remote != "[10.0.0.0/8 via 192.0.2.2 dev g0 fd30::/48 via 2001:db8::2 dev g0]" {
+		t.Errorf("remote: %s", remote)
+	}
+}

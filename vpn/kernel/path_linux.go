@@ -1,0 +1,354 @@
+package kernel
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	maxRouters    = 8  // maximum number of routers that Paths returns
+	maxNeighbours = 3  // maximum number of neighbours per subnet
+	maxSourceTry  = 16 // pool addresses to try when looking for a free source
+)
+
+// Paths returns paths along which the caller can send echo requests to verify that the host forwards device packets. Routed
+// networks and sources without NAT are omitted, because their replies may go to another gateway. Paths must be called in the
+// same network namespace as Open.
+func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
+	t.mu.Lock()
+	c := t.effectiveConfig()
+	t.mu.Unlock()
+	routes, names, err := otherRoutes(netlink.FAMILY_ALL, c.Name)
+	if err != nil {
+		return nil, err
+	}
+	subnets, err := hostSubnets(c.Name)
+	if err != nil {
+		return nil, err
+	}
+	l := pathList{config: c, subnets: subnets, sources: map[bool]netip.Addr{}}
+	for _, own := range c.Addresses {
+		if is4 := own.Addr().Is4(); !l.sources[is4].IsValid() {
+			if l.sources[is4] = freeSource(own, c.Outside, q.Taken); l.sources[is4].IsValid() {
+				l.all = append(l.all, Path{Kind: ToInner, From: l.sources[is4], To: own.Addr(), Interface: c.Name})
+			}
+		}
+	}
+	routers := 0
+	for _, r := range routes {
+		for _, hop := range append(r.MultiPath, &netlink.NexthopInfo{Gw: r.Gw, LinkIndex: r.LinkIndex}) {
+			if a, _ := netip.AddrFromSlice(hop.Gw); routers < maxRouters && l.add(ToRouter, a.Unmap(), names[hop.LinkIndex]) {
+				routers++
+			}
+		}
+	}
+	for _, a := range q.Hosts {
+		l.add(ToHost, a, routeOf(a).name)
+	}
+	for _, s := range subnets {
+		l.addSubnet(s, q.Neighbours)
+	}
+	return l.all, nil
+}
+
+type pathList struct {
+	config  Config
+	subnets []subnet
+	sources map[bool]netip.Addr // source address by family; the key is true for IPv4
+	all     []Path
+}
+
+// add appends a path to the given address and reports whether it did. It skips duplicates, and addresses for which a device's
+// packet would not leave the host through NAT.
+func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
+	c, from := l.config, l.sources[to.Is4()]
+	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
+	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
+		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
+		return false
+	}
+	p := Path{Kind: kind, From: from, To: to, Interface: name}
+	if i := slices.IndexFunc(l.subnets, func(s subnet) bool { return s.name == name && s.address.Contains(to) }); i >= 0 {
+		p.Subnet = l.subnets[i].address.Masked()
+	}
+	l.all = append(l.all, p)
+	return true
+}
+
+func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
+	n := 0
+	for _, p := range l.all { // neighbours that are probed as hosts count too, or each call would add more
+		if p.Kind == ToHost && s.address.Contains(p.To) && slices.Contains(neighbours, p.To) {
+			n++
+		}
+	}
+	for _, a := range neighbours {
+		// Policy routing may choose an interface other than the subnet's.
+		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, routeOf(a).name) {
+			n++
+		}
+	}
+	other := s.address.Masked().Addr().Next()
+	if other == s.address.Addr() {
+		other = other.Next()
+	}
+	if from := l.sources[other.Is4()]; from.IsValid() && s.address.Contains(other) && !routeOf(other).own {
+		l.all = append(l.all, Path{Kind: ToSubnet, From: from, To: other, Interface: s.name, Subnet: s.address.Masked(), Own: s.address.Addr()})
+	}
+}
+
+// subnet is one of the host's addresses, with its prefix length.
+type subnet struct {
+	name    string // interface name
+	address netip.Prefix
+}
+
+// hostSubnets returns the subnets of all interfaces that are up, except gateway tunnels and guest bridges.
+func hostSubnets(tunnel string) (all []subnet, err error) {
+	links, err := dumpAll(netlink.LinkList)
+	if err != nil {
+		return nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, fmt.Errorf("list addresses: %w", err)
+	}
+	names := map[int]string{}
+	for _, l := range links {
+		if a := l.Attrs(); a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp && a.Name != tunnel && a.Group != interfaceGroup &&
+			!guestBridge.MatchString(a.Name) {
+			names[a.Index] = a.Name
+		}
+	}
+	for _, a := range addresses {
+		if p, ok := prefixOf(a.IPNet); ok && names[a.LinkIndex] != "" && p.Addr().IsGlobalUnicast() {
+			all = append(all, subnet{names[a.LinkIndex], p})
+		}
+	}
+	return all, nil
+}
+
+// freeSource returns an unused address near the start of the given pool, or the zero Addr if it finds none. The result is
+// usually the network address, which is never assigned to a device. With IPv6, and with IPv4 before Linux 5.14, the kernel
+// reserves the network address for the host, so a later address is used.
+func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr) bool) netip.Addr {
+	a := own.Masked().Addr()
+	if a.Is6() {
+		a = a.Next()
+	}
+	for range maxSourceTry {
+		if own.Contains(a) && a != own.Addr() && !withinAny(a, outside) && !routeOf(a).own && !taken(a) {
+			return a
+		}
+		a = a.Next()
+	}
+	return netip.Addr{}
+}
+
+// route is the result of a kernel route lookup.
+type route struct {
+	name  string // outgoing interface; "" if the packet is dropped
+	own   bool   // delivered locally
+	table int
+}
+
+// routeOf returns the route of a packet that the host sends.
+func routeOf(to netip.Addr) route { return lookUpRoute(to, netip.Addr{}, "") }
+
+// lookUpRoute is like `ip route get TO from FROM iif IN`. The source address may be zero. The input interface is "" for a
+// locally generated packet.
+func lookUpRoute(to, from netip.Addr, in string) route {
+	found, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), Iif: in})
+	if err != nil || len(found) == 0 {
+		return route{}
+	}
+	r := route{table: found[0].Table}
+	r.own = slices.Contains([]int{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST}, found[0].Type)
+	if link, err := netlink.LinkByIndex(found[0].LinkIndex); err == nil && (r.own || found[0].Type == unix.RTN_UNICAST) {
+		r.name = link.Attrs().Name
+	}
+	return r
+}
+
+// String describes the route as the end of a sentence that starts with "packets".
+func (r route) String() string {
+	switch {
+	case r.name == "":
+		return "have no route (`ip rule`, `ip route show table all`, rp_filter)"
+	case r.table != unix.RT_TABLE_MAIN && r.table != 0:
+		return fmt.Sprintf("are routed to %s by table %d (`ip rule`)", r.name, r.table)
+	}
+	return "are routed to " + r.name
+}
+
+// Explain returns the reason why the host's interfaces, routes or conntrack would drop the packets of a path or their replies,
+// or "" if it finds none. It sends nothing and does not read the firewall.
+func (t *Dataplane) Explain(p Path) string {
+	tunnel := t.Status().Interface
+	in := p.Interface
+	if p.Kind == ToInner {
+		in = ""
+	} else if why := explainLink(p); why != "" {
+		return why
+	} else if there := lookUpRoute(p.To, p.From, tunnel); there.name != p.Interface {
+		return fmt.Sprintf("packets of devices for %s %v", p.To, there)
+	}
+	if back := lookUpRoute(p.From, p.To, in); back.name != tunnel {
+		return fmt.Sprintf("replies to devices %v", back)
+	}
+	count, _ := readSysctl("net/netfilter/nf_conntrack_count")
+	if limit, err := readSysctl("net/netfilter/nf_conntrack_max"); err == nil && count == limit {
+		return "the connection tracking table is full (net.netfilter.nf_conntrack_max)"
+	}
+	return ""
+}
+
+// explainLink is the part of Explain that checks the outgoing interface.
+func explainLink(p Path) string {
+	if p.Interface == "" {
+		return fmt.Sprintf("the host has no route to %s", p.To)
+	}
+	link, err := netlink.LinkByName(p.Interface)
+	switch {
+	case err != nil:
+		return p.Interface + " is gone"
+	case link.Attrs().Flags&net.FlagUp == 0:
+		return p.Interface + " is down"
+	case link.Attrs().RawFlags&unix.IFF_LOWER_UP == 0:
+		return p.Interface + " has no carrier"
+	}
+	key := "net/ipv4/conf/" + p.Interface + "/forwarding"
+	if value, _ := readSysctl(key); value == "0" && p.To.Is4() {
+		return fmt.Sprintf("forwarding is off on %s (%s)", p.Interface, strings.ReplaceAll(key, "/", "."))
+	}
+	return ""
+}
+
+func hostSections(h Status) []section {
+	all := []section{{"routes", describeRoutes}, {"sysctl", describeSysctls}}
+	if h.Interface == "" {
+		return all
+	}
+	return append(all,
+		section{"the gateway's nft table", func() ([]string, error) { return describeTable(h) }},
+		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return describeChains(h.Interface) }})
+}
+
+func describeRoutes() (lines []string, err error) {
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		routes, names, failure := otherRoutes(family, "")
+		err = errors.Join(err, failure)
+		for _, r := range routes {
+			dst, ok := prefixOf(r.Dst)
+			if !ok {
+				dst = netip.PrefixFrom(netip.IPv6Unspecified(), 0)
+			}
+			if r.Table != unix.RT_TABLE_LOCAL {
+				lines = append(lines, fmt.Sprintf("%s metric %d", routeText(r, dst, names), r.Priority))
+			}
+		}
+	}
+	return lines, err
+}
+
+func describeSysctls() (lines []string, err error) {
+	v4, err := readConf("net/ipv4/conf/")
+	v6, _ := readConf("net/ipv6/conf/") // a host may have no IPv6
+	keys := []string{
+		"kernel/osrelease", "net/ipv4/ip_forward", "net/ipv4/conf/all/rp_filter", "net/ipv4/ping_group_range",
+		"net/ipv6/conf/all/disable_ipv6", "net/core/rmem_max", "net/core/wmem_max",
+		"net/netfilter/nf_conntrack_count", "net/netfilter/nf_conntrack_max",
+	}
+	for _, key := range slices.Concat(keys, slices.Sorted(maps.Keys(v4)), slices.Sorted(maps.Keys(v6))) {
+		if value, err := readSysctl(key); err == nil { // some kernels lack some keys
+			lines = append(lines, strings.ReplaceAll(key, "/", " ")+" = "+value)
+		}
+	}
+	return lines, err
+}
+
+// describeTable returns the chains and rules that the kernel has in the gateway's table.
+func describeTable(h Status) (lines []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	table, err := s.conn.ListTableOfFamily(tableOf(h.Interface), nftables.TableFamilyINet)
+	if err != nil {
+		return nil, fmt.Errorf("read nft table %s: %w", tableOf(h.Interface), err)
+	}
+	if table.Flags != 0 {
+		lines = append(lines, "the table is dormant, or owned by another program")
+	}
+	found, err := s.conn.ListChainsOfTableFamily(table.Family)
+	s.fail("chains", err)
+	for _, c := range found {
+		if c.Table.Name != table.Name {
+			continue
+		}
+		lines = append(lines, "chain "+c.Name+describePolicy(c.Policy))
+		for _, r := range s.rules(table, c.Name) {
+			lines = append(lines, "\t"+describeRule(r, h.RuleTexts))
+		}
+	}
+	return lines, s.err
+}
+
+func describePolicy(p *nftables.ChainPolicy) string {
+	switch {
+	case p == nil: // not a base chain
+		return ""
+	case *p == nftables.ChainPolicyAccept:
+		return ", policy accept"
+	}
+	return ", policy drop"
+}
+
+// describeRule formats a rule and its counter. It strips quotes, because quoted text in logs marks untrusted input.
+func describeRule(r *nftables.Rule, texts map[string]string) string {
+	const header = 2 // size of the type and length bytes
+	comment := string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))
+	text, ok := texts[comment]
+	if !ok {
+		return "a rule that this gateway has not written"
+	}
+	line := strings.ReplaceAll(text, `"`, "") + " # " + comment
+	for _, e := range r.Exprs {
+		if c, ok := e.(*expr.Counter); ok {
+			line += fmt.Sprintf(", %d packets", c.Packets)
+		}
+	}
+	return line
+}
+
+func describeChains(name string) (lines []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	for _, c := range s.forwardChains() {
+		rules := s.rules(c.Table, c.Name)
+		lines = append(lines, fmt.Sprintf("chain %s has %d rules", chainName(c), len(rules)))
+		for i, r := range rules {
+			for _, p := range directions(port{name: name}) {
+				if hasComment(r, p.comment()) {
+					lines = append(lines, fmt.Sprintf("\trule %d accepts, %s", i+1, p.comment()))
+				}
+			}
+		}
+	}
+	return lines, s.err
+}

@@ -1,0 +1,307 @@
+package netstack
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gvisor.dev/gvisor/pkg/buffer"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+	"pgregory.net/rapid"
+
+	"gatemesh/vpn/packet"
+	"gatemesh/vpn/packet/packettest"
+	"gatemesh/vpn/tun"
+	"gatemesh/vpn/tun/tuntest"
+)
+
+// However the stack's buffers divide a super-packet, the result is the packets that would have been sent one by one.
+func TestSplitPieces(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		whole := packettest.Shape{
+			Protocol: packet.ProtocolTCP, TTL: 64, IPv6: rapid.Bool().Draw(t, "six"), ID: 0xfffe, Seq: 1<<32 - 1000,
+			TCPOptions: rapid.ByteRange(0, 1).Draw(t, "options"), Payload: rapid.IntRange(0, 5000).Draw(t, "payload"),
+			Flags: packettest.ACK | rapid.SampledFrom([]byte{0, packettest.PSH, packettest.PSH | packettest.FIN, packettest.CWR, packettest.ECE, 0x04}).Draw(t, "flags"),
+		}
+		pkt, mss := whole.Build(), rapid.SampledFrom([]int{8, 535, 1200, 1341}).Draw(t, "mss")
+		headers, ip := len(pkt)-whole.Payload, packet.IPv4Header
+		if whole.IPv6 {
+			ip = packet.IPv6Header
+		}
+		var pieces [][]byte
+		for rest := pkt; len(rest) > 0; {
+			n := rapid.IntRange(1, len(rest)).Draw(t, "piece")
+			pieces, rest = append(pieces, rest[:n]), rest[n:]
+		}
+		var s packet.Splitter
+		s.BeginTCP(pieces, len(pkt), make([]byte, headers), ip, mss)
+		for done := 0; done == 0 || done < whole.Payload; done += mss {
+			part := whole
+			part.Payload, part.Seq, part.ID = min(mss, whole.Payload-done), whole.Seq+uint32(done), whole.ID+uint16(done/mss)
+			if done > 0 {
+				part.Flags &^= packettest.CWR
+			}
+			if done+mss < whole.Payload {
+				part.Flags &^= packettest.PSH | packettest.FIN
+			}
+			want := part.Build()
+			copy(want[headers:], pkt[headers+done:])
+			got := make([]byte, s.Size())
+			if s.Next(got); !bytes.Equal(got, withChecksums(want)) {
+				t.Fatalf("packet at %d:\n%x\nwant\n%x", done, got, withChecksums(want))
+			}
+		}
+		if s.Size() != 0 {
+			t.Fatal("too many packets")
+		}
+	})
+}
+
+// The stack sends super-packets, and the device gets packets that fit its MSS and have correct checksums.
+func TestUserspaceSegments(t *testing.T) {
+	for _, c := range []struct {
+		to  netip.AddrPort
+		mtu int
+	}{{server4, 577}, {server4, 1420}, {server4, 9000}, {server6, 1280}, {server6, 1419}} {
+		t.Run(fmt.Sprint(c.to.Addr(), " ", c.mtu), func(t *testing.T) {
+			u, host := pipedUserspace(t)
+			var packets atomic.Uint64
+			d := tuntest.NewDevice(t, u, c.mtu, func(toDevice bool, p []byte) {
+				if !toDevice {
+					return
+				}
+				packets.Add(1)
+				if len(p) > min(c.mtu, tun.DefaultMTU) || !bytes.Equal(p, withChecksums(p)) {
+					t.Errorf("packet of %d bytes is too large or has a wrong checksum: %x", len(p), p[:40])
+					host.Close()
+				}
+			}, device4, device6)
+			defer d.Stop()
+			defer u.Close()
+			device, err := d.Dial(c.to)
+			if err != nil {
+				t.Fatal(err)
+			}
+			data := tuntest.RandomBytes(300_001)
+			go func() {
+				defer host.Close()
+				for rest, n := data, 1; len(rest) > 0; n = 3*n + 2 {
+					n = min(n, len(rest))
+					host.Write(rest[:n])
+					rest = rest[n:]
+				}
+			}()
+			device.SetDeadline(time.Now().Add(5 * time.Minute))
+			if got, err := io.ReadAll(device); err != nil || !bytes.Equal(got, data) {
+				t.Errorf("read %d bytes, %v; want the %d sent", len(got), err, len(data))
+			}
+			if sent := u.stack.Stats().TCP.SegmentsSent.Value(); sent >= packets.Load() {
+				t.Errorf("the stack has built %d packets for %d at the device", sent, packets.Load())
+			}
+		})
+	}
+}
+
+// pipedUserspace returns a Stack for one connection, and the server's end of that connection.
+func pipedUserspace(t *testing.T) (*Stack, net.Conn) {
+	local, remote := net.Pipe()
+	u, err := New(Config{Dial: func(context.Context, string, string) (net.Conn, error) { return local, nil }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { u.Close() })
+	remote.SetDeadline(time.Now().Add(5 * time.Minute))
+	return u, remote
+}
+
+// scriptedDevice is one connection of a device whose segments the test builds.
+type scriptedDevice struct {
+	u    *Stack
+	host net.Conn
+	next packettest.Shape
+}
+
+func connectScripted(t *testing.T, six bool, ttl byte) *scriptedDevice {
+	d := &scriptedDevice{next: packettest.Shape{Protocol: packet.ProtocolTCP, IPv6: six, TTL: ttl, AddressOffset: 7, Flags: 0x02, Window: 1 << 15}}
+	d.u, d.host = pipedUserspace(t)
+	d.u.Write([][]byte{d.next.Build()}, 0)
+	bufs, sizes := [][]byte{make([]byte, tun.DefaultMTU)}, []int{0}
+	if _, err := d.u.Read(bufs, sizes, 0); err != nil {
+		t.Fatal(err)
+	}
+	synAck := bufs[0][sizes[0]-payloadSize(bufs[0]) : sizes[0]]
+	d.next.Seq, d.next.Ack, d.next.Flags = 1, header.TCP(synAck).SequenceNumber()+1, packettest.ACK
+	d.u.Write([][]byte{d.next.Build()}, 0)
+	return d
+}
+
+// segments returns the next segments with these payload sizes, and their data.
+func (d *scriptedDevice) segments(sizes ...int) (packets [][]byte, data []byte) {
+	for _, n := range sizes {
+		d.next.Payload, d.next.ID = n, d.next.ID+1
+		p := d.next.Build()
+		packets, data = append(packets, p), append(data, p[len(p)-n:]...)
+		d.next.Seq += uint32(n)
+	}
+	return packets, data
+}
+
+// write returns how many valid TCP segments the stack has got from the packets.
+func (d *scriptedDevice) write(packets ...[]byte) uint64 {
+	valid := d.u.stack.Stats().TCP.ValidSegmentsReceived
+	before := valid.Value()
+	d.u.Write(packets, 0)
+	return valid.Value() - before
+}
+
+func (d *scriptedDevice) expect(t *testing.T, want []byte) {
+	t.Helper()
+	got := make([]byte, len(want))
+	if _, err := io.ReadFull(d.host, got); err != nil || !bytes.Equal(got, want) {
+		t.Fatalf("the server has not got the %d bytes that were sent: %v", len(want), err)
+	}
+}
+
+func TestUserspaceMerges(t *testing.T) {
+	for _, six := range []bool{false, true} {
+		d := connectScripted(t, six, 64)
+		for _, c := range []struct {
+			sizes  []int
+			supers uint64
+		}{{[]int{1}, 1}, {[]int{1341, 1341, 1341, 7}, 1}, {[]int{535, 535, 3, 535, 1200}, 3}, {slices.Repeat([]int{9}, 100), 2}} {
+			packets, data := d.segments(c.sizes...)
+			first := bytes.Clone(packets[0])
+			if got := d.write(packets...); got != c.supers {
+				t.Errorf("IPv6 %v: sizes %v became %d packets, want %d", six, c.sizes, got, c.supers)
+			}
+			if !bytes.Equal(first, packets[0]) {
+				t.Error("Write has modified a packet")
+			}
+			d.expect(t, data)
+		}
+
+		packets, data := d.segments(101, 101, 101, 101, 101)
+		if got := d.write(packets[3], packets[4], packets[0], packets[1], packets[1], packets[2]); got != 3 {
+			t.Errorf("IPv6 %v: reordered and repeated segments became %d packets, want 3", six, got)
+		}
+		d.expect(t, data)
+
+		packets, data = d.segments(101, 101)
+		d.next.Flags |= packettest.FIN
+		last, end := d.segments(101)
+		d.write(append(packets, last...)...)
+		if got, err := io.ReadAll(d.host); err != nil || !bytes.Equal(got, append(data, end...)) {
+			t.Errorf("IPv6 %v: read %d bytes up to the FIN, %v", six, len(got), err)
+		}
+	}
+}
+
+// Only the data segments that a device has created itself are exempt from the checksum.
+func TestUserspaceChecksums(t *testing.T) {
+	damaged := func(p []byte, at int) []byte {
+		p = bytes.Clone(p)
+		p[at] ^= 1
+		return p
+	}
+	for _, six := range []bool{false, true} {
+		routed := connectScripted(t, six, 63)
+		packets, data := routed.segments(501, 501, 501)
+		if got := routed.write(packets[0], damaged(packets[1], 400), packets[2]); got != 2 {
+			t.Errorf("IPv6 %v: %d segments around a damaged one, want 2", six, got)
+		}
+		routed.write(packets[1])
+		routed.expect(t, data)
+
+		own := connectScripted(t, six, 64)
+		packets, _ = own.segments(0, 501)
+		if ack := packets[0]; own.write(damaged(ack, len(ack)-5)) != 0 {
+			t.Errorf("IPv6 %v: a damaged ACK was accepted", six)
+		}
+		if !six && own.write(damaged(packets[1], 10)) != 0 {
+			t.Error("a damaged IPv4 header was accepted")
+		}
+		if own.write(damaged(packets[1], 400)) != 1 {
+			t.Errorf("IPv6 %v: the checksum of a device's own segment was verified", six)
+		}
+	}
+}
+
+func TestUserspaceQueueIsBounded(t *testing.T) {
+	u, err := New(Config{MTU: 65535})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer u.Close()
+	message := make([]byte, 60_000)
+	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
+	for range 2 {
+		for range 2 * linkBytes / len(message) {
+			u.toDevice(server4.Addr(), device4, packet.ProtocolUDP, message)
+		}
+		if got, want := u.link.NumQueued(), linkBytes/(packet.IPv4Header+len(message))+1; got != want {
+			t.Errorf("%d packets are queued, want %d", got, want)
+		}
+		for u.link.NumQueued() > 0 {
+			u.Read(bufs, sizes, 0)
+		}
+	}
+}
+
+// The queue is bounded in segments too, because the device chooses the MSS.
+func TestUserspaceQueueBoundsSmallSegments(t *testing.T) {
+	const size, mss = 8000, 8
+	l := newStackLink(tun.DefaultMTU)
+	defer l.Close()
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(make([]byte, size))})
+	p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss}
+	var packets stack.PacketBufferList
+	packets.PushBack(p)
+	defer packets.DecRef()
+	for range 100 {
+		if _, err := l.WritePackets(packets); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if segments := l.NumQueued() * size / mss; segments == 0 || segments > 20_000 {
+		t.Errorf("%d segments are queued, want 1 to 20,000", segments)
+	}
+}
+
+func TestReadKeepsSegmentsTogether(t *testing.T) {
+	const mss, segments = 100, 3
+	u, _ := pipedUserspace(t)
+	var packets stack.PacketBufferList
+	defer packets.DecRef()
+	for range 3 {
+		b := packettest.Shape{Protocol: packet.ProtocolTCP, TTL: 64, Flags: packettest.ACK, Payload: segments*mss - 1}.Build()
+		headers := len(b) - (segments*mss - 1)
+		p := stack.NewPacketBuffer(stack.PacketBufferOptions{ReserveHeaderBytes: headers, Payload: buffer.MakeWithData(b[headers:])})
+		copy(p.NetworkHeader().Push(headers), b)
+		p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss, L3HdrLen: packet.IPv4Header}
+		packets.PushBack(p)
+	}
+	if _, err := u.link.WritePackets(packets); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct{ room, want int }{{5, 3}, {2, 2}, {4, 4}} {
+		bufs := slices.Repeat([][]byte{make([]byte, tun.DefaultMTU)}, c.room)
+		if n, err := u.Read(bufs, make([]int, c.room), 0); n != c.want || err != nil {
+			t.Fatalf("read %d packets into %d buffers, want %d; error: %v", n, c.room, c.want, err)
+		}
+	}
+}
+
+func payloadSize(ip []byte) int {
+	if header.IPVersion(ip) == 4 {
+		return int(header.IPv4(ip).PayloadLength())
+	}
+	return int(header.IPv6(ip).PayloadLength())
+}

@@ -1,0 +1,484 @@
+package netstack
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"gvisor.dev/gvisor/pkg/buffer"
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+
+	"gatemesh/vpn/packet"
+)
+
+// Idle timeouts of flows, counted from the last packet in either direction.
+const (
+	answeredIdle   = 3 * time.Minute  // for flows that have had a reply (RFC 4787 REQ-5)
+	unansweredIdle = 30 * time.Second // for flows without a reply, as in Linux
+	queryIdle      = 10 * time.Second // for DNS and echo
+	sweepInterval  = 10 * time.Second // how often a mapping's flows are checked for expiry
+
+	dnsPort = 53
+)
+
+var (
+	errQuota   = errors.New("too many flows")
+	errNoRoute = errors.New("no route")
+)
+
+// socket is a host socket for UDP or ICMP echo. For UDP, data is the payload. For echo, data is the whole ICMP message and peers
+// have port 0.
+type socket interface {
+	// send sends data without blocking. It may modify data but does not retain it. If send returns errNoRoute, the caller should
+	// send the device an ICMP error.
+	send(data []byte, to netip.AddrPort, ttl uint8) error
+	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must not
+	// retain it.
+	receive(deliver func(inboundMessage))
+	// close closes the socket. It may be called more than once, and may be called from the deliver callback.
+	close()
+}
+
+// inboundMessage is data from a peer, or an ICMP error about data sent to that peer.
+type inboundMessage struct {
+	peer      netip.AddrPort
+	data      []byte // for an ICMP error: the quoted data, possibly empty
+	icmpError icmpError
+}
+
+// translator is a NAT for the UDP datagrams or echo requests of devices, like Linux's masquerade. Each device port maps to one
+// host socket, and only peers that the device has sent to may reply. In RFC 4787 terms, this is endpoint-independent mapping
+// with address and port-dependent filtering, so STUN and hole punching work. Unlike Linux, translator does not preserve the
+// source port, because devices could then occupy the ports of the host's services.
+type translator struct {
+	echo           bool
+	open           func(first netip.AddrPort) (socket, error)
+	toDevice       toDeviceFunc
+	sockets, flows *Quota
+
+	wg       sync.WaitGroup // one goroutine for each mapping
+	mu       sync.Mutex     // guards the fields below, and the flows of mappings
+	closed   bool
+	mappings map[netip.AddrPort]*mapping
+}
+
+// toDeviceFunc sends an IP payload to a device. It does not block or retain message.
+type toDeviceFunc func(src, dst netip.Addr, protocol uint8, message []byte)
+
+func newTranslator(open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota) *translator {
+	return &translator{open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{}}
+}
+
+// mapping is a NAT mapping: the host socket for one device port or echo identifier.
+type mapping struct {
+	device  netip.AddrPort
+	socket  socket
+	flows   map[netip.AddrPort]*natFlow // by peer; the mapping is deleted with its last flow
+	sweeper *time.Timer
+	release func()
+}
+
+type natFlow struct {
+	last     time.Time
+	answered bool
+	pending  int // packets sent minus packets received
+	release  func()
+}
+
+func (f *natFlow) expired(peer netip.AddrPort, now time.Time) bool {
+	idle := unansweredIdle
+	switch {
+	case peer.Port() == dnsPort || peer.Port() == 0:
+		idle = queryIdle
+	case f.answered:
+		idle = answeredIdle
+	}
+	return now.Sub(f.last) >= idle
+}
+
+// forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute or a
+// socket error.
+func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8) error {
+	m, err := n.outbound(device, peer)
+	if err == nil {
+		if err = m.socket.send(data, peer, ttl); err == errNoRoute {
+			n.drop(m, func(p netip.AddrPort, _ *natFlow) bool { return p == peer })
+		}
+	}
+	if err == errNoRoute {
+		n.report(device, peer, data, hostUnreachable(peer.Addr()))
+	}
+	return err
+}
+
+// outbound records an outgoing packet in its flow, creating the flow and its mapping if necessary.
+func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	m := n.mappings[device]
+	if m == nil || m.flows[peer] == nil {
+		release := n.flows.Take(device.Addr())
+		if release == nil {
+			return nil, errQuota
+		}
+		if m == nil {
+			var err error
+			if m, err = n.addMapping(device, peer); err != nil {
+				release()
+				return nil, err
+			}
+		}
+		m.flows[peer] = &natFlow{release: release}
+	}
+	f := m.flows[peer]
+	f.last = time.Now()
+	f.pending++
+	return m, nil
+}
+
+// addMapping opens a socket for a device port. n.mu must be held.
+func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) {
+	if n.closed {
+		return nil, errQuota
+	}
+	release := n.sockets.Take(device.Addr())
+	if release == nil {
+		return nil, errQuota
+	}
+	s, err := n.open(first)
+	if err != nil {
+		release()
+		return nil, err
+	}
+	m := &mapping{device: device, socket: s, flows: make(map[netip.AddrPort]*natFlow), release: release}
+	m.sweeper = time.AfterFunc(sweepInterval, func() { n.sweep(m) })
+	n.mappings[device] = m
+	n.wg.Go(func() {
+		s.receive(func(a inboundMessage) { n.inbound(m, a) })
+		n.drop(m, func(netip.AddrPort, *natFlow) bool { return true })
+	})
+	return m, nil
+}
+
+// inbound forwards a message to the device if it belongs to a live flow.
+func (n *translator) inbound(m *mapping, a inboundMessage) {
+	failed, now := a.icmpError.from.IsValid(), time.Now()
+	n.mu.Lock()
+	f := m.flows[a.peer]
+	if f == nil || f.expired(a.peer, now) {
+		n.mu.Unlock()
+		return
+	}
+	if !failed {
+		f.last, f.answered = now, true
+	}
+	f.pending--
+	done := a.peer.Port() == dnsPort && f.pending <= 0
+	n.mu.Unlock()
+
+	if failed {
+		n.report(m.device, a.peer, a.data, a.icmpError)
+	} else {
+		n.toDevice(a.peer.Addr(), m.device.Addr(), n.protocol(a.peer), n.message(a.peer, m.device, m.device.Port(), a.data))
+	}
+	if done { // free the flow at once, because DNS resolvers use a new port for each query
+		n.drop(m, func(p netip.AddrPort, f *natFlow) bool { return p == a.peer && f.pending <= 0 })
+	}
+}
+
+// report sends a device an ICMP error about data that it sent.
+func (n *translator) report(device, peer netip.AddrPort, data []byte, p icmpError) {
+	about := n.message(device, peer, device.Port(), data)
+	n.toDevice(p.from, device.Addr(), packet.ICMPOf(p.from), p.message(device.Addr(), peer.Addr(), n.protocol(peer), about))
+}
+
+func (n *translator) protocol(peer netip.AddrPort) uint8 {
+	if n.echo {
+		return packet.ICMPOf(peer.Addr())
+	}
+	return packet.ProtocolUDP
+}
+
+// message builds the IP payload (UDP or ICMP) for a socket's data. id is the device's echo identifier.
+func (n *translator) message(src, dst netip.AddrPort, id uint16, data []byte) []byte {
+	if !n.echo {
+		return udpMessage(src, dst, data)
+	}
+	be.PutUint16(data[packet.EchoID:], id)
+	packet.SetICMPChecksum(src.Addr(), dst.Addr(), data)
+	return data
+}
+
+func (n *translator) sweep(m *mapping) {
+	now := time.Now()
+	n.drop(m, func(peer netip.AddrPort, f *natFlow) bool { return f.expired(peer, now) })
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.mappings[m.device] == m {
+		m.sweeper.Reset(sweepInterval)
+	}
+}
+
+// drop deletes the flows of m for which the given function returns true, and closes m if no flow remains.
+func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) {
+	n.mu.Lock()
+	for peer, f := range m.flows {
+		if over(peer, f) {
+			delete(m.flows, peer)
+			f.release()
+		}
+	}
+	last := len(m.flows) == 0 && n.mappings[m.device] == m
+	if last {
+		delete(n.mappings, m.device)
+		m.sweeper.Stop()
+	}
+	n.mu.Unlock()
+	if last {
+		m.socket.close()
+		m.release()
+	}
+}
+
+// close closes all mappings and waits for their goroutines.
+func (n *translator) close() {
+	n.mu.Lock()
+	n.closed = true
+	var open []socket
+	for _, m := range n.mappings {
+		open = append(open, m.socket)
+	}
+	n.mu.Unlock()
+	for _, s := range open {
+		s.close()
+	}
+	n.wg.Wait()
+}
+
+// EchoHint says what to do about an error of [CheckEcho].
+const EchoHint = "on Linux run `sysctl -w net.ipv4.ping_group_range='0 2147483647'`; for a container use " +
+	"`--sysctl net.ipv4.ping_group_range='0 65535'`; elsewhere run the gateway as root"
+
+var errNoEcho = errors.New("this user may not send echo requests")
+
+// CheckEcho returns why this process cannot send echo requests, or nil.
+func CheckEcho() error {
+	s, err := openEcho(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
+	if err == nil {
+		s.close()
+	}
+	return err
+}
+
+// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port unreachable".
+func (u *Stack) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
+	device := netip.AddrPortFrom(fromStack(id.RemoteAddress), id.RemotePort)
+	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
+	if peer.Port() == 0 || !u.permits(packet.ProtocolUDP, device.Addr(), peer) {
+		u.refused.Add(1)
+		return false
+	}
+	view := stack.PayloadSince(p.TransportHeader())
+	defer view.Release()
+	message := view.AsSlice()
+	length := int(header.UDP(message).Length())
+	if length < packet.UDPHeader || length > len(message) {
+		return true
+	}
+	unchecked := device.Addr().Is4() && header.UDP(message).Checksum() == 0
+	if unchecked || packet.MessageSum(device.Addr(), peer.Addr(), packet.ProtocolUDP, message[:length]) == 0xffff {
+		u.forward(u.udp, device, peer, message[packet.UDPHeader:length], p)
+	}
+	return true
+}
+
+// handleEcho handles a reassembled ICMP message from a device. It returns false for the gateway's addresses, so that the stack
+// itself answers their echo requests.
+func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
+	src, peer := fromStack(id.RemoteAddress), netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
+	if slices.Contains(*u.own.Load(), peer.Addr()) {
+		return false
+	}
+	view := stack.PayloadSince(p.TransportHeader())
+	defer view.Release()
+	message := view.AsSlice()
+	if len(message) >= packet.ICMPHeader && message[0] == packet.EchoRequestOf(src) && message[1] == 0 &&
+		packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff && u.permits(packet.ProtocolICMP, src, peer) {
+		u.forward(u.echo, netip.AddrPortFrom(src, be.Uint16(message[packet.EchoID:])), peer, message, p)
+	}
+	return true
+}
+
+// forward sends data to peer and decrements the TTL, like a router.
+func (u *Stack) forward(n *translator, device, peer netip.AddrPort, data []byte, p *stack.PacketBuffer) {
+	ttl := p.NetworkHeader().Slice()[packet.ByFamily(device.Addr(), 8, 7)]
+	if ttl <= 1 {
+		own := *u.own.Load()
+		if i := slices.IndexFunc(own, func(a netip.Addr) bool { return a.Is4() == device.Addr().Is4() }); i >= 0 {
+			n.report(device, peer, data, timeExceeded(own[i]))
+		}
+		return
+	}
+	switch err := n.forward(device, peer, data, ttl-1); {
+	case err == nil:
+	case err == errQuota:
+		u.refused.Add(1)
+	case errors.Is(err, errNoEcho):
+		u.warnOfEcho.Do(func() { u.log.Warn("cannot forward pings from devices", "err", err, "hint", EchoHint) })
+	default:
+		u.failed.Add(1)
+		u.log.Debug("datagram not sent", "device", device, "destination", peer, "error", err)
+	}
+}
+
+// toDevice sends a copy of message to a device in an IP packet, fragmenting it if necessary.
+func (u *Stack) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
+	network := packet.ByFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber)
+	r, err := u.stack.FindRoute(userspaceNIC, toStack(src), toStack(dst), network, false)
+	if err != nil {
+		return
+	}
+	defer r.Release()
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{
+		ReserveHeaderBytes: int(r.MaxHeaderLength()), Payload: buffer.MakeWithData(message),
+	})
+	defer p.DecRef()
+	// The packet is dropped if the queue is full.
+	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()}, p)
+}
+
+const (
+	socketBuffer = 256 << 10             // socket buffer size in bytes; the macOS default rejects datagrams above 9 KB
+	longestSend  = 20 * time.Millisecond // write timeout; only on Windows can a send block
+)
+
+// datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
+var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
+
+// portableSocket is the UDP socket for systems other than Linux. These systems report ICMP errors only to connected sockets, so
+// the socket stays connected while it has a single peer, which is the common case. When a second peer is added, the socket is
+// reopened unconnected on the same port.
+type portableSocket struct {
+	mu     sync.Mutex // guards the fields below
+	conn   *net.UDPConn
+	only   netip.AddrPort // the peer to which conn is connected; zero if unconnected
+	closed bool
+}
+
+func controlUDP(_, _ string, c syscall.RawConn) error {
+	var err error
+	failed := c.Control(func(fd uintptr) { err = forbidBroadcast(fd) })
+	return errors.Join(failed, err)
+}
+
+func openPortable(first netip.AddrPort) (socket, error) {
+	c, err := (&net.Dialer{Control: controlUDP}).Dial("udp", first.String())
+	if err != nil {
+		return nil, routeError(err)
+	}
+	s := &portableSocket{only: first}
+	s.use(c.(*net.UDPConn))
+	reportRefusals(s.conn)
+	return s, nil
+}
+
+func (s *portableSocket) use(c *net.UDPConn) {
+	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // best effort
+	s.conn = c
+}
+
+func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed {
+		return net.ErrClosed
+	}
+	if s.only.IsValid() && to != s.only {
+		if err := s.disconnect(); err != nil {
+			return err
+		}
+	}
+	_ = s.conn.SetWriteDeadline(time.Now().Add(longestSend)) // if the socket is closed, the write fails too
+	if !s.only.IsValid() {
+		_, err = s.conn.WriteToUDPAddrPort(data, to)
+	} else if _, err = s.conn.Write(data); isRefusal(err) { // the error belongs to an earlier datagram
+		_, err = s.conn.Write(data)
+	}
+	return routeError(err)
+}
+
+// disconnect reopens the socket unconnected on the same port. On failure the socket is closed. s.mu must be held.
+func (s *portableSocket) disconnect() error {
+	network, port := packet.ByFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
+	s.conn.Close()
+	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network, fmt.Sprintf(":%d", port))
+	if err != nil {
+		s.closed = true
+		return err
+	}
+	s.only = netip.AddrPort{}
+	s.use(c.(*net.UDPConn))
+	return nil
+}
+
+func (s *portableSocket) receive(deliver func(inboundMessage)) {
+	for {
+		s.mu.Lock()
+		c, only, closed := s.conn, s.only, s.closed
+		s.mu.Unlock()
+		if closed {
+			return
+		}
+		switch err := readDatagram(c, deliver); {
+		case err == nil || errors.Is(err, net.ErrClosed):
+		case isRefusal(err):
+			deliver(inboundMessage{peer: only, icmpError: portUnreachable(only.Addr())})
+		case routeError(err) == errNoRoute:
+			deliver(inboundMessage{peer: only, icmpError: hostUnreachable(only.Addr())})
+		case !errors.Is(err, syscall.EMSGSIZE): // EMSGSIZE only signals a new path MTU
+			return
+		}
+	}
+}
+
+func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return err
+	}
+	if err := awaitReadable(raw); err != nil {
+		return err
+	}
+	b := datagrams.Get().(*[1 << 16]byte)
+	defer datagrams.Put(b)
+	n, from, err := c.ReadFromUDPAddrPort(b[:])
+	if err == nil {
+		deliver(inboundMessage{peer: from, data: b[:n]})
+	}
+	return err
+}
+
+func (s *portableSocket) close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closed = true
+	s.conn.Close()
+}
+
+// routeError maps the system's "no route" errors to errNoRoute and returns other errors unchanged.
+func routeError(err error) error {
+	for _, known := range noRouteErrors {
+		if errors.Is(err, known) {
+			return errNoRoute
+		}
+	}
+	return err
+}

@@ -1,0 +1,643 @@
+package netstack
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
+	"gvisor.dev/gvisor/pkg/tcpip/checksum"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/vpn/packet"
+	"gatemesh/vpn/tun/tuntest"
+)
+
+var (
+	device4  = netip.MustParseAddr("100.64.0.9")
+	device6  = netip.MustParseAddr("fd00:64::9")
+	gateway4 = netip.MustParseAddr("100.64.0.1")
+	gateway6 = netip.MustParseAddr("fd00:64::1")
+	server4  = netip.MustParseAddrPort("192.0.2.7:80")
+	server6  = netip.MustParseAddrPort("[2001:db8::7]:80")
+)
+
+// inUserspace gives f a device behind a Stack and a listener of this host's
+// loopback at which all its connections end; then nothing may be left.
+func inUserspace(t testing.TB, change func(*Config), f func(u *Stack, d *tuntest.Device, l *net.TCPListener)) {
+	ignore := goleak.IgnoreCurrent()
+	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	config := Config{
+		Addresses: []netip.Addr{gateway4, gateway6},
+		Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			var d net.Dialer
+			return d.DialContext(ctx, network, l.Addr().String())
+		},
+	}
+	if change != nil {
+		change(&config)
+	}
+	u, err := New(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := tuntest.NewDevice(t, u, 1420, nil, device4, device6)
+	func() {
+		defer d.Stop()
+		defer u.Close()
+		defer l.Close()
+		f(u, d, l)
+	}()
+	if err := u.Close(); err != nil {
+		t.Error("second Close:", err)
+	}
+	if got := u.Stats().Open; got != 0 {
+		t.Errorf("%d connections open after Close", got)
+	}
+	if err := goleak.Find(ignore); err != nil {
+		t.Error(err)
+	}
+}
+
+// connect returns both ends of a device's connection.
+func connectDevice(t testing.TB, d *tuntest.Device, l *net.TCPListener, to netip.AddrPort) (device *gonet.TCPConn, host *net.TCPConn) {
+	device, err := d.Dial(to)
+	if err != nil {
+		t.Fatal(err)
+	}
+	host, err = l.AcceptTCP()
+	if err != nil {
+		t.Fatal(err)
+	}
+	deadline := time.Now().Add(30 * time.Second)
+	device.SetDeadline(deadline)
+	host.SetDeadline(deadline)
+	return device, host
+}
+
+func TestUserspaceSplice(t *testing.T) {
+	for _, to := range []netip.AddrPort{server4, server6} {
+		_, family := tuntest.NetworkOf(to.Addr())
+		t.Run(family, func(t *testing.T) {
+			dialed := make(chan string, 1)
+			change := func(c *Config) {
+				dial := c.Dial
+				c.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+					dialed <- network + " " + address
+					return dial(ctx, network, address)
+				}
+			}
+			inUserspace(t, change, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+				device, host := connectDevice(t, d, l, to)
+				if got, want := <-dialed, "tcp "+to.String(); got != want {
+					t.Errorf("dialed %q, want %q", got, want)
+				}
+				data := tuntest.RandomBytes(1 << 20)
+				var wg sync.WaitGroup
+				check := func(who string, c net.Conn) {
+					got, err := io.ReadAll(c)
+					if err != nil || !bytes.Equal(got, data) {
+						t.Errorf("%s read %d bytes, %v; want the %d sent", who, len(got), err, len(data))
+					}
+				}
+				// Each direction ends alone: the device first, and the host answers after that.
+				wg.Go(func() { device.Write(data); device.CloseWrite() })
+				check("host", host)
+				wg.Go(func() { host.Write(data); host.CloseWrite() })
+				check("device", device)
+				wg.Wait()
+				device.Close()
+				host.Close()
+				if s := u.Stats(); s.Dialed != 1 || s.Refused != 0 || s.Failed != 0 {
+					t.Errorf("stats %+v, want one connection dialed", s)
+				}
+			})
+		})
+	}
+}
+
+func TestUserspaceReset(t *testing.T) {
+	t.Run("by host", func(t *testing.T) {
+		inUserspace(t, nil, func(_ *Stack, d *tuntest.Device, l *net.TCPListener) {
+			device, host := connectDevice(t, d, l, server4)
+			host.SetLinger(0)
+			host.Close()
+			if _, err := device.Read(make([]byte, 1)); err == nil || errors.Is(err, io.EOF) {
+				t.Errorf("device reads %v, want a reset", err)
+			}
+		})
+	})
+	t.Run("by device", func(t *testing.T) {
+		inUserspace(t, nil, func(_ *Stack, d *tuntest.Device, l *net.TCPListener) {
+			_, host := connectDevice(t, d, l, server4)
+			for _, e := range d.Stack.RegisteredEndpoints() {
+				e.Abort()
+			}
+			if _, err := host.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+				t.Errorf("host reads %v, want a reset", err)
+			}
+		})
+	})
+	t.Run("by idleness", func(t *testing.T) {
+		inUserspace(t, nil, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+			u.connIdle = 50 * time.Millisecond
+			device, err := d.Dial(server4)
+			if err == nil { // on a busy machine the reset may come before the dial returns
+				device.SetDeadline(time.Now().Add(30 * time.Second))
+				_, err = device.Read(make([]byte, 1))
+			}
+			if err == nil || !strings.Contains(err.Error(), "connection reset") {
+				t.Fatalf("device gets %v, want a reset", err)
+			}
+			host, err := l.AcceptTCP()
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer host.Close()
+			host.SetDeadline(time.Now().Add(30 * time.Second))
+			if _, err := host.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+				t.Errorf("host reads %v, want a reset", err)
+			}
+		})
+	})
+	t.Run("by Close", func(t *testing.T) {
+		inUserspace(t, nil, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+			_, host := connectDevice(t, d, l, server4)
+			u.Close()
+			if _, err := host.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+				t.Errorf("host reads %v, want a reset", err)
+			}
+		})
+	})
+}
+
+func TestUserspaceRefuses(t *testing.T) {
+	refusal := errors.New("refused")
+	inUserspace(t, func(c *Config) {
+		c.Dial = func(_ context.Context, _, address string) (net.Conn, error) {
+			if address != server4.String() {
+				t.Errorf("dialed %s", address)
+			}
+			return nil, refusal
+		}
+	}, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
+		for _, to := range []string{"127.0.0.1:22", "100.64.0.1:80", "[fd00:64::1]:80", "169.254.169.254:80", "[::ffff:127.0.0.1]:22"} {
+			if c, err := d.Dial(netip.MustParseAddrPort(to)); err == nil {
+				t.Errorf("connected to %s", to)
+				c.Close()
+			}
+		}
+		if got := u.Stats(); got.Refused != 5 || got.Failed != 0 {
+			t.Errorf("stats %+v, want 5 refused", got)
+		}
+		if _, err := d.Dial(server4); err == nil {
+			t.Error("connected to a host that refuses")
+		}
+		if got := u.Stats(); got.Refused != 5 || got.Failed != 1 {
+			t.Errorf("stats %+v, want 5 refused and 1 failed", got)
+		}
+	})
+}
+
+func TestForwardable(t *testing.T) {
+	own := []netip.Addr{gateway4, gateway6}
+	for address, want := range map[string]bool{
+		"192.0.2.1":              true,
+		"10.1.2.3":               true,
+		"100.64.0.2":             true,
+		"240.0.0.1":              true,
+		"2001:db8::1":            true,
+		"fd00:64::2":             true,
+		"64:ff9b::c000:201":      true,
+		"::ffff:192.0.2.1":       false,
+		"64:ff9b::7f00:1":        false,
+		"64:ff9b::a9fe:a9fe":     false,
+		"64:ff9b::a00:1":         false,
+		"64:ff9b::6440:1":        false,
+		"64:ff9b::":              false,
+		"0.0.0.0":                false,
+		"0.1.2.3":                false,
+		"127.0.0.1":              false,
+		"127.255.255.254":        false,
+		"169.254.169.254":        true,
+		"224.0.0.1":              false,
+		"239.255.255.250":        false,
+		"255.255.255.255":        false,
+		"100.64.0.1":             false,
+		"::":                     false,
+		"::1":                    false,
+		"::7f00:1":               false,
+		"::ffff:127.0.0.1":       false,
+		"::ffff:169.254.169.254": false,
+		"fe80::1":                false,
+		"ff02::1":                false,
+		"fd00:64::1":             false,
+	} {
+		if got := forwardable(netip.MustParseAddr(address), own); got != want {
+			t.Errorf("forwardable(%s) = %v, want %v", address, got, want)
+		}
+	}
+	if forwardable(netip.Addr{}, nil) {
+		t.Error("the zero Addr is forwardable")
+	}
+}
+
+func TestUserspaceLimits(t *testing.T) {
+	inUserspace(t, nil, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+		u.conns.each = 2
+		connectDevice(t, d, l, server4)
+		device, host := connectDevice(t, d, l, server4)
+		if _, err := d.Dial(server4); err == nil {
+			t.Fatal("third connection of a device that may have two")
+		}
+		if s := u.Stats(); s.Open != 2 || s.Refused != 1 {
+			t.Errorf("stats %+v, want 2 open and 1 refused", s)
+		}
+		if _, err := d.Dial(server6); err != nil { // comes from the device's other address
+			t.Fatal(err)
+		}
+		u.conns.all = 3
+		if _, err := d.Dial(server6); err == nil {
+			t.Fatal("fourth connection where there may be three")
+		}
+		device.CloseWrite()
+		host.CloseWrite()
+		for deadline := time.Now().Add(30 * time.Second); ; {
+			if _, err := d.Dial(server4); err == nil {
+				break
+			}
+			if time.Now().After(deadline) {
+				t.Fatal("a connection that ended on both sides still counts")
+			}
+		}
+	})
+}
+
+func TestUserspaceDialTimeout(t *testing.T) {
+	silence := func() (begun chan struct{}, ended chan error, change func(*Config)) {
+		begun, ended = make(chan struct{}, 1), make(chan error, 1)
+		return begun, ended, func(c *Config) {
+			c.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) {
+				begun <- struct{}{}
+				<-ctx.Done()
+				ended <- context.Cause(ctx)
+				return nil, ctx.Err()
+			}
+		}
+	}
+	t.Run("timeout", func(t *testing.T) {
+		_, ended, change := silence()
+		inUserspace(t, change, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
+			u.dialTimeout = 20 * time.Millisecond
+			if _, err := d.Dial(server4); err == nil {
+				t.Error("connected to a host that does not answer")
+			}
+			if err := <-ended; !errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("dialing ended with %v", err)
+			}
+		})
+	})
+	t.Run("Close", func(t *testing.T) {
+		begun, ended, change := silence()
+		inUserspace(t, change, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
+			failed := make(chan error)
+			go func() {
+				_, err := d.Dial(server4)
+				failed <- err
+			}()
+			<-begun
+			u.Close()
+			if err := <-ended; !errors.Is(err, context.Canceled) {
+				t.Errorf("dialing ended with %v", err)
+			}
+			for _, e := range d.Stack.RegisteredEndpoints() {
+				e.Abort()
+			}
+			<-failed
+		})
+	})
+}
+
+// A device that sends a SYN and vanishes holds nothing after Close.
+func TestUserspaceHalfOpen(t *testing.T) {
+	ignore := goleak.IgnoreCurrent()
+	local, remote := net.Pipe()
+	var dials atomic.Int32
+	u, err := New(Config{Dial: func(context.Context, string, string) (net.Conn, error) {
+		dials.Add(1)
+		return local, nil
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 3 { // the repetitions belong to the same attempt
+		u.Write([][]byte{tcpSYN(device4, server4)}, 0)
+	}
+	buf := [][]byte{make([]byte, 1<<16)}
+	if n, err := u.Read(buf, []int{0}, 0); n != 1 || err != nil {
+		t.Fatalf("read %d packets, %v; want the SYN-ACK", n, err)
+	}
+	if flags := header.TCP(header.IPv4(buf[0]).Payload()).Flags(); flags != header.TCPFlagSyn|header.TCPFlagAck {
+		t.Errorf("answered with flags %s, want SYN-ACK", flags)
+	}
+	u.Close()
+	if _, err := remote.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+		t.Errorf("the host's connection reads %v, want its end", err)
+	}
+	if got := dials.Load(); got != 1 {
+		t.Errorf("dialed %d times", got)
+	}
+	if _, err := u.Read(buf, []int{0}, 0); !errors.Is(err, os.ErrClosed) {
+		t.Errorf("Read after Close: %v", err)
+	}
+	if _, err := u.Write(buf, 0); !errors.Is(err, os.ErrClosed) {
+		t.Errorf("Write after Close: %v", err)
+	}
+	if err := goleak.Find(ignore); err != nil {
+		t.Error(err)
+	}
+}
+
+// tcpSYN returns an IPv4 packet without TCP options.
+func tcpSYN(from netip.Addr, to netip.AddrPort) []byte {
+	b := make([]byte, header.IPv4MinimumSize+header.TCPMinimumSize)
+	src, dst := tcpip.AddrFromSlice(from.AsSlice()), tcpip.AddrFromSlice(to.Addr().AsSlice())
+	ip := header.IPv4(b)
+	ip.Encode(&header.IPv4Fields{TotalLength: uint16(len(b)), TTL: 64, Protocol: uint8(header.TCPProtocolNumber), SrcAddr: src, DstAddr: dst})
+	ip.SetChecksum(^ip.CalculateChecksum())
+	segment := header.TCP(ip.Payload())
+	segment.Encode(&header.TCPFields{SrcPort: 40000, DstPort: to.Port(), SeqNum: 1, DataOffset: header.TCPMinimumSize, Flags: header.TCPFlagSyn, WindowSize: 65535})
+	segment.SetChecksum(^segment.CalculateChecksum(header.PseudoHeaderChecksum(header.TCPProtocolNumber, src, dst, header.TCPMinimumSize)))
+	return b
+}
+
+func echoRequest(from, to netip.Addr) []byte {
+	body := []byte{8, 0, 0, 0, 0, 1, 0, 1, 'e', 'c', 'h', 'o'}
+	if from.Is6() {
+		body[0] = 128
+		src, dst := tcpip.AddrFromSlice(from.AsSlice()), tcpip.AddrFromSlice(to.AsSlice())
+		header.ICMPv6(body).SetChecksum(header.ICMPv6Checksum(header.ICMPv6ChecksumParams{Header: body, Src: src, Dst: dst}))
+		return innerPacket(from, to, uint8(header.ICMPv6ProtocolNumber), body)
+	}
+	header.ICMPv4(body).SetChecksum(header.ICMPv4Checksum(body, 0))
+	return innerPacket(from, to, uint8(header.ICMPv4ProtocolNumber), body)
+}
+
+func udpPacket(from, to netip.Addr) []byte {
+	body := make([]byte, 12)
+	h := header.UDP(body)
+	h.Encode(&header.UDPFields{SrcPort: 1000, DstPort: 53, Length: uint16(len(body))})
+	src, dst := tcpip.AddrFromSlice(from.AsSlice()), tcpip.AddrFromSlice(to.AsSlice())
+	h.SetChecksum(^h.CalculateChecksum(header.PseudoHeaderChecksum(header.UDPProtocolNumber, src, dst, uint16(len(body)))))
+	return innerPacket(from, to, uint8(header.UDPProtocolNumber), body)
+}
+
+func innerPacket(from, to netip.Addr, protocol uint8, body []byte) []byte {
+	src, dst := tcpip.AddrFromSlice(from.AsSlice()), tcpip.AddrFromSlice(to.AsSlice())
+	if from.Is6() {
+		b := make([]byte, header.IPv6MinimumSize, header.IPv6MinimumSize+len(body))
+		header.IPv6(b).Encode(&header.IPv6Fields{PayloadLength: uint16(len(body)), TransportProtocol: tcpip.TransportProtocolNumber(protocol), HopLimit: 64, SrcAddr: src, DstAddr: dst})
+		return append(b, body...)
+	}
+	b := make([]byte, header.IPv4MinimumSize, header.IPv4MinimumSize+len(body))
+	ip := header.IPv4(b)
+	ip.Encode(&header.IPv4Fields{TotalLength: uint16(cap(b)), TTL: 64, Protocol: protocol, SrcAddr: src, DstAddr: dst})
+	ip.SetChecksum(^ip.CalculateChecksum())
+	return append(b, body...)
+}
+
+func TestNewUserspaceErrors(t *testing.T) {
+	for _, c := range []Config{
+		{MTU: 1279},
+		{MTU: 65536},
+		{MTU: -1},
+		{Addresses: []netip.Addr{{}}},
+		{Addresses: []netip.Addr{gateway4, gateway4}},
+	} {
+		if u, err := New(c); err == nil {
+			t.Errorf("%+v: no error", c)
+			u.Close()
+		}
+	}
+}
+
+// FuzzUserspace feeds what devices may send after decryption.
+func FuzzUserspace(f *testing.F) {
+	u, err := New(Config{
+		Addresses: []netip.Addr{gateway4, gateway6},
+		Dial: func(context.Context, string, string) (net.Conn, error) {
+			return nil, errors.New("no network")
+		},
+	})
+	if err != nil {
+		f.Fatal(err)
+	}
+	open := func(netip.AddrPort) (socket, error) { return newFakeSocket(true), nil }
+	u.udp.open, u.echo.open = open, open
+	d := tuntest.NewDevice(f, u, 1420, nil, device4, device6) // takes the answers
+	f.Cleanup(func() { u.Close(); d.Stop() })
+	f.Add([]byte{})
+	f.Add([]byte{0x45})
+	f.Add([]byte{0x60, 58})
+	f.Add(tcpSYN(device4, server4))
+	f.Add(echoRequest(device4, gateway4))
+	f.Add(echoRequest(device6, gateway6))
+	f.Add(udpPacket(device6, server6.Addr()))
+	f.Add(udpPacket(device4, server4.Addr()))
+	f.Add(echoRequest(device4, server4.Addr()))
+	f.Add(echoRequest(device6, server6.Addr()))
+	f.Add(binary.BigEndian.AppendUint64([]byte{0x60, 0, 0, 0, 0, 8, 44, 64, 39: 1}, 0)) // fragment header
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		if n, err := u.Write([][]byte{packet, withChecksums(packet)}, 0); n != 2 || err != nil {
+			t.Errorf("wrote %d, %v", n, err)
+		}
+	})
+}
+
+// withChecksums returns a copy of a packet that the checksums do not stop, as far as it has any.
+func withChecksums(b []byte) []byte {
+	pkt, src, dst, ok := packet.ParseIP(bytes.Clone(b))
+	if !ok {
+		return nil
+	}
+	protocol, at := pkt[6], packet.IPv6Header
+	if src.Is4() {
+		protocol, at = pkt[9], min(len(pkt), max(packet.IPv4Header, int(pkt[0]&15)*4))
+		be.PutUint16(pkt[10:], 0)
+		be.PutUint16(pkt[10:], ^checksum.Checksum(pkt[:at], 0))
+	}
+	offsets := map[uint8]int{packet.ProtocolTCP: header.TCPChecksumOffset, packet.ProtocolUDP: 6, packet.ICMPOf(src): header.ICMPv6ChecksumOffset}
+	if offset, ok := offsets[protocol]; ok && at+offset+2 <= len(pkt) {
+		be.PutUint16(pkt[at+offset:], 0)
+		be.PutUint16(pkt[at+offset:], ^packet.MessageSum(src, dst, protocol, pkt[at:]))
+	}
+	return pkt
+}
+
+// BenchmarkUserspace measures one device's download and upload through the stack:
+// the device's own stack runs here too.
+func BenchmarkUserspace(b *testing.B) {
+	for _, up := range []bool{true, false} {
+		b.Run(map[bool]string{true: "upload", false: "download"}[up], func(b *testing.B) {
+			inUserspace(b, nil, func(_ *Stack, d *tuntest.Device, l *net.TCPListener) {
+				device, host := connectDevice(b, d, l, server4)
+				device.SetDeadline(time.Time{})
+				host.SetDeadline(time.Time{})
+				var from, to net.Conn = host, device
+				if up {
+					from, to = device, host
+				}
+				chunk := make([]byte, 64<<10)
+				b.SetBytes(int64(len(chunk)))
+				b.ReportAllocs()
+				go func() {
+					for range b.N {
+						from.Write(chunk)
+					}
+				}()
+				b.ResetTimer()
+				if _, err := io.CopyN(io.Discard, to, int64(b.N)*int64(len(chunk))); err != nil {
+					b.Error(err)
+				}
+			})
+		})
+	}
+}
+
+// One device's dials to where nobody answers are in nobody else's way.
+func TestUserspaceDialsPerDevice(t *testing.T) {
+	begun, release := make(chan struct{}, 1024), make(chan struct{})
+	u, err := New(Config{Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		begun <- struct{}{}
+		select {
+		case <-release:
+		case <-ctx.Done():
+		}
+		return nil, errors.New("nobody is there")
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer u.Close()
+	if dialsEach*4 > maxDials || dialsEach >= u.conns.each {
+		t.Errorf("%d dials of %d connections", dialsEach, u.conns.each)
+	}
+
+	other := device4.Next()
+	connect := func(device netip.Addr, n int) {
+		for port := range uint16(n) {
+			u.Write([][]byte{tcpSYN(device, netip.AddrPortFrom(server4.Addr(), 1000+port))}, 0)
+		}
+	}
+	resets := func(n int) (got map[netip.Addr]int) {
+		got = make(map[netip.Addr]int)
+		buf := [][]byte{make([]byte, 1<<16)}
+		for range n {
+			if n, err := u.Read(buf, []int{0}, 0); n != 1 || err != nil {
+				t.Fatal(n, err)
+			}
+			ip := header.IPv4(buf[0])
+			if !header.TCP(ip.Payload()).Flags().Contains(header.TCPFlagRst) {
+				t.Fatal("answered with something else than RST")
+			}
+			got[fromStack(ip.DestinationAddress())]++
+		}
+		return got
+	}
+	connect(device4, dialsEach+10)
+	if got := resets(10); got[device4] != 10 {
+		t.Errorf("%v", got)
+	}
+	connect(other, 3)
+	for range dialsEach + 3 {
+		<-begun
+	}
+	close(release)
+	if got := resets(dialsEach + 3); got[device4] != dialsEach || got[other] != 3 {
+		t.Errorf("%v", got)
+	}
+	u.Close() // waits for conversations
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if len(u.conns.byAddr) != 0 || u.refused.Load() != 10 || u.failed.Load() != uint64(dialsEach+3) {
+		t.Errorf("%v, %d refused, %d failed", u.conns.byAddr, u.refused.Load(), u.failed.Load())
+	}
+}
+
+// exchange sends data both ways between the two ends of a connection, at once.
+func exchange(t *testing.T, c, s net.Conn, data []byte) {
+	t.Helper()
+	deadline := time.Now().Add(30 * time.Second)
+	c.SetDeadline(deadline)
+	s.SetDeadline(deadline)
+	var wg sync.WaitGroup
+	for _, way := range []struct{ from, to net.Conn }{{c, s}, {s, c}} {
+		wg.Go(func() {
+			way.from.Write(data)
+			closeWrite(way.from)
+		})
+		wg.Go(func() {
+			if got, err := io.ReadAll(way.to); err != nil || !bytes.Equal(got, data) {
+				t.Errorf("read %d bytes, %v; want the %d sent", len(got), err, len(data))
+			}
+		})
+	}
+	wg.Wait()
+	c.Close()
+	s.Close()
+}
+
+// A stock device reaches a TCP server of the host's network through a Gateway
+// without privileges.
+func TestUserspaceBehindGateway(t *testing.T) {
+	server, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Close()
+	u, err := New(Config{
+		Addresses: []netip.Addr{gateway4, gateway6},
+		Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, network, server.Addr().String())
+		},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := tuntest.NewStockDevice(t, u, device4, device6)
+	defer func() {
+		if err := d.Stop(); err != nil {
+			t.Error("close gateway:", err)
+		}
+	}()
+	for _, to := range []netip.AddrPort{server4, server6} {
+		c, err := d.Dial(to)
+		if err != nil {
+			t.Fatalf("dial %s: %v", to, err)
+		}
+		s, err := server.AcceptTCP()
+		if err != nil {
+			t.Fatal(err)
+		}
+		exchange(t, c, s, tuntest.RandomBytes(256<<10))
+	}
+	if s := u.Stats(); s.Dialed != 2 || s.Failed != 0 || s.Refused != 0 {
+		t.Errorf("stats %+v, want two connections dialed", s)
+	}
+}

@@ -1,0 +1,23 @@
+//go:build unix && !linux
+
+package netstack
+
+import (
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+)
+
+func openUDP(first netip.AddrPort) (socket, error) { return openPortable(first) }
+
+func prepareSocket(fd int, _ netip.Addr) error {
+	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF} {
+		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer) // best effort
+	}
+	return nil
+}
+
+// setTTL keeps the host's default TTL, because these systems would not report "time exceeded" errors to the socket.
+func setTTL(int, netip.Addr, uint8) error { return nil }
+
+func readICMPError(int, []byte) (inboundMessage, bool) { return inboundMessage{}, false }

@@ -1,0 +1,54 @@
+package packet
+
+import "net/netip"
+
+// Reset builds the TCP reset that answers a segment of a connection that no longer exists (RFC 9293 §3.10.7.1). It returns nil
+// unless the IP packet is a TCP segment with ACK and without RST.
+func Reset(packet []byte) []byte {
+	packet, src, dst, ok := ParseIP(packet)
+	if !ok {
+		return nil
+	}
+	protocol, tcp := upperLayer(packet)
+	if protocol != ProtocolTCP || len(tcp) < tcpHeader || tcp[13]&(tcpACK|tcpRST) != tcpACK {
+		return nil
+	}
+	from, to := netip.AddrPortFrom(dst, be.Uint16(tcp[2:])), netip.AddrPortFrom(src, be.Uint16(tcp))
+	return emptySegment(from, to, be.Uint32(tcp[8:]), tcpRST, 0)
+}
+
+// Tickle builds an IP packet with an empty TCP segment that has the ACK flag. If seq is outside the receiver's window, the
+// receiver answers with an ACK (RFC 9293 §3.10.7.4). src and dst must be of the same family.
+func Tickle(src, dst netip.AddrPort, seq uint32) []byte {
+	return emptySegment(src, dst, seq, tcpACK, 1024)
+}
+
+func emptySegment(src, dst netip.AddrPort, seq uint32, flags byte, window uint16) []byte {
+	b := make([]byte, ByFamily(src.Addr(), IPv4Header, IPv6Header)+tcpHeader)
+	tcp := putHeader(b, src.Addr(), dst.Addr(), ProtocolTCP, 0)
+	be.PutUint16(tcp, src.Port())
+	be.PutUint16(tcp[2:], dst.Port())
+	be.PutUint32(tcp[4:], seq)
+	tcp[12], tcp[13] = tcpHeader/4<<4, flags
+	be.PutUint16(tcp[14:], window)
+	be.PutUint16(tcp[tcpChecksum:], ^MessageSum(src.Addr(), dst.Addr(), ProtocolTCP, tcp))
+	return b
+}
+
+// putHeader writes the IP header of a packet that fills b, which must be zero, and returns the payload. Only IPv4 has flags.
+func putHeader(b []byte, src, dst netip.Addr, protocol, flags byte) (payload []byte) {
+	const hopLimit = 64
+	if src.Is4() {
+		b[0], b[6], b[8], b[9] = 0x45, flags, hopLimit, protocol
+		be.PutUint16(b[2:], uint16(len(b)))
+		copy(b[12:], src.AsSlice())
+		copy(b[16:], dst.AsSlice())
+		le.PutUint16(b[10:], ^fold(sum(b[:IPv4Header], 0)))
+		return b[IPv4Header:]
+	}
+	b[0], b[6], b[7] = 0x60, protocol, hopLimit
+	be.PutUint16(b[4:], uint16(len(b)-IPv6Header))
+	copy(b[8:], src.AsSlice())
+	copy(b[24:], dst.AsSlice())
+	return b[IPv6Header:]
+}

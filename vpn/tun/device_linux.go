@@ -1,0 +1,159 @@
+package tun
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+	wgtun "golang.zx2c4.com/wireguard/tun"
+)
+
+// Device is a TUN interface with several queues. Its Write needs an offset of at least 10 bytes.
+type Device struct {
+	wgtun.Device
+	queues *queueSet
+	index  int
+
+	events       chan wgtun.Event
+	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running
+	g            errgroup.Group // runs forwardEvents and followLink
+}
+
+// Create creates an interface in the calling thread's network namespace. The interface is down. A %d in the name is replaced by
+// the first free number. mtu is in bytes.
+func Create(name string, mtu int, log *slog.Logger) (*Device, error) {
+	first, queues, err := create(name, mtu)
+	if err != nil {
+		return nil, fmt.Errorf("create interface %s: %w", name, err)
+	}
+	t := &Device{Device: first, queues: queues, events: make(chan wgtun.Event, 8)}
+	t.g.Go(t.forwardEvents)
+	if err := t.prepare(mtu, log); err != nil {
+		return nil, errors.Join(err, t.Close())
+	}
+	return t, nil
+}
+
+func (t *Device) prepare(mtu int, log *slog.Logger) error {
+	name, err := t.Name()
+	if err != nil {
+		return err
+	}
+	link, err := netlink.LinkByName(name)
+	if err != nil {
+		return fmt.Errorf("find interface %s: %w", name, err)
+	}
+	t.index = link.Attrs().Index
+	if err := netlink.LinkSetMTU(link, mtu); err != nil {
+		return fmt.Errorf("set MTU of %s: %w", name, err)
+	}
+	if err := netlink.LinkSetTxQLen(link, queueLength); err != nil {
+		log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
+	}
+	return t.watchLink()
+}
+
+// Close removes the interface. It must be called once.
+func (t *Device) Close() error {
+	err := errors.Join(t.queues.close(), closeTUN(t.Device))
+	if t.stopWatching != nil {
+		close(t.stopWatching)
+	}
+	_ = t.g.Wait() // the goroutines return no errors
+	close(t.events)
+	return err
+}
+
+// Events returns the interface's events. Events that are not read are dropped.
+func (t *Device) Events() <-chan wgtun.Event { return t.events }
+
+// forwardEvents drains the events of wireguard-go's device, whose listeners would otherwise block Close.
+func (t *Device) forwardEvents() error {
+	for e := range t.Device.Events() {
+		if e&(wgtun.EventUp|wgtun.EventDown) == 0 { // up and down events come from watchLink
+			t.sendEvent(e)
+		}
+	}
+	return nil
+}
+
+// closeTUN closes a device of wireguard-go. If a link changes at that moment, the device's netlink listener may exit before Close
+// signals it. Close then reports the listener's closed pipe, although it has closed the device.
+func closeTUN(device wgtun.Device) error {
+	if err := device.Close(); !errors.Is(err, os.ErrClosed) {
+		return err
+	}
+	return nil
+}
+
+// resubscribePause is the delay before subscribing to netlink link updates again.
+const resubscribePause = 100 * time.Millisecond
+
+// watchLink sends an event when the interface goes up or down. It replaces wireguard-go's check, which tests the interface with an
+// empty write. That check does not work with offloads, because the kernel then rejects the write before it looks at the interface
+// state.
+func (t *Device) watchLink() error {
+	updates := make(chan netlink.LinkUpdate, 16)
+	unwatch := make(chan struct{})
+	if err := netlink.LinkSubscribe(updates, unwatch); err != nil {
+		return fmt.Errorf("watch interface: %w", err)
+	}
+	t.stopWatching = unwatch
+	t.g.Go(func() error { return t.followLink(updates, unwatch) })
+	return nil
+}
+
+// followLink handles link updates. After a netlink overflow it resubscribes and requests the current state. If that fails, it
+// reports the interface as down, so that the caller reopens it.
+func (t *Device) followLink(updates chan netlink.LinkUpdate, unwatch <-chan struct{}) error {
+	for {
+		for u := range updates {
+			t.handleLinkUpdate(u)
+		}
+		select {
+		case <-unwatch:
+			return nil
+		case <-time.After(resubscribePause):
+		}
+		updates = make(chan netlink.LinkUpdate, 16)
+		asking := netlink.LinkSubscribeOptions{ListExisting: true}
+		if err := netlink.LinkSubscribeWithOptions(updates, unwatch, asking); err != nil {
+			t.sendEvent(wgtun.EventDown)
+			return nil // reported as an event
+		}
+	}
+}
+
+func (t *Device) handleLinkUpdate(u netlink.LinkUpdate) {
+	if int(u.Index) != t.index {
+		return
+	}
+	e := wgtun.Event(wgtun.EventDown)
+	if u.Flags&unix.IFF_UP != 0 {
+		e = wgtun.EventUp
+	}
+	t.sendEvent(e)
+}
+
+// sendEvent queues an event without blocking. It drops the event if the queue is full.
+func (t *Device) sendEvent(e wgtun.Event) {
+	select {
+	case t.events <- e:
+	default:
+	}
+}
+
+// Overruns returns the number of packets that the kernel has dropped because the gateway did not read the interface fast enough.
+// It returns 0 if the counter cannot be read.
+func (t *Device) Overruns() uint64 {
+	link, err := netlink.LinkByIndex(t.index)
+	if err != nil || link.Attrs().Statistics == nil {
+		return 0
+	}
+	return link.Attrs().Statistics.TxDropped
+}
