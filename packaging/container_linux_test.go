@@ -135,7 +135,7 @@ func replaceContainers(t *testing.T, ephemeral string) {
 		gap, _ := log.Gap(begin, end)
 		// A client that has lost its session makes a new one about 15 s after the last answer.
 		h.lab.Must(gap < 10*time.Second, "device%d stays connected: its longest gap is %v", i, gap.Round(time.Millisecond))
-		h.lab.Measure(log.LostSince(begin) == 0, "device%d loses no ping: %d lost, %d answered", i, log.LostSince(begin), len(log.Replies))
+		h.lab.Must(log.LostSince(begin) == 0, "device%d loses no ping: %d lost, %d answered", i, log.LostSince(begin), len(log.Replies))
 	}
 }
 

@@ -226,7 +226,7 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 			}
 		}
 	}
-	lab.Measure(inside+outside == 0, "%d pings answered, %d lost in the drains, %d lost outside them, target 0", answered, inside, outside)
+	lab.Must(inside+outside == 0, "%d pings answered, %d lost in the drains, %d lost outside them, target 0", answered, inside, outside)
 	for i, c := range clients {
 		awaitReply(lab, pings[i], drains[2][1], c.name+" reaches the server through the new gateways")
 		pings[i].Stop()

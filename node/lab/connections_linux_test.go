@@ -228,7 +228,7 @@ func (s *serverSite) checkLostConnectionsEnd() {
 		}
 	}
 	s.lab.Must(len(hanging) == 0, "power off: 0 of %d lost connections hang: %s", len(doomed), describeLost(hanging))
-	s.lab.Measure(len(hanging) == 0 && took.P(1) <= 5*time.Second, "power off: lost connections end within 5 s: %v", took)
+	s.lab.Measure(took.P(1) <= 5*time.Second, "power off: lost connections end within 5 s: %v", took)
 	closeAll(connections)
 	s.waitClients()
 	s.undo = func() { s.powerOn(g) }

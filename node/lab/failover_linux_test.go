@@ -93,7 +93,7 @@ func TestLabFreeze(t *testing.T) {
 	table.Row("frozen for", "its clients", "gap p50", "p99", "max", "after the thaw: pings lost", "longest silence", "clients back at it")
 	table.Row(thawed.Sub(frozen), len(gaps), gaps.P(.5), gaps.P(.99), gaps.P(1), lost, since.P(1), after[victim])
 	t.Log(&table)
-	lab.Measure(lost == 0, "0 pings lost after the thaw: %d", lost)
+	lab.Must(lost == 0, "0 pings lost after the thaw: %d", lost)
 	lab.Must(after[victim] == 0, "no client comes back to the gateway that thawed: %d", after[victim])
 	lab.Measure(gaps.P(.99) <= 1500*time.Millisecond, "gap after SIGSTOP, p99 ≤ 1.5 s: %v", gaps)
 }

@@ -203,7 +203,7 @@ func (a *arena) run(t *testing.T, table *labtest.Table, keys string, from int) {
 	if a.kind == "gatemesh" {
 		a.lab.Must(from == 0 || stats.Sent > 0, "the attacker sends from %d addresses: %d initiations", from, stats.Sent)
 		a.lab.Measure(len(took) == len(a.fresh), "new devices served within 10 s under a flood of %s keys from %d addresses: %d of %d", keys, from, len(took), len(a.fresh))
-		a.lab.Measure(lost == 0, "0 pings of connected devices lost under it: %d of %d", lost, answered+lost)
+		a.lab.Must(lost == 0, "0 pings of connected devices lost under it: %d of %d", lost, answered+lost)
 	}
 	a.lab.Observe(size(time.Second, 8*time.Second)) // the gateway comes to rest
 }

@@ -107,5 +107,5 @@ func TestLabDrain(t *testing.T) {
 	}
 	c.stop()
 	t.Log(&table)
-	lab.Measure(lost == 0, "0 pings lost while a gateway ends as asked: %d", lost)
+	lab.Must(lost == 0, "0 pings lost while a gateway ends as asked: %d", lost)
 }

@@ -54,7 +54,7 @@ func TestLabHistory(t *testing.T) {
 		table.Row(g.Name, int(rx), 100*(rx/sent-1), int(tx), 100*(tx/received-1), 100*worst)
 		off := max(math.Abs(rx/sent-1), math.Abs(tx/received-1))
 		lab.Must(off <= 0.25, "%s has %.0f and %.0f bytes, within 25 %% of the clients' %.0f and %.0f", g.Name, rx, tx, sent, received)
-		lab.Measure(off <= 0.01, "traffic at %s within 1 %% of what clients counted: %.2f %%", g.Name, 100*off)
+		lab.Must(off <= 0.01, "traffic at %s within 1 %% of what clients counted: %.2f %%", g.Name, 100*off)
 		var h api.History
 		g.JSON(&h, "history")
 		for kind, want := range map[string]int{api.MoveFailover: kills, api.EventRecovered: kills, api.MoveDrain: drains} {

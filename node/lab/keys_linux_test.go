@@ -76,7 +76,7 @@ func TestLabRotate(t *testing.T) {
 		lost += log.LostSince(began)
 	}
 	t.Log(&table)
-	lab.Measure(lost == 0, "0 pings lost while keys are replaced and a gateway comes and goes: %d", lost)
+	lab.Must(lost == 0, "0 pings lost while keys are replaced and a gateway comes and goes: %d", lost)
 }
 
 // TestLabEvict evicts a gateway that serves clients. The others refuse it within a second and serve its clients, and it

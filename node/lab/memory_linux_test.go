@@ -149,7 +149,7 @@ func TestLabSmallHost(t *testing.T) {
 
 	c.waitAnswers(time.Now())
 	lost := c.stop()[0].LostSince(began)
-	lab.Measure(lost == 0, "%d pings of a stock client were lost, want none", lost)
+	lab.Must(lost == 0, "%d pings of a stock client were lost, want none", lost)
 	lab.Must(h.Status().Sessions == devices+1 && h.cgroup.Kills() == 0, "all devices are connected, and no process was killed")
 }
 

@@ -219,7 +219,7 @@ func (c *homeChurn) report() {
 		total += outside
 	}
 	c.t.Logf("%d devices, %d events:%v", len(c.all), c.events, &table)
-	c.lab.Measure(total == 0, "no ping is lost outside faults: %d", total)
+	c.lab.Must(total == 0, "no ping is lost outside faults: %d", total)
 }
 
 func (d *churnDevice) excused(sent time.Time) bool {

@@ -232,7 +232,7 @@ func (results natResults) check(lab *labtest.Lab, delay time.Duration) {
 	killed := of(fileNew, natEntryKilled, natOwnerKilled).took
 	lab.Measure(killed.P(.99) <= 300*time.Millisecond, "new file: back within 300 ms of a kill: %v", killed)
 	drained := of(fileNew, natEntryDrained, natOwnerDrained)
-	lab.Measure(drained.lost == 0, "new file: a drain loses no ping: %d", drained.lost)
+	lab.Must(drained.lost == 0, "new file: a drain loses no ping: %d", drained.lost)
 	booted := of(fileNew, natBooted).took
 	lab.Measure(booted.P(1) <= time.Second, "new file: connected within 1 s while the entry is dead: %v", booted)
 	old := of(fileOld, natSteered, natKept).took

@@ -76,7 +76,7 @@ func replayHome(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, r *resid
 		t.Errorf("device show names the attacker: %v", after)
 	}
 	lab.Must(cmp.Equal(before, after), "device show is unchanged: %s", cmp.Diff(before, after))
-	lab.Measure(lost == 0, "no ping is lost: %d", lost)
+	lab.Must(lost == 0, "no ping is lost: %d", lost)
 }
 
 // shownDevice returns what `device show` says, without what traffic changes.

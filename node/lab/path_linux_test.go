@@ -83,6 +83,6 @@ func TestLabRelay(t *testing.T) {
 	table.Row(formed, direct, relayed, deaths, lost, gaps.P(1))
 	t.Log(&table)
 	lab.Must(deaths == 0, "nobody is given up: %d", deaths)
-	lab.Measure(lost == 0, "no ping is lost: %d", lost)
+	lab.Must(lost == 0, "no ping is lost: %d", lost)
 	lab.Measure(gaps.P(1) <= time.Second, "answers within 1 s of the kill: %v", gaps)
 }

@@ -112,7 +112,7 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give f
 	r.lab.Must(moves.accepted == 0, "0 packets of a gateway %s accepted by devices that another has: %d", what, moves.accepted)
 	r.lab.Must(moves.back == 0, "0 devices pulled back to it: %d", moves.back)
 	r.lab.Measure(gaps.P(.99) <= 1500*time.Millisecond, "gap of its devices, p99 ≤ 1.5 s: %v", gaps)
-	r.lab.Measure(lostAfter == 0, "0 pings lost when it is given back: %d", lostAfter)
+	r.lab.Must(lostAfter == 0, "0 pings lost when it is given back: %d", lostAfter)
 }
 
 // heard counts the packets that devices received from a host through their tunnels.

@@ -57,8 +57,8 @@ func (s *soak) report(w wire) {
 		[]int{kinds["kill"], kinds["end"], kinds["freeze"]}, []int{lost["kill"], lost["end"], lost["freeze"]}, lost[quiet],
 		lost[machine], lost[connecting], s.connects.P(.5), s.connects.P(.99), w.handshakes(-1), forged, s.streamed>>20, s.broken)
 	s.t.Log(&table)
-	s.lab.Measure(lost[quiet] == 0, "0 pings lost but to a gateway that was taken away: %d", lost[quiet])
-	s.lab.Measure(lost["end"] == 0, "0 pings lost when a gateway ends as asked: %d", lost["end"])
+	s.lab.Must(lost[quiet] == 0, "0 pings lost but to a gateway that was taken away: %d", lost[quiet])
+	s.lab.Must(lost["end"] == 0, "0 pings lost when a gateway ends as asked: %d", lost["end"])
 	s.lab.Must(forged == 0, "0 packets fail authentication: %d", forged)
 	s.compare()
 }

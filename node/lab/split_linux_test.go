@@ -131,7 +131,7 @@ func TestLabOneWay(t *testing.T) {
 	if deaths > 0 || moves > 0 {
 		t.Errorf("%d gateways were given up, %d devices moved", deaths, moves)
 	}
-	lab.Measure(lost == 0, "0 pings lost: %d", lost)
+	lab.Must(lost == 0, "0 pings lost: %d", lost)
 }
 
 var blockedFor = flag.Duration("lab.blocked", 30*time.Second, "how long TestLabBlockedMeshPort blocks the port")
@@ -194,7 +194,7 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	slices.Sort(alerts)
 	lab.Must(len(moved) == 0, "no device of the others moves: %d", len(moved))
 	lab.Must(slices.Equal(alerts, []string{"gateway-cut-off gw4", "gateway-down gw4"}), "one alert from each side: %q", alerts)
-	lab.Measure(lost == 0, "they lose no ping: %d", lost)
+	lab.Must(lost == 0, "they lose no ping: %d", lost)
 
 	blockMesh(blocked, hooks)
 	lab.Observe(10 * time.Second)

@@ -75,7 +75,7 @@ func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 		"gap after kill", "first answer over IPv6")
 	table.Row(build, time.Since(begin), handshakes, len(log.Replies), quietly, silent, roamed, moved, six)
 	t.Log(&table)
-	lab.Measure(quietly == 0, "0 pings lost while nothing happens: %d", quietly)
+	lab.Must(quietly == 0, "0 pings lost while nothing happens: %d", quietly)
 	lab.Measure(roamed-silent <= 200*time.Millisecond, "a client that speaks at another address has an answer ≤ 200 ms later: %v", roamed-silent)
 	lab.Measure(moved <= time.Second, "gap after kill -9 ≤ 1 s: %v", moved)
 }
@@ -160,7 +160,7 @@ func TestLabBothFamilies(t *testing.T) {
 		lost += log.LostSince(begin)
 	}
 	t.Log(&table)
-	lab.Measure(lost == 0, "0 pings lost with both families outside: %d", lost)
+	lab.Must(lost == 0, "0 pings lost with both families outside: %d", lost)
 }
 
 // TestLabOffload disables offloads of a gateway's network card that batched sending relies on, while streams run. They

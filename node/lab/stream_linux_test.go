@@ -62,7 +62,7 @@ func TestLabLongStream(t *testing.T) {
 	if endpoint := c.Endpoint(); endpoint != at.Public() {
 		t.Errorf("the client moved from %v to %v", at.Public(), endpoint)
 	}
-	lab.Measure(len(log.Lost) == 0, "0 pings lost beside a stream: %d", len(log.Lost))
+	lab.Must(len(log.Lost) == 0, "0 pings lost beside a stream: %d", len(log.Lost))
 	lab.Must(known && failures == 0, "0 packets fail authentication: %d (told: %v)", failures, known)
 }
 

@@ -228,7 +228,7 @@ func (c *randomCluster) killEach(safe string) {
 		if said.Safe {
 			c.lab.Must(len(lost) == 0, "yes: without %s none of %d things fails: %q", g.Name, len(before), lost)
 		} else {
-			c.lab.Measure(len(lost) > 0, "no: %s: %q", said.Reason, lost)
+			c.lab.Must(len(lost) > 0, "no: %s: %q", said.Reason, lost)
 		}
 		if i < len(living)-1 {
 			g.Loss(0, 0)

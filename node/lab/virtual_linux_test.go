@@ -57,7 +57,7 @@ func TestLabVirtual(t *testing.T) {
 		}
 		v.lab.Measure(r.twice.P(1) <= 3*time.Second, "%s: two holders for ≤ 3 s: %v", f.name, r.twice)
 		if f.bar == 0 {
-			v.lab.Measure(r.lost == 0, "%s: 0 pings lost: %d", f.name, r.lost)
+			v.lab.Must(r.lost == 0, "%s: 0 pings lost: %d", f.name, r.lost)
 		} else {
 			v.lab.Measure(r.devices.P(.99) <= f.bar, "%s: gap of devices, p99 ≤ %v: %v", f.name, f.bar, r.devices)
 		}

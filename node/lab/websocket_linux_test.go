@@ -132,5 +132,5 @@ func TestLabWebSocket(t *testing.T) {
 	took := lab.Eventually(2*time.Minute, "the laptop returns to UDP", func() bool { return laptop.status().Transport == "udp" })
 	lab.Observe(time.Second)
 	lost := ping.Stop().LostSince(began)
-	lab.Measure(lost == 0, "back on UDP after %v, %d pings lost (target 0)", labtest.Round(took), lost)
+	lab.Must(lost == 0, "back on UDP after %v, %d pings lost (target 0)", labtest.Round(took), lost)
 }

@@ -47,7 +47,7 @@ func TestBrowserFailures(t *testing.T) {
 	p.inspect(first.Name+" is drained", "1 of 1 device moved")
 	p.click("Done")
 	servedBy(second)
-	s.Measure(ping.Log().LostSince(began) == 0, "a drain loses no ping")
+	s.Must(ping.Log().LostSince(began) == 0, "a drain loses no ping")
 	p.inspect("Drained")
 	p.click("Resume " + first.Name)
 	p.seeNo("Drained")

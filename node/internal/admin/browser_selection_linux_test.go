@@ -121,7 +121,7 @@ func TestSelectionAtScale(t *testing.T) {
 		took, used := time.Since(start), cpuOf([]*labtest.Gateway{g})-cpu
 		s.Measure(took <= 5*time.Second, "tagging takes %v, at most 5 s; the gateway uses %v of CPU", took, used)
 		steps := read[[]string](p, `[...steps].filter(text => text.includes(" of "))`)
-		s.Measure(len(steps) > 0, "the page shows %d steps of progress", len(steps))
+		s.Must(len(steps) > 0, "the page shows %d steps of progress", len(steps))
 		p.click("Dismiss")
 	}
 }

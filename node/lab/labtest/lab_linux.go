@@ -154,15 +154,40 @@ func (l *Lab) Must(ok bool, format string, args ...any) {
 	l.tb.Logf("must: %s", statement)
 }
 
-// Measure logs a time, a loss or a cost beside its target. It never fails the test, because such figures depend on the machine. Use
-// [Lab.Must] or [Lab.Eventually] to assert that the measured event happens at all.
+// missesVariable names a file to which Measure appends a line for each missed target. The fields of a line are separated by tabs:
+// the package's directory, the name of the test, the file and line of the call, and the statement.
+const missesVariable = "GATEMESH_LAB_MISSES"
+
+// Measure logs a time or a cost beside its target. A miss does not fail the test, because such figures depend on the machine and its
+// load. .ci/full repeats the test instead, and fails if three runs miss the same target. Use [Lab.Must] for a count, and
+// [Lab.Eventually] to assert that the measured event happens at all.
 func (l *Lab) Measure(met bool, format string, args ...any) {
 	l.tb.Helper()
-	result := "met"
-	if !met {
-		result = "MISSED"
+	statement := fmt.Sprintf(format, args...)
+	if met {
+		l.tb.Logf("target met: %s", statement)
+		return
 	}
-	l.tb.Logf("target %s: %s", result, fmt.Sprintf(format, args...))
+	l.tb.Logf("target MISSED: %s", statement)
+	if path := os.Getenv(missesVariable); path != "" {
+		_, file, line, _ := runtime.Caller(1)
+		if err := recordMiss(path, l.tb.Name(), fmt.Sprintf("%s:%d", filepath.Base(file), line), statement); err != nil {
+			l.tb.Errorf("record the missed target: %v", err)
+		}
+	}
+}
+
+func recordMiss(path, test, call, statement string) error {
+	dir, err := os.Getwd()
+	if err != nil {
+		return err
+	}
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = fmt.Fprintf(f, "%s\t%s\t%s\t%s\n", dir, test, call, strings.Join(strings.Fields(statement), " "))
+	return errors.Join(err, f.Close())
 }
 
 // pollEvery is how often Eventually asks.
