@@ -44,3 +44,6 @@ func TestMain(m *testing.M) {
 
 // Inside returns the store and the logger of a gateway.
 func Inside(n *Node) (*cluster.Store, *slog.Logger) { return n.store, n.log }
+
+// InitiationsSent returns how many initiations a gateway has made for devices. The gateway may have stopped.
+func InitiationsSent(n *Node) uint64 { return n.plane.engine.Load().Stats().InitiationsSent }

@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/agent"
+	"gatemesh/vpn/agent/control"
 )
 
 // connectClient is `gatemesh connect` as root on a machine of its own.
@@ -131,42 +132,54 @@ func TestLabConnectOrder(t *testing.T) {
 		}
 		return tried
 	}
-	wantOrder := func(what, prefer string, fault func(), want ...netip.Addr) {
-		tried := restart(what, prefer, fault)
+	// saved returns the gateway n places after the default in the stopped client's list. The default of a running client still
+	// changes after it has connected, when the cluster steers the client to another gateway.
+	saved := func(n int) *labtest.Gateway {
+		var state agent.State
+		if text, err := os.ReadFile(filepath.Join(c.dir, "state", "client.json")); err != nil || json.Unmarshal(text, &state) != nil {
+			t.Fatalf("cannot read the client's state: %v", err)
+		}
+		list := state.Config.Gateways
+		i := slices.IndexFunc(list, func(g control.Gateway) bool { return g.Endpoint == state.Last })
+		if i < 0 {
+			t.Fatalf("the default %q is not in the client's list", state.Last)
+		}
+		return gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == list[(i+n)%len(list)].Name })]
+	}
+	// wantOrder is like restart. The function fault returns where the first initiations must go.
+	wantOrder := func(what, prefer string, fault func() []netip.Addr) {
+		var want []netip.Addr
+		tried := restart(what, prefer, func() { want = fault() })
 		lab.Must(len(tried) >= len(want) && slices.Equal(tried[:len(want)], want), "%s: tried %v, want first %v", what, tried, want)
 	}
-	lastUsed := func() *labtest.Gateway { return awaitGateway(lab, gws, "the client has a default", c.defaultGateway) }
-	// afterDefault returns the gateway n places after the default in the client's list.
-	afterDefault := func(n int) *labtest.Gateway {
-		return awaitGateway(lab, gws, "the client has a list", func() string {
-			list := c.status().Gateways
-			if i := slices.IndexFunc(list, func(g agent.GatewayStatus) bool { return g.Default }); i >= 0 {
-				return list[(i+n)%len(list)].Name
-			}
-			return ""
-		})
-	}
+	lastUsed := func() []netip.Addr { return []netip.Addr{saved(0).Addr} }
 
-	preferred := afterDefault(5).Addr
-	hosts := fmt.Sprintf("%s alive.example\n%s dead.example\n", preferred, nobody)
-	if err := os.WriteFile(filepath.Join(c.dir, "hosts"), []byte(hosts), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	wantOrder("preferred name alive", "alive.example:51820", func() {}, preferred)
-	wantOrder("preferred name dead", "dead.example:51820", func() {}, nobody, lastUsed().Addr)
-	wantOrder("preferred name unresolvable", "unknown.example:51820", func() {}, lastUsed().Addr)
+	awaitGateway(lab, gws, "the client has a default", c.defaultGateway)
+	wantOrder("preferred name alive", "alive.example:51820", func() []netip.Addr {
+		preferred := saved(5).Addr
+		hosts := fmt.Sprintf("%s alive.example\n%s dead.example\n", preferred, nobody)
+		if err := os.WriteFile(filepath.Join(c.dir, "hosts"), []byte(hosts), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		return []netip.Addr{preferred}
+	})
+	wantOrder("preferred name dead", "dead.example:51820", func() []netip.Addr { return []netip.Addr{nobody, saved(0).Addr} })
+	wantOrder("preferred name unresolvable", "unknown.example:51820", lastUsed)
 
-	dead := lastUsed()
-	wantOrder("last used dead", "none", func() { dead.Kill() }, dead.Addr, afterDefault(1).Addr)
-	gws = slices.DeleteFunc(gws, func(g *labtest.Gateway) bool { return g == dead })
-	wantOrder("the new default after a restart", "none", func() {}, lastUsed().Addr)
+	var dead *labtest.Gateway
+	wantOrder("last used dead", "none", func() []netip.Addr {
+		dead = saved(0)
+		dead.Kill()
+		return []netip.Addr{dead.Addr, saved(1).Addr}
+	})
+	lab.Eventually(recoverLimit, "the client has a new default", func() bool { return !slices.Contains([]string{"", dead.Name}, c.defaultGateway()) })
+	wantOrder("the new default after a restart", "none", lastUsed)
 
 	dead.Start()
 	dead.WaitReady()
-	gws = append(gws, dead)
 	lab.Eventually(recoverLimit, "the client knows ten gateways again", func() bool { return c.knows(gws) })
-	survivor := afterDefault(9)
 	restart("all but the last of ten dead", "none", func() {
+		survivor := saved(9)
 		for _, g := range gws {
 			if g != survivor {
 				g.Kill()
