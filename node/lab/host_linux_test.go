@@ -50,8 +50,9 @@ func TestLabSetupTaken(t *testing.T) {
 	lab := newLab(t)
 	g, host := lab.Gateway("gw1"), lab.Host("host")
 	c := gatewayWithClient(t, lab, g)
+	// Counters are no part of the set-up: a late reply that arrives while a route is missing is dropped and counted.
 	state := func() string {
-		out, _ := g.Try("", "sh", "-c", `nft --terse list ruleset; ip -br address show gatemesh0; ip link show gatemesh0 | grep -o 'mtu [0-9]*'
+		out, _ := g.Try("", "sh", "-c", `nft --terse --stateless list ruleset; ip -br address show gatemesh0; ip link show gatemesh0 | grep -o 'mtu [0-9]*'
 			ip route show dev gatemesh0; ip -6 route show dev gatemesh0; grep . /proc/sys/net/ipv?/conf/all/forwarding`)
 		return out
 	}
