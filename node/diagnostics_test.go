@@ -312,7 +312,7 @@ func TestDiagnosticsOfABrokenCluster(t *testing.T) {
 		lone.Start(func(c *node.Config) { c.Join = f.gateways[1].Addr.String() })
 		time.Sleep(20 * time.Second)
 		a, files = diagnosticsAt(f.t, lone, false)
-		if !strings.Contains(files["d/log.txt"], "cannot reach a member") || !strings.Contains(a.Listing(), "the gateway is still starting") {
+		if !strings.Contains(files["d/log.txt"], "cannot join the cluster yet") || !strings.Contains(a.Listing(), "the gateway is still starting") {
 			f.t.Error(a.Listing(), files["d/log.txt"])
 		}
 	})

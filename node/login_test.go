@@ -145,7 +145,7 @@ func TestJoinByLogin(t *testing.T) {
 			t.Errorf("shown %s, it is %s", careful.shown, s.ID)
 		}
 
-		wrong := "log in at " + a.Addr.String() + ":7946: wrong user name or password"
+		wrong := "the gateway at " + a.Addr.String() + ":7946 refuses: wrong user name or password"
 		for range 3 {
 			if err := try(a, "anna", "falsch"); !says(err, wrong) {
 				t.Errorf("wrong: %v", err)

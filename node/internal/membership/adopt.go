@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
-	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/atomicfile"
@@ -196,9 +195,7 @@ func adoptError(where string, err error) error {
 const (
 	maxCodeFailures = 5                // number of wrong codes after which an address is locked out
 	codeLockout     = 10 * time.Minute // duration of that lockout
-	// dialBackTimeout is how long a gateway tries to reach the cluster that adopts it.
-	dialBackTimeout = 10 * time.Second
-	maxOfferText    = 4 << 10 // maximum size in bytes of a text field in an offer or a reply
+	maxOfferText    = 4 << 10          // maximum size in bytes of a text field in an offer or a reply
 )
 
 // adoptionInfo is the description that a gateway sends to the member that wants to adopt it.
@@ -392,41 +389,10 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	if err := h.m.store.Refusal(); err != nil {
 		return refuse("free disk space on that gateway", "%v", err)
 	}
-	if _, err := h.m.reachableMember(ctx, token); err != nil {
-		return refuse("open the TCP and UDP port of the mesh, 7946 by default",
-			"it cannot reach any gateway of the cluster: %v", err)
+	if _, err := h.m.firstToAnswer(ctx, &token, ""); err != nil {
+		return refuse(meshPortHint, "it cannot reach any gateway of the cluster: %v", err)
 	}
 	return token, nil
-}
-
-// reachableMember returns the first of the token's members that answers.
-func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget, error) {
-	ctx, cancel := context.WithTimeout(ctx, dialBackTimeout)
-	defer cancel()
-	found := make(chan joinTarget, len(t.Members))
-	var g errgroup.Group
-	for _, member := range t.Members {
-		g.Go(func() error {
-			addrs, err := resolve(ctx, member.Addr)
-			for _, a := range addrs {
-				var id gateway.ID
-				if id, err = mesh.Identify(ctx, m.cfg.Identity, m.cfg.Network, a); err == nil && string(id[:]) != string(member.Node) {
-					err = &mesh.WrongGatewayError{Want: gateway.ID(member.Node), Got: id}
-				}
-				if err == nil {
-					found <- joinTarget{a, member.Node}
-					cancel()
-					return nil
-				}
-			}
-			return err
-		})
-	}
-	err := g.Wait()
-	if len(found) > 0 {
-		return <-found, nil
-	}
-	return joinTarget{}, err
 }
 
 // AdoptionCode returns the code with which another cluster can adopt this gateway. It generates a new code if there is none or

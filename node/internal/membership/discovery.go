@@ -327,16 +327,14 @@ func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 		return false
 	}
 	// The announcement may be old, so make sure that the member is there.
-	id, err := mesh.Identify(ctx, m.cfg.Identity, m.cfg.Network, oldest.member.Addr)
-	if err != nil || id != oldest.member.ID {
+	if found, _ := m.identify(ctx, []joinTarget{{oldest.member.Addr, oldest.member.ID}}); !found.addr.IsValid() {
 		return false
 	}
 	key, err := m.ClusterKey()
 	if err != nil {
 		return false
 	}
-	seed, _ := datadir.NewSeed()
-	reset := datadir.Reset{Seed: seed, Target: datadir.Target{Key: key.String(), Address: oldest.member.Addr.String()}}
+	reset := datadir.Reset{Target: joinSecret{key: &key}.stored(oldest.member.Addr.String())}
 	saved, err := m.scheduleReset(reset, func() error {
 		devices, err := m.countCommittedDevices(ctx)
 		if err == nil && devices > 0 {

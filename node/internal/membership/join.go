@@ -1,29 +1,17 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
-	"sync/atomic"
-	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
-)
-
-const (
-	joinTimeout    = 10 * time.Second // time allowed for a member to begin sending the configuration
-	joinRetryPause = time.Second
-	joinStagger    = 500 * time.Millisecond // delay before the next member is tried in parallel
-	maxStagger     = 4 * time.Second        // maximum delay before the last member is tried
 )
 
 // joinOrCreate returns this gateway's cluster and the addresses of the members that it has reached. If the gateway is in no
@@ -57,23 +45,14 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	if err := m.loginForToken(ctx); err != nil {
 		return c, nil, err
 	}
-	switch {
-	case m.cfg.BootstrapExpect > 0 && m.cfg.Token == nil && m.cfg.Key != nil:
-		seeds, err = m.bootstrap(ctx)
-	case m.cfg.Join != "" || m.cfg.Token != nil:
-		limited, stop := m.limitRevertibleJoin(ctx)
-		seeds, err = m.joinByAddress(limited)
-		stop()
-	case m.cfg.Key != nil:
-		seeds, err = m.joinOnLAN(ctx)
-	}
+	member, err := m.joinAsNewcomer(ctx)
 	if err != nil && ctx.Err() == nil {
 		err = m.revertJoin(err)
 	}
 	if err != nil {
 		return c, nil, err
 	}
-	if len(seeds) == 0 {
+	if !member.addr.IsValid() {
 		if c, err = m.createCluster(ctx); err != nil {
 			return c, nil, err
 		}
@@ -86,7 +65,67 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		err = errors.Join(m.checkFlagsOrWarn(c), m.finishJoin())
 	}
 	c.Joined = true
-	return c, seeds, err
+	return c, []netip.AddrPort{member.addr}, err
+}
+
+// joinAsNewcomer joins the cluster that the flags name, and returns the member that has admitted this gateway. It returns the zero
+// joinTarget if this gateway is to create the cluster.
+func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
+	e := entry{members: m.joinTargets, ask: m.askForCluster, token: m.cfg.Token, giveUp: mismatch, hint: portHint}
+	switch {
+	case m.cfg.Token != nil:
+	case m.cfg.Key == nil:
+		return joinTarget{}, nil
+	case m.cfg.BootstrapExpect > 0:
+		return m.bootstrap(ctx, e)
+	case m.cfg.Join == "":
+		e.members, e.election, e.giveUp = m.membersOnLAN, winsIfAlone, final // anybody can replay an announcement
+	}
+	ctx, stop := m.limitRevertibleJoin(ctx)
+	defer stop()
+	member, err := m.enter(ctx, e)
+	if err == nil && !member.addr.IsValid() && discovery.NeedsJoin(m.cfg.LAN) {
+		m.log.Warn("multicast DNS reaches no other host, so this gateway creates a new cluster",
+			"hint", "to join an existing cluster, start with an empty data directory and --join ADDRESS")
+	}
+	return member, err
+}
+
+const portHint = "members listen on TCP port 7946 unless --join specifies another"
+
+// joinTargets returns the members that --join names, by address or in a token.
+func (m *Manager) joinTargets(ctx context.Context) ([]joinTarget, error) {
+	return m.resolveMembers(ctx, m.cfg.Token, m.cfg.Join)
+}
+
+// flagSecret returns the secret from the flags, or from the join that is being resumed.
+func (m *Manager) flagSecret() joinSecret { return joinSecret{m.cfg.Key, m.cfg.Token} }
+
+// membersOnLAN returns the members that announce themselves under the cluster key. If there are only other newcomers, it returns no
+// member at exactly one of them.
+func (m *Manager) membersOnLAN(ctx context.Context) ([]joinTarget, error) {
+	var members []netip.AddrPort
+	cfg, err := m.discoveryConfig(*m.cfg.Key, 0)
+	if err == nil {
+		members, err = discovery.Find(ctx, cfg)
+	}
+	if err != nil {
+		return nil, api.Hintf("name a member with --join", "search the LAN: %w", err)
+	}
+	return targetsAt(members), nil
+}
+
+// askForCluster asks members to admit this gateway, and to fill its store.
+func (m *Manager) askForCluster(ctx context.Context, targets []joinTarget) ([]error, error) {
+	partial := m.partialCluster()
+	if err := m.recordJoin(partial); err != nil {
+		return nil, err
+	}
+	return m.askMembers(ctx, joinRequest{
+		identity: m.cfg.Identity, secret: m.flagSecret(), store: m.store,
+		check:  func(id []byte) error { return checkSameCluster(partial, id) },
+		chosen: func(id []byte) error { return m.recordJoin(cmp.Or(clusterIDText(id), partial)) },
+	}, targets), nil
 }
 
 // optionalSeeds resolves --join for a gateway that is already a member, because its stored addresses may be outdated.
@@ -164,180 +203,26 @@ func (m *Manager) firstPool() netip.Prefix {
 	return netip.MustParsePrefix(DefaultPool)
 }
 
-// joinByAddress tries the members that --join names until one answers. It never falls back to creating a cluster.
-func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
-	for logged := ""; ; {
-		targets, err := m.joinTargets(ctx)
-		if len(targets) > 0 {
-			var reached []netip.AddrPort
-			if reached, err = m.joinAny(ctx, targets); err == nil {
-				return reached, nil
-			}
-		}
-		var final *api.Error
-		switch {
-		case ctx.Err() != nil:
-			return nil, ctx.Err()
-		case errors.As(err, &final):
-			return nil, err
-		case m.cfg.Token != nil && m.cfg.Now().After(m.cfg.Token.expires().Add(maxClockSkew)):
-			return nil, api.Hintf(newTokenHint, "the join token has expired at %s, and no gateway answers: %w",
-				m.cfg.Token.expires().Format(time.RFC3339), err)
-		case err.Error() != logged:
-			logged = err.Error()
-			m.log.Warn("cannot reach a member, retrying", "err", err,
-				"hint", "the port is "+mesh.DefaultListen[1:]+" unless --join specifies another")
-		}
-		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
-			return nil, err
-		}
-	}
-}
-
-// joinOnLAN joins a member on the LAN that has the cluster key. It returns nil if there is no such member and this gateway was
-// elected to create the cluster.
-func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
-	cfg, err := m.discoveryConfig(*m.cfg.Key, 0)
-	if err != nil {
-		return nil, err
-	}
-	for {
-		members, err := discovery.Find(ctx, cfg)
-		if err != nil {
-			return nil, fmt.Errorf("search the LAN: %w", err)
-		}
-		if len(members) == 0 {
-			if discovery.NeedsJoin(m.cfg.LAN) {
-				m.log.Warn("multicast DNS reaches no other host, so this gateway creates a new cluster",
-					"hint", "to join an existing cluster, start with an empty data directory and --join ADDRESS")
-			}
-			return nil, nil
-		}
-		reached, err := m.joinAny(ctx, targetsAt(members))
-		if err == nil {
-			return reached, nil
-		}
-		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && refused.Final {
-			return nil, err
-		}
-		m.log.Warn("joining over the LAN failed, retrying", "members", members, "err", err)
-		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
-			return nil, err
-		}
-	}
-}
-
-// joinAny calls askMembers and combines the results into one error.
-func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.AddrPort, error) {
-	results, err := m.askMembers(ctx, targets)
-	if err != nil {
-		return nil, err
-	}
-	if i := slices.Index(results, nil); i >= 0 {
-		return []netip.AddrPort{targets[i].addr}, nil
-	}
-	return nil, m.joinError(targets, results)
-}
-
-// askMembers sends staggered join requests to several members and returns the result for each; the result is nil for the member
-// that admitted this gateway. Only one member's configuration is accepted, so that a store never mixes two clusters.
-func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error, error) {
-	empty, err := m.store.IsEmpty()
-	if err != nil {
-		return nil, err
-	}
-	if empty {
-		m.partialJoinCluster = ""
-	}
-	if err := m.recordJoin(); err != nil {
-		return nil, err
-	}
-	partial := m.partialJoinCluster // copy the field, because recordJoinCluster changes it during the join
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var chosen atomic.Int64 // 1-based index of the member that sends its configuration; 0: none yet
-	results := make([]error, len(targets))
-	var g errgroup.Group
-	for i, target := range targets {
-		g.Go(func() error {
-			if results[i] = loop.Sleep(ctx, time.Duration(i)*min(joinStagger, maxStagger/time.Duration(len(targets)))); results[i] != nil {
-				return nil
-			}
-			state := &exclusiveStore{m.store, &chosen, int64(i + 1)}
-			limited, stop := context.WithCancel(ctx)
-			defer stop()
-			timeout := time.AfterFunc(joinTimeout, func() {
-				if !state.isChosen() {
-					stop()
-				}
-			})
-			defer timeout.Stop()
-			_, _, results[i] = mesh.Join(limited, mesh.JoinConfig{
-				Key: m.cfg.Identity, Credential: m.credential(target), Name: m.name, Version: m.cfg.Version, Now: m.cfg.Now,
-				Format: cluster.Format, Network: m.cfg.Network, State: state, Log: m.log.With("component", "mesh"),
-				Accepted: func(clusterID []byte) error {
-					if err := m.checkSameCluster(partial, clusterID); err != nil {
-						return err
-					}
-					if !state.choose() {
-						return errOtherMember
-					}
-					return m.recordJoinCluster(clusterID)
-				},
-			}, target.addr)
-			if results[i] == nil {
-				cancel() // cancel the requests to the other members
-			}
-			return nil
-		})
-	}
-	_ = g.Wait()
-	return results, nil
-}
-
-// exclusiveStore wraps the store for one of several concurrent join attempts. Only the first attempt that receives a
-// configuration can write to the store.
-type exclusiveStore struct {
-	*cluster.Store
-	chosen *atomic.Int64
-	member int64
-}
-
-var errOtherMember = errors.New("another member answered first")
-
-func (s *exclusiveStore) isChosen() bool { return s.chosen.Load() == s.member }
-
-// choose selects this attempt's member unless another member is already selected. It reports whether this attempt's member is
-// the selected member.
-func (s *exclusiveStore) choose() bool { return s.chosen.CompareAndSwap(0, s.member) || s.isChosen() }
-
-// Merge implements [mesh.State].
-func (s *exclusiveStore) Merge(part []byte) (bool, error) {
-	if !s.choose() {
-		return false, errOtherMember
-	}
-	behind, err := s.Store.Merge(part)
-	if err == nil && s.Unsaved() { // a membership must be durable
-		err = s.Refusal()
-	}
-	return behind, err
-}
-
 // The data directory records a join until the join is finished. Otherwise a gateway that is stopped during a join would create
 // its own cluster from the data received so far.
 
 var errPartialJoin = api.Hintf("start with the same --join or --key to finish the join, or use another --data directory",
 	"the data directory holds part of a cluster from an interrupted join")
 
-// recordJoin records the target of the current join in the data directory.
-func (m *Manager) recordJoin() error {
-	j := datadir.Join{Cluster: m.partialJoinCluster}
-	if m.cfg.Token != nil {
-		j.Token = m.cfg.Token.String()
-	} else {
-		j.Key, j.Address = m.cfg.Key.String(), m.cfg.Join
+// recordJoin records the current join in the data directory. clusterID names the cluster whose data the store holds or is about to
+// receive; it is "" if there is none.
+func (m *Manager) recordJoin(clusterID string) error {
+	return m.cfg.Dir.Apply(datadir.BeginJoin(datadir.Join{Target: m.flagSecret().stored(m.cfg.Join), Cluster: clusterID}))
+}
+
+// partialCluster returns the hex ID of the cluster whose data an interrupted join has left in the store, or "". A store that cannot be
+// read counts as not empty.
+func (m *Manager) partialCluster() string {
+	j := m.cfg.Dir.State().Join
+	if empty, err := m.store.IsEmpty(); j == nil || (empty && err == nil) {
+		return ""
 	}
-	return m.cfg.Dir.Apply(datadir.BeginJoin(j))
+	return j.Cluster
 }
 
 // resumeJoin continues an unfinished join unless the flags name a different join. It refuses a different join if the store holds
@@ -354,7 +239,6 @@ func (m *Manager) resumeJoin() error {
 	if j.Target == (datadir.Target{}) && j.Revert != "" {
 		return m.revertJoin(errors.New("the data directory does not say which cluster was joined"))
 	}
-	m.partialJoinCluster = j.Cluster
 	if j.Token != "" {
 		return m.resumeTokenJoin(j.Token)
 	}
@@ -363,7 +247,7 @@ func (m *Manager) resumeJoin() error {
 		return fmt.Errorf("read unfinished join: %w", err)
 	}
 	if t := m.cfg.Token; t != nil {
-		if m.partialJoinCluster != "" && m.partialJoinCluster == clusterIDText(t.Cluster) {
+		if j.Cluster == clusterIDText(t.Cluster) {
 			return nil
 		}
 		return m.checkNothingReceived()
@@ -412,20 +296,11 @@ func clusterIDText(id []byte) string { return fmt.Sprintf("%x", id) }
 // checkSameCluster returns errPartialJoin if the store holds partial data of one cluster, and the member being joined is in another
 // cluster. The cluster key does not rule this out, because two clusters may have the same key. The parameter partial is the ID of
 // the cluster in the store. The parameter id is the member's cluster ID, or empty if the member sent none.
-func (m *Manager) checkSameCluster(partial string, id []byte) error {
+func checkSameCluster(partial string, id []byte) error {
 	if partial == "" || len(id) == 0 || clusterIDText(id) == partial {
 		return nil
 	}
 	return errPartialJoin
-}
-
-// recordJoinCluster records which cluster is being joined, before any of its data is stored.
-func (m *Manager) recordJoinCluster(id []byte) error {
-	if text := clusterIDText(id); len(id) > 0 && text != m.partialJoinCluster {
-		m.partialJoinCluster = text
-		return m.recordJoin()
-	}
-	return nil
 }
 
 // finishJoin records that this gateway is a member.

@@ -47,7 +47,7 @@ func TestUnfinishedJoin(t *testing.T) {
 	dir := t.TempDir()
 	key, other := NewClusterKey(), NewClusterKey()
 	m, closeStore := open(t, dir, func(c *Config) { c.Key, c.Join = &key, "192.0.2.1:7946" })
-	if err := m.recordJoin(); err != nil {
+	if err := m.recordJoin(""); err != nil {
 		t.Fatal(err)
 	}
 	closeStore()
@@ -83,7 +83,7 @@ func TestPartialJoin(t *testing.T) {
 	ctx := t.Context()
 	done := make(chan error, 1)
 	go func() { done <- m.store.Run(ctx) }()
-	if err := m.recordJoin(); err != nil {
+	if err := m.recordJoin(""); err != nil {
 		t.Fatal(err)
 	}
 	if err := m.store.SetSettings(ctx, map[string][]byte{settingCluster: make([]byte, 16)}); err != nil {
@@ -99,18 +99,18 @@ func TestPartialJoin(t *testing.T) {
 	// A token names its cluster; the note does once something has come.
 	m.cfg.Key = &key
 	one, two := slices.Repeat([]byte{1}, 16), slices.Repeat([]byte{2}, 16)
-	if err := m.recordJoinCluster(one); err != nil {
+	if err := m.recordJoin(clusterIDText(one)); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
 		id   []byte
 		want error
 	}{{one, nil}, {two, errPartialJoin}} {
-		m.cfg.Token, m.partialJoinCluster = &JoinToken{tokenPayload: tokenPayload{Cluster: c.id}}, ""
+		m.cfg.Token = &JoinToken{tokenPayload: tokenPayload{Cluster: c.id}}
 		if err := m.resumeJoin(); !errors.Is(err, c.want) {
 			t.Errorf("a token of cluster %x: %v", c.id, err)
 		}
-		if err := m.checkSameCluster(m.partialJoinCluster, c.id); !errors.Is(err, c.want) {
+		if err := checkSameCluster(m.partialCluster(), c.id); !errors.Is(err, c.want) {
 			t.Errorf("accepted by cluster %x: %v", c.id, err)
 		}
 	}

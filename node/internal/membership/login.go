@@ -2,13 +2,13 @@ package membership
 
 import (
 	"context"
+	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"net/netip"
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -72,72 +72,44 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 	if m.cfg.Login == nil || (m.cfg.Token != nil && m.cfg.Now().Before(m.cfg.Token.expires())) {
 		return nil
 	}
-	text, err := m.login(ctx, m.cfg.Join)
+	member, err := m.firstToAnswer(ctx, nil, m.cfg.Join)
 	if err != nil {
 		return err
 	}
-	t, err := ParseJoinToken(text)
-	if err != nil {
-		return fmt.Errorf("answer to the login: %w", err)
+	if err := m.cfg.Login.Trust(member.addr, member.id.String()); err != nil {
+		return err
 	}
-	m.cfg.Token = &t
-	return m.recordJoin()
-}
-
-// login logs in at the member at the target address, and exchanges an administrator's password for a join token.
-func (m *Manager) login(ctx context.Context, target string) (string, error) {
-	at, member, err := m.firstToAnswer(ctx, target)
-	if err != nil {
-		return "", err
+	c := api.Credentials{Name: m.cfg.Login.User}
+	if c.Password, err = m.cfg.Login.Password(); err != nil {
+		return err
 	}
-	if err := m.cfg.Login.Trust(at, member.String()); err != nil {
-		return "", err
-	}
-	password, err := m.cfg.Login.Password()
-	if err != nil {
-		return "", err
-	}
-	cfg := mesh.LoginConfig{
-		Key: m.cfg.Identity, Member: member, Name: m.name, Version: m.cfg.Version, Network: m.cfg.Network,
-		User: m.cfg.Login.User, Password: password,
-	}
-	token, err := mesh.Login(ctx, cfg, at)
-	if refused := (*mesh.RefusedError)(nil); errors.As(err, &refused) && refused.Reason == needsCode && m.cfg.Login.Code != nil {
-		if cfg.Code, err = m.cfg.Login.Code(); err != nil {
-			return "", err
+	token, err := m.login(ctx, m.cfg.Identity, member, c)
+	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode && m.cfg.Login.Code != nil {
+		if c.Code, err = m.cfg.Login.Code(); err != nil {
+			return err
 		}
-		token, err = mesh.Login(ctx, cfg, at)
+		token, err = m.login(ctx, m.cfg.Identity, member, c)
 	}
-	return string(token), loginError(at, err)
+	if err != nil {
+		return err
+	}
+	m.cfg.Token = token
+	return m.recordJoin(m.partialCluster())
 }
 
-// firstToAnswer returns the first address of host[:port] at which a gateway answers, and its ID.
-func (m *Manager) firstToAnswer(ctx context.Context, target string) (at netip.AddrPort, id gateway.ID, err error) {
-	addrs, err := m.resolveList(ctx, target)
-	if len(addrs) == 0 {
-		return at, id, err
+// login exchanges an administrator's password for a join token that admits identity. The password is sent only to the gateway with the
+// member's ID.
+func (m *Manager) login(ctx context.Context, identity ed25519.PrivateKey, member joinTarget, c api.Credentials) (*JoinToken, error) {
+	text, err := mesh.Login(ctx, mesh.LoginConfig{
+		Key: identity, Member: member.id, Name: m.Self().Name, Version: m.cfg.Version, Network: m.cfg.Network,
+		User: c.Name, Password: c.Password, Code: c.Code,
+	}, member.addr)
+	if err != nil {
+		return nil, explainRefusal(member.addr, err, nil)
 	}
-	for _, at = range addrs {
-		limited, cancel := context.WithTimeout(ctx, joinTimeout)
-		id, err = mesh.Identify(limited, m.cfg.Identity, m.cfg.Network, at)
-		cancel()
-		if err == nil {
-			return at, id, nil
-		}
+	token, err := ParseJoinToken(string(text))
+	if err != nil {
+		return nil, fmt.Errorf("answer to the login: %w", err)
 	}
-	return at, id, api.Hintf("use the mesh address of a running gateway, TCP port "+mesh.DefaultListen[1:]+" by default",
-		"no gateway answers at %s: %w", target, err)
-}
-
-// loginError adds a hint.
-func loginError(at netip.AddrPort, err error) error {
-	var refused *mesh.RefusedError
-	var other *mesh.WrongGatewayError
-	switch {
-	case errors.As(err, &refused):
-		return api.Hintf(refused.Hint, "log in at %s: %s", at, refused.Reason)
-	case errors.As(err, &other):
-		return api.Hintf("somebody may be intercepting the connection: investigate before you log in", "%w", err)
-	}
-	return err
+	return &token, nil
 }

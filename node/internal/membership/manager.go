@@ -12,7 +12,7 @@
 // leader: every member admits newcomers, and every member performs its steps of a key rotation when they are due. Only the uses
 // of a join token are counted in one place, at the gateway that issued the token.
 //
-// join.go is the newcomer's side of a join, and admit.go the member's side. adopt.go has both sides of an adoption.
+// entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an adoption.
 package membership
 
 import (
@@ -114,8 +114,6 @@ type Manager struct {
 	log     *slog.Logger
 	self    gateway.ID
 	started time.Time
-
-	partialJoinCluster string // hex ID of the cluster whose data an interrupted join left in the store; "" if none or unknown
 
 	// Set by Join.
 	name    string // the gateway's name at this start; Self returns the current name

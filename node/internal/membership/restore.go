@@ -13,7 +13,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
@@ -38,27 +37,25 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	if m.cfg.Dir.State().Restored == "" {
 		return nil
 	}
-	members := m.KnownAddresses() // read now: gateways that join here later are unknown to the old cluster
-	ids := m.unlinkedMembers()
-	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(members))
+	addrs, ids := m.KnownAddresses(), m.unlinkedMembers() // read now: gateways that join here later are unknown to the old cluster
+	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
 	isMember := func(n gateway.ID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
-	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
-	for logged := false; len(members) > 0 && !allReplaced(); {
-		err := m.requestReadmission(ctx, append(m.findOnLAN(ctx, ids), members...))
-		if err == nil {
-			break
-		}
-		if errors.Is(err, mesh.ErrWrongKey) && !logged {
-			logged = true
-			m.log.Warn("the cluster key was replaced since the backup; to return to the cluster, join it with a new data directory", "err", err)
-		}
-		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && refused.Final && !logged {
-			logged = true
-			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
-		}
-		if loop.Sleep(ctx, readmitPause) != nil {
-			return nil
-		}
+	member, err := m.enter(ctx, entry{
+		members: func(ctx context.Context) ([]joinTarget, error) {
+			if allReplaced := len(ids) > 0 && !slices.ContainsFunc(ids, isMember); allReplaced || len(addrs) == 0 {
+				return nil, nil
+			}
+			return targetsAt(append(m.findOnLAN(ctx, ids), addrs...)), nil
+		},
+		ask: m.askForReadmission, election: winsIfAlone, giveUp: never, maxPause: readmitPause,
+		hint: "this restored gateway serves devices alone meanwhile; if the cluster key was replaced since the backup, join with a new data directory",
+	})
+	if err != nil {
+		return nil // the gateway is being stopped
+	}
+	if member.addr.IsValid() {
+		m.log.Info("admitted by a member that the backup lists", "addr", member.addr)
+		m.mesh.Connect([]netip.AddrPort{member.addr})
 	}
 	return m.cfg.Dir.Apply(datadir.FinishRestore)
 }
@@ -74,34 +71,14 @@ func (m *Manager) findOnLAN(ctx context.Context, ids []gateway.ID) (addrs []neti
 	return addrs
 }
 
-// requestReadmission tries the members in turn until one admits this gateway.
-func (m *Manager) requestReadmission(ctx context.Context, members []netip.AddrPort) error {
-	var errs []error
-	for _, a := range members {
-		err := m.requestReadmissionAt(ctx, a)
-		if err == nil {
-			m.log.Info("admitted by a member that the backup lists", "addr", a)
-			m.mesh.Connect([]netip.AddrPort{a})
-			return nil
-		}
-		errs = append(errs, err)
-	}
-	return errors.Join(errs...)
-}
-
-func (m *Manager) requestReadmissionAt(ctx context.Context, a netip.AddrPort) error {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
+// askForReadmission asks members of the restored cluster to admit this gateway, and merges their data.
+func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) ([]error, error) {
 	key, err := m.ClusterKey()
 	if err != nil {
-		return err
+		return nil, err
 	}
-	_, _, err = mesh.Join(ctx, mesh.JoinConfig{
-		Key: m.cfg.Identity, Credential: mesh.Credential{Secret: key}, Name: m.name, Version: m.cfg.Version,
-		Format: cluster.Format, Network: m.cfg.Network, State: m.store, Log: m.log.With("component", "mesh"),
-		Accepted: m.cluster.checkSame,
-	}, a)
-	return err
+	req := joinRequest{identity: m.cfg.Identity, secret: joinSecret{key: &key}, store: m.store, check: m.cluster.checkSame}
+	return m.askMembers(ctx, req, targets), nil
 }
 
 // In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
