@@ -76,6 +76,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		}
 		round := !now.Before(due)
 		if interval = heartbeatInterval; round {
+			m.observeAll() // Config.Heartbeat must see the effect of discountDelay
 			payload = m.nextPayload()
 			m.singleMode.beat()
 			due = now.Add(heartbeatInterval)
@@ -86,6 +87,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		}
 		wait := min(m.checkPeers(now), again, due.Sub(now))
 		m.checkUnlinked(ctx, now)
+		m.observeAll()
 		timer.Reset(max(wait, time.Millisecond))
 	}
 }

@@ -62,8 +62,8 @@ import (
 // DefaultListen is the port of the mesh.
 const DefaultListen = ":7946"
 
-// Config configures a Mesh. Its functions are called from several goroutines at once, and never
-// with a lock of the mesh held.
+// Config configures a Mesh. Its functions are called from several goroutines at once, and, except for Observe,
+// never with a lock of the mesh held.
 type Config struct {
 	Key     ed25519.PrivateKey // this gateway's private key; required
 	Name    string             // for display; truncated to 64 bytes
@@ -136,6 +136,11 @@ type Config struct {
 
 	// Events receives events in order, from one goroutine. It must not block. It may be nil.
 	Events func(Event)
+
+	// Observe receives each change of a member at once, before the event for the change is queued. It gets the events about
+	// members, and also Changed and Forgotten. It is called with the mesh's lock held, so it must neither block nor call the mesh.
+	// It may be nil.
+	Observe func(Event)
 
 	Log *slog.Logger // nil means slog.Default
 }
@@ -234,6 +239,7 @@ type Mesh struct {
 	blocked     map[gateway.ID]struct{}       // see Block
 	rechecks    int                           // number of calls of Recheck
 	events      []Event
+	observed    map[gateway.ID]bool // the members that Config.Observe knows
 	watch       watchState
 	neighbors   neighborList
 
@@ -272,7 +278,7 @@ func New(cfg Config) (*Mesh, error) {
 		cfg: cfg, self: self, boot: boot, gossipBoot: boot, port: p, log: cfg.Log, limitedLog: NewLimitedLog(cfg.Log),
 		stateNames: slices.Sorted(maps.Keys(cfg.States)), handlers: map[string]Handler{},
 		mergeSlots: map[string]chan struct{}{}, leaveRequests: make(chan chan error),
-		pruneNames: make(chan string, 64), blocked: map[gateway.ID]struct{}{},
+		pruneNames: make(chan string, 64), observed: map[gateway.ID]bool{}, blocked: map[gateway.ID]struct{}{},
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),

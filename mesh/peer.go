@@ -53,6 +53,7 @@ type Member struct {
 	RTT           time.Duration // smoothed; 0 if not measured
 	Heartbeat     []byte        // payload of its last heartbeat; read-only
 	HeartbeatAge  time.Duration // time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
+	Heard         time.Time     // the time from which HeartbeatAge counts; zero if Unwatched, or before the first heartbeat
 	Counter       uint64        // what its Config.Counter returned for this gateway, as of that heartbeat
 	Unwatched     bool          // other gateways watch it; its last heartbeat is valid until the next one, however old it is
 	Since         time.Time     // when Status last changed
@@ -74,6 +75,10 @@ const (
 	// RefusedByPeer means that a member refuses this gateway, because this gateway was evicted or is suspended until it is
 	// admitted again.
 	RefusedByPeer EventKind = 7
+
+	// Only Config.Observe receives the following kinds.
+	Changed   EventKind = 8 // a field of the member may have changed
+	Forgotten EventKind = 9 // the mesh no longer lists the member; only Member.ID is set
 )
 
 // String returns the kind in lower case.
@@ -93,18 +98,23 @@ func (k EventKind) String() string {
 		return "stalled"
 	case RefusedByPeer:
 		return "refused by peer"
+	case Changed:
+		return "changed"
+	case Forgotten:
+		return "forgotten"
 	}
 	return "unknown"
 }
 
 // Event reports a change of a member, or of this gateway.
 type Event struct {
-	Kind    EventKind
-	Member  Member        // zero for Stalled; only ID and Key for RefusedByPeer
-	Gap     time.Duration // for Stalled: how long this process did not run
-	Evicted bool          // for RefusedByPeer: evicted permanently
-	Removed bool          // set together with Evicted if this gateway was removed as dead, see ErrRemoved
-	Cause   []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
+	Kind     EventKind
+	Member   Member        // zero for Stalled; only ID and Key for RefusedByPeer
+	Returned bool          // for Synced: the member has been down since its previous Synced event
+	Gap      time.Duration // for Stalled: how long this process did not run
+	Evicted  bool          // for RefusedByPeer: evicted permanently
+	Removed  bool          // set together with Evicted if this gateway was removed as dead, see ErrRemoved
+	Cause    []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
 // maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped, and all peers are watched so that
@@ -113,6 +123,7 @@ const maxEvents = 4096
 
 // queueEvent queues an event about p. The caller holds m.mu.
 func (m *Mesh) queueEvent(k EventKind, p *peer) {
+	m.observe(k, p)
 	if m.cfg.Events == nil {
 		return
 	}
@@ -120,8 +131,32 @@ func (m *Mesh) queueEvent(k EventKind, p *peer) {
 		m.watch.allUntil = time.Now().Add(watchAllFor)
 		return
 	}
-	m.events = append(m.events, Event{Kind: k, Member: p.member(time.Now())})
+	m.events = append(m.events, Event{Kind: k, Member: p.member(time.Now()), Returned: k == Synced && p.wasDown})
 	loop.Wake(m.eventsReady)
+}
+
+// observe calls Config.Observe. The caller holds m.mu.
+func (m *Mesh) observe(k EventKind, p *peer) {
+	if m.cfg.Observe != nil {
+		m.observed[p.id] = true
+		m.cfg.Observe(Event{Kind: k, Member: p.member(time.Now())})
+	}
+}
+
+// observeAll passes all members to Config.Observe. The heartbeat loop calls it, so a change that is not urgent needs no call of
+// observe.
+func (m *Mesh) observeAll() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range m.peers {
+		m.observe(Changed, p)
+	}
+	for id := range m.observed {
+		if m.peers[id] == nil {
+			delete(m.observed, id)
+			m.cfg.Observe(Event{Kind: Forgotten, Member: Member{ID: id}})
+		}
+	}
 }
 
 // deliverEvents calls Config.Events for each queued event, in order.
@@ -171,6 +206,7 @@ type peer struct {
 	dialLocked bool  // a link to it is being established, see lockDial
 	up         bool  // true from an Up event until a Down or Left event
 	down       bool  // true from a Down event until an Up event
+	wasDown    bool  // true from a Down or Left event until a Synced event
 	exited     bool  // see Member.Exited
 	stopped    bool  // see Member.Stopped
 	left       bool  // it announced that it leaves the cluster
@@ -240,9 +276,9 @@ func (p *peer) member(now time.Time) Member {
 	switch {
 	case p.unwatched:
 	case p.presumed:
-		m.HeartbeatAge = now.Sub(p.lastHeard)
+		m.Heard, m.HeartbeatAge = p.lastHeard, now.Sub(p.lastHeard)
 	case !p.heartbeatAt.IsZero():
-		m.HeartbeatAge = now.Sub(p.heartbeatAt)
+		m.Heard, m.HeartbeatAge = p.heartbeatAt, now.Sub(p.heartbeatAt)
 	}
 	return m
 }
@@ -343,6 +379,7 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 		p.up = true
 		m.queueEvent(Up, p)
 	}
+	m.observe(Changed, p)
 	m.mu.Unlock()
 	if old != nil {
 		old.close(errReplaced)
@@ -386,6 +423,7 @@ func (m *Mesh) onLinkClosed(l *link) {
 	p.link, p.synced = nil, false
 	p.startWatching(time.Now())
 	p.updateStatus(time.Now())
+	m.observe(Changed, p)
 	if p.up {
 		p.nextDial = time.Now()
 		loop.Wake(m.dialDue)
@@ -400,7 +438,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 		return l
 	}
 	p.up, p.link, p.synced, p.askedAt = false, nil, false, time.Time{}
-	p.down, p.left = k == Down, k == Left
+	p.down, p.left, p.wasDown = k == Down, k == Left, true
 	now := time.Now()
 	p.startWatching(now)
 	p.downSince, p.nextDial = now, now.Add(heartbeatInterval)

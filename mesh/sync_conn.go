@@ -203,6 +203,7 @@ func (m *Mesh) onSynced(l *link) {
 	if p := m.peers[l.id]; p != nil && p.link == l && !p.synced {
 		p.synced = true
 		m.queueEvent(Synced, p)
+		p.wasDown = false
 	}
 }
 

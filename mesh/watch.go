@@ -242,6 +242,7 @@ func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	for id := range slices.Chunk(b.Late, len(gateway.ID{})) {
 		if late := m.peers[gateway.ID(id)]; late != nil {
 			late.onReportedLate(since, now)
+			m.observe(Changed, late)
 		}
 		m.watch.allUntil = now.Add(watchAllFor)
 	}

@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -17,6 +16,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
@@ -36,13 +36,10 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 		return owners.Run(ctx)
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
-		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve, Routable: owners.SetRoutable,
-		Report: func(id gateway.ID) (uint16, uint64) {
-			p := n.sessions.Peer(id)
-			return p.Port, p.Incarnation
-		},
+		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve,
+		Routable: owners.SetRoutable,
 	})
-	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.paths.Run, n.host.Run, n.natSync.Run}
+	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.paths.Run, n.host.Run, n.natSync.Run}
 }
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
@@ -52,17 +49,22 @@ func (n *Node) newNATSync(peers *mesh.Mesh) *network.NATSync {
 	return s
 }
 
-// reportExit implements [session.Config.Exit]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at
+// reportProbes implements [session.Config.Probes]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at
 // most, so moving the flows to another exit would disturb them more than the fence does.
-func (n *Node) reportExit(fenced bool) []byte {
-	fitness := network.Fit
+func (n *Node) reportProbes(fenced bool) peers.Probes {
+	fitness := peers.Fit
 	switch {
 	case n.membership.Silenced() || n.sessions.Has(session.DataplaneLost|session.HostBroken|session.Isolated):
-		fitness = network.Unfit
+		fitness = peers.Unfit
 	case fenced || n.sessions.Has(session.Starting|session.DataplaneDown|session.Draining|session.Stopping|session.UplinkDown):
-		fitness = network.Reluctant
+		fitness = peers.Reluctant
 	}
-	return n.exits.Heartbeat(fitness, n.sessions.Has(session.UplinkDown))
+	r := n.exits.Report(fitness, n.sessions.Has(session.UplinkDown))
+	if !n.membership.Silenced() { // a silenced gateway could not take the devices of a peer that evacuates
+		r.Uplink = n.uplink.Report()
+		n.paths.Report(&r)
+	}
+	return r
 }
 
 // newRules installs the packet filter in the engine, which must not be running yet.
@@ -134,27 +136,18 @@ func (r *poolRouter) outside() []netip.Prefix {
 	return prefixesOf(r.plan.outside)
 }
 
-// probeFaults holds the failure reasons of the uplink probe and of the path probes. The fault [session.UplinkDown] is set while
-// either reason is non-empty.
-type probeFaults struct {
-	mu           sync.Mutex // guards the fields below, and serializes calls of SetFault
-	uplink, path string
-}
-
-// setProbeFault sets one of the reasons in n.probeFaults; "" clears it.
-func (n *Node) setProbeFault(reason *string, why string) {
-	f := &n.probeFaults
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	*reason = why
-	n.sessions.SetFault(session.UplinkDown, cmp.Or(f.uplink, f.path))
-}
-
-// newUplink creates the uplink monitor, which moves devices to other gateways while this gateway's probe fails.
-func (n *Node) newUplink() *network.Uplink {
-	return network.NewUplink(network.UplinkConfig{
-		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Publish: n.events.Publish, Log: n.log,
-		Away: func(why string) { n.setProbeFault(&n.probeFaults.uplink, why) },
+// newProbers creates the prober of the uplink and the networks, and the components that act on its results.
+func (n *Node) newProbers() {
+	n.evacuation = network.NewEvacuation(func(why string) { n.sessions.SetFault(session.UplinkDown, why) }, n.log)
+	n.prober = network.NewProber(network.ProberConfig{
+		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log,
+		OnUplink: func() { n.uplink.OnProbe() }, OnNetwork: func() { n.exits.Update() },
+	})
+	n.exits = network.NewExits(network.ExitsConfig{
+		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Log: n.log, Holders: n.holdersOf,
+	})
+	n.uplink = network.NewUplink(network.UplinkConfig{
+		Self: n.self, Peers: n.peers, Prober: n.prober, Evacuation: n.evacuation, Publish: n.events.Publish, Log: n.log,
 	})
 }
 
@@ -166,9 +159,8 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 		n.onClose("paths", func() error { host.Close(); return nil })
 	}
 	return network.NewPaths(network.PathsConfig{
-		Self: n.self, Store: n.store, Engine: engine, MTU: plane.mtu, Log: n.log,
-		HostChanged: host.Changed, Ping: n.cfg.probeExit,
-		Away: func(why string) { n.setProbeFault(&n.probeFaults.path, why) },
+		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
+		HostChanged: host.Changed, Ping: n.cfg.probeExit, Evacuation: n.evacuation,
 		Kernel: func() (network.PathKernel, kernel.Status) {
 			if k := plane.kernel.Load(); k != nil && !n.sessions.Has(session.DataplaneDown|session.HostBroken) {
 				return k, k.Status()
@@ -178,39 +170,12 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 	})
 }
 
-// reportUplink implements [session.Config.Uplink]. It reports nothing while membership has silenced this gateway, that is, barred it
-// from serving devices. Such a gateway could not take the devices of a peer that evacuates.
-func (n *Node) reportUplink() (uplink, paths []byte) {
-	if n.membership.Silenced() {
-		n.probeReports.update(network.ProbeSummary{}, network.ProbeSummary{})
-		return nil, nil
-	}
-	n.probeReports.update(n.uplink.Summary(), n.paths.Summary())
-	return n.uplink.Heartbeat(), n.paths.Heartbeat()
-}
-
-// probeReports makes the mesh deliver probe reports between gateways that do not watch each other. Only reportUplink uses it.
-type probeReports struct {
-	mesh          *mesh.Mesh
-	uplink, paths network.ProbeSummary // as of the last heartbeat
-}
-
-func (r *probeReports) update(uplink, paths network.ProbeSummary) {
-	if uplink != r.uplink || paths != r.paths {
-		r.uplink, r.paths = uplink, paths
-		r.mesh.SendToAll()
-	}
-	if uplink.NeedsWitness || paths.NeedsWitness {
-		r.mesh.WatchAll()
-	}
-}
-
-// onPeerReport passes another gateway's heartbeat reports to the exit, uplink and path trackers.
-func (n *Node) onPeerReport(e mesh.Event) {
-	p := n.sessions.Peer(e.Member.ID)
-	n.exits.OnPeer(e, p.Exit)
-	n.uplink.OnPeer(e, p.Uplink, p.Serving && !p.Draining, p.Full)
-	n.paths.OnPeer(e, p.Paths, p.Serving && !p.Draining, p.Full)
+// onPeers tells the components of package network that the view has changed.
+func (n *Node) onPeers() {
+	n.exits.OnPeers()
+	n.uplink.OnPeers()
+	n.paths.OnPeers()
+	n.trunks.OnPeers()
 }
 
 // holdersOf implements [network.ExitsConfig.Holders].

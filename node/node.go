@@ -49,6 +49,7 @@ import (
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/follow"
@@ -69,6 +70,7 @@ type Node struct {
 
 	events     *service.Events
 	history    *eventRecorder
+	peers      *peers.Tracker
 	membership *membership.Manager
 	sessions   *session.Manager
 	access     *access.Manager
@@ -81,15 +83,14 @@ type Node struct {
 	plane      *dataplane
 	trunks     *network.Trunks
 	rules      *network.Rules
+	prober     *network.Prober
+	evacuation *network.Evacuation
 	uplink     *network.Uplink
 	paths      *network.Paths
 	alerts     *alert.Manager
 	clients    *follow.Server
 	liveness   *health.Liveness
 	changes    *reconciler
-
-	probeFaults  probeFaults
-	probeReports probeReports
 
 	runCtx    context.Context    // cancelled to make Run return
 	endRun    context.CancelFunc // cancels runCtx
@@ -120,8 +121,8 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.openHistory()
 	n.pool, n.host = newPoolRouter(n.store, n.log), network.NewHost(n.self, n.store, n.log)
-	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log, Holders: n.holdersOf})
-	n.uplink = n.newUplink()
+	n.peers = &peers.Tracker{Now: cfg.Now}
+	n.newProbers()
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
@@ -145,13 +146,13 @@ func New(cfg Config) (*Node, error) {
 		StatusChanged: func() { n.sessions.OnHolders(); n.exits.Update() },
 	})
 	n.sessions = session.New(session.Config{
-		Self: n.self, Store: n.store, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
+		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
 		Offer: func() (capacity int, standby bool) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
-		Migrated: n.history.onArrival, Exit: n.reportExit, Uplink: n.reportUplink, Probe: cfg.Probe, Resolve: cfg.Resolve,
+		Migrated: n.history.onArrival, Probes: n.reportProbes, Probe: cfg.Probe, Resolve: cfg.Resolve,
 		IsLocal:  func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
 		TookOver: func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
@@ -160,7 +161,7 @@ func New(cfg Config) (*Node, error) {
 		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenMaker: membership.TokenMaker,
 	})
 	n.service = service.New(service.Config{
-		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
+		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
 		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
@@ -316,13 +317,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ExclusionCause: n.membership.ExclusionCause,
 		Adoption:       n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
-		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
+		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.peers.Observe, Events: n.onMeshEvent,
+		Log: n.log.With("component", "mesh"),
 	})
 	if err != nil {
 		return explainPort(err)
 	}
 	n.onClose("mesh", peers.Close)
-	n.probeReports.mesh = peers
 
 	tracker := newKeyTracker(n.store, n.log)
 	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), tracker.changed)
@@ -344,6 +345,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, BackupPeer: n.sessions.OnBackupPeer,
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
+		Answered: n.onAnswered, Replied: n.onReplied,
 		Now: n.store.Now,
 		Log: n.log.With("component", "vpn"),
 
@@ -489,7 +491,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	return g.Wait()
 }
 
-// onMeshEvent dispatches a mesh event to the components that track other gateways.
+// onMeshEvent dispatches a mesh event to the components that react to it. The view already includes the event.
 func (n *Node) onMeshEvent(e mesh.Event) {
 	id := e.Member.ID
 	switch e.Kind {
@@ -509,16 +511,23 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // this gateway may be the one that is cut off
 	n.events.PublishMember(e, doubtful)
 	n.history.onMeshEvent(e, doubtful)
-	draining := n.sessions.Peer(id).Draining // read first: OnPeer discards the report of a gateway that is down
 	n.sessions.OnPeer(e)
-	n.onPeerReport(e)
-	n.trunks.OnMeshEvent(e)
+	n.onPeers()
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)
 		n.clients.GatewaysChanged()
 		n.changes.onMembers()
+		last, _ := peers.DecodeReport(e.Member.Heartbeat) // the view has discarded the report of a gateway that is down
+		n.alerts.OnPeer(e, last.Draining, doubtful)       // after membership, which may have silenced this gateway
 	}
-	n.alerts.OnPeer(e, draining, doubtful) // after membership, which may have silenced this gateway
+}
+
+// onAnswered implements [vpn.Config.Answered].
+func (n *Node) onAnswered(id vpn.PartnerID) { n.peers.Apply(peers.Answered{ID: id}) }
+
+// onReplied implements [vpn.Config.Replied].
+func (n *Node) onReplied(id vpn.PartnerID, says vpn.Liveness, age time.Duration) {
+	n.peers.Apply(peers.Replied{ID: id, Says: says, Age: age})
 }
 
 // alertsFile is in the store's directory, so that it is removed with the store when the gateway leaves its cluster.

@@ -50,6 +50,10 @@ type Config struct {
 	// if a handshake with that device is about to be initiated; no ICMP error is sent in that case. It runs on the packet path
 	// and must not block. A nil function counts as returning false.
 	Wanted func(netip.Addr) bool
+	// Answered is called when another gateway answers a probe; see [Gateway.Probe]. It must not block; nil: none.
+	Answered func(PartnerID)
+	// Replied is called with each reply to [Gateway.AskLiveness], and the age of the request. It must not block; nil: none.
+	Replied func(from PartnerID, says Liveness, age time.Duration)
 
 	// Control receives the packets that devices send to ControlAddrs, bypassing the filter rules. The engine drops every packet
 	// whose source is one of these addresses, whether it comes from a device, a trunk or the TUN. nil and zero: disabled.

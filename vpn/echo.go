@@ -100,6 +100,3 @@ func (g *Gateway) EchoPartner(ctx context.Context, id PartnerID, size int) bool 
 // SetLinkMTU sets the size of the largest packet that fits into a datagram to another gateway; 0: no limit. The trunk then
 // clamps the TCP MSS, and sends larger packets over the mesh fallback.
 func (g *Gateway) SetLinkMTU(id PartnerID, size int) { g.trunkTo(id).mtu.Store(int32(size)) }
-
-// LinkMTU returns the value set by SetLinkMTU.
-func (g *Gateway) LinkMTU(id PartnerID) int { return int(g.trunkTo(id).mtu.Load()) }

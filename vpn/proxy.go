@@ -409,9 +409,11 @@ func (t *channelTable) uplinksOf(from netip.AddrPort) uplinks {
 const (
 	probeInterval = 3 * time.Second        // time between probes while a partner answers
 	probeRetry    = 900 * time.Millisecond // time between probes while a partner does not answer
-	probeTimeout  = 2 * probeInterval      // a partner is unreachable this long after its last answer
 	flushTimeout  = 100 * time.Millisecond
 )
+
+// ProbeTimeout is how long after its last answer to a probe another gateway's WireGuard port counts as unreachable.
+const ProbeTimeout = 2 * probeInterval
 
 // A probe has the size of a keepalive. It consists of typeProbe or typeProbeAnswer, followed by a random token. EchoPartner
 // appends the echo's ID and padding. The answer repeats everything after the type.
@@ -426,6 +428,7 @@ type PartnerID = [16]byte
 // partner is another gateway, at the far end of proxy channels. Its WireGuard port may be unreachable even if the mesh reaches
 // it, so the port is probed.
 type partner struct {
+	id       PartnerID
 	token    [keepaliveSize - 4]byte
 	endpoint atomic.Pointer[endpoint]
 	probed   atomic.Int64 // on the engine's clock; 0: never
@@ -450,7 +453,7 @@ func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
 // Reaches reports whether another gateway answers probes, so that a channel with it works.
 func (g *Gateway) Reaches(id PartnerID) bool {
 	p := g.channels.partner(id)
-	return p != nil && g.now()-time.Duration(p.answered.Load()) < probeTimeout
+	return p != nil && g.now()-time.Duration(p.answered.Load()) < ProbeTimeout
 }
 
 // Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the data,
@@ -482,13 +485,16 @@ func (g *Gateway) handleProbe(m []byte, from netip.AddrPort, now time.Duration) 
 		return false
 	case le.Uint32(m) == typeProbe:
 		g.sendProbe(p, typeProbeAnswer, m[4:])
-		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= probeTimeout && p.probed.Swap(0) != 0 {
+		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= ProbeTimeout && p.probed.Swap(0) != 0 {
 			g.sendProbe(p, typeProbe, p.token[:]) // our last probe may have arrived before the partner knew us
 		}
 	case subtle.ConstantTimeCompare(m[4:keepaliveSize], p.token[:]) != 1:
 		return false
 	case len(m) == keepaliveSize:
 		p.answered.Store(int64(now))
+		if g.cfg.Answered != nil {
+			g.cfg.Answered(p.id)
+		}
 	default:
 		g.echoes.respond(le.Uint32(m[keepaliveSize:]), 0)
 	}
@@ -512,7 +518,7 @@ func (t *channelTable) setPartner(id PartnerID, at *endpoint) *partner {
 	defer t.mu.Unlock()
 	p := t.partners[id]
 	if p == nil {
-		p = new(partner)
+		p = &partner{id: id}
 		rand.Read(p.token[:])
 		t.partners[id] = p
 	}

@@ -36,7 +36,6 @@ type trunk struct {
 
 	lastAttempt  time.Duration // time of the last handshake attempt; guarded by the peer's lock
 	requestWaits atomic.Bool   // a liveness request waits for the handshake
-	liveness     atomic.Pointer[livenessResult]
 
 	rxBytes, txBytes, viaFallback, dropped atomic.Uint64 // see TrunkStats
 }

@@ -241,17 +241,11 @@ const (
 	TakingOver                 // the gateway also takes over the devices of unreachable gateways
 )
 
-// livenessResult is the reply to the latest request that was answered.
-type livenessResult struct {
-	Liveness
-	asked time.Duration
-}
-
 // SetLiveness sets the reply to liveness requests. No reply is sent after the send deadline.
 func (g *Gateway) SetLiveness(l Liveness) { g.trunks.liveness.Store(uint32(l)) }
 
 // AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it starts a
-// handshake at all of that gateway's addresses, and sends the request after the handshake.
+// handshake at all of that gateway's addresses, and sends the request after the handshake. Config.Replied gets the reply.
 func (g *Gateway) AskLiveness(id PartnerID) {
 	t, now := g.trunkTo(id), g.now()
 	m := t.member.Load()
@@ -270,14 +264,6 @@ func (g *Gateway) AskLiveness(id PartnerID) {
 	p.mu.Unlock()
 	t.requestWaits.Store(true)
 	g.requestTrunk(p, now)
-}
-
-// LivenessOf returns the reply of a gateway to a request that is at most maxAge old.
-func (g *Gateway) LivenessOf(id PartnerID, maxAge time.Duration) Liveness {
-	if r := g.trunkTo(id).liveness.Load(); r != nil && g.now()-r.asked <= maxAge {
-		return r.Liveness
-	}
-	return NoReply
 }
 
 // sendLiveness sends a liveness request or reply, if there are usable keys.
@@ -299,13 +285,13 @@ func (g *Gateway) handleLiveness(p *peer, content []byte) bool {
 	if len(content) != livenessSize || (content[0] != livenessRequest && content[0] != livenessReply) {
 		return false
 	}
-	r := livenessResult{Liveness(content[1]), time.Duration(le.Uint64(content[8:]))}
+	says, asked, now := Liveness(content[1]), time.Duration(le.Uint64(content[8:])), g.now()
 	if content[0] == livenessRequest {
 		if own := Liveness(g.trunks.liveness.Load()); own != NoReply && !g.fenced() {
-			g.sendLiveness(p, livenessReply, own, r.asked)
+			g.sendLiveness(p, livenessReply, own, asked)
 		}
-	} else if last := p.trunk.liveness.Load(); r.Liveness <= TakingOver && r.asked >= 0 && r.asked <= g.now() && (last == nil || last.asked <= r.asked) {
-		p.trunk.liveness.Store(&r)
+	} else if says <= TakingOver && asked >= 0 && asked <= now && g.cfg.Replied != nil {
+		g.cfg.Replied(p.trunk.id, says, now-asked)
 	}
 	return true
 }

@@ -30,7 +30,7 @@ func TestLiveness(t *testing.T) {
 		want := func(when string, want vpn.Liveness) {
 			t.Helper()
 			time.Sleep(100 * time.Millisecond)
-			if got := a.LivenessOf(b.id, time.Second); got != want {
+			if got := vpn.Liveness(a.says.Swap(0)); got != want {
 				t.Errorf("%s: %d, want %d", when, got, want)
 			}
 			time.Sleep(time.Second)

@@ -18,8 +18,9 @@ type site struct {
 	id              vpn.PartnerID
 	private, public vpn.Key
 	lan             netip.Addr
-	got             atomic.Int64 // packets that reached its TUN
-	unknownSources  atomic.Int64 // calls of Config.Unknown
+	got             atomic.Int64  // packets that reached its TUN
+	unknownSources  atomic.Int64  // calls of Config.Unknown
+	says            atomic.Uint32 // the last reply to a liveness request that was at most a second old
 }
 
 func (w *world) site(n byte) *site {
@@ -33,6 +34,11 @@ func (s *site) start(w *world, clock time.Duration) {
 	s.gateway = w.gateway(netip.AddrFrom4([4]byte{192, 0, 2, s.id[0]}).String(), func(c *vpn.Config) {
 		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
 		c.Unknown = func(uint32, vpn.Route, []byte) { s.unknownSources.Add(1) }
+		c.Replied = func(_ vpn.PartnerID, says vpn.Liveness, age time.Duration) {
+			if age <= time.Second {
+				s.says.Store(uint32(says))
+			}
+		}
 	})
 	s.tun.Handle(func([]byte) { s.got.Add(1) })
 }

@@ -26,17 +26,17 @@ var mayImport = map[string][]string{
 		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
-		"node/internal/session/follow", "node/internal/session/deviceport", "internal/private", "vpn/agent/control",
+		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "internal/private", "vpn/agent/control",
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/internal/service": {
 		"node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "vpn/agent/control",
-		"node/internal/session/deviceport",
+		"node/internal/session/deviceport", "node/internal/peers",
 	},
-	"node/internal/session":                {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
-	"node/internal/network":                {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
+	"node/internal/session":                {"node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
+	"node/internal/network":                {"node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
 	"node/internal/network/dns":            {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
@@ -68,6 +68,8 @@ var mayImport = map[string][]string{
 
 	"vpn/agent/host":  {},
 	"vpn/agent/proxy": {"vpn/agent/host"},
+
+	"node/internal/peers": {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn"},
 
 	"node/internal/admin/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/directory/directorytest": {"node/api"},

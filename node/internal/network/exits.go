@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"hash/fnv"
 	"log/slog"
@@ -17,25 +16,25 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
 // ExitsConfig configures Exits. All fields are required.
 type ExitsConfig struct {
-	Self  gateway.ID
-	Store *cluster.Store
-	Probe func(context.Context, netip.AddrPort) error // see [Probe]
-	Log   *slog.Logger
+	Self   gateway.ID
+	Store  *cluster.Store
+	Peers  *peers.Tracker
+	Prober *Prober
+	Log    *slog.Logger
 
 	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the address, in
 	// the order of takeover. It must not block.
 	Holders func(netip.Addr) (holder gateway.ID, next []gateway.ID)
 }
 
-// Exits probes the networks that this gateway offers. It tells the engine the exits of each network, and which gateways still carry
-// the flows that are pinned to them.
+// Exits tells the engine the exits of each network, and which gateways still carry the flows that are pinned to them.
 type Exits struct {
 	cfg     ExitsConfig
 	changed chan struct{} // capacity 1: the store has changed
@@ -46,27 +45,18 @@ type Exits struct {
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
 	gateways map[gateway.ID]cluster.Gateway
-	peers    map[gateway.ID]exitPeer // includes this gateway
-	probes   map[string]*probe       // by network
-	fitness  Fitness
-	cutOff   bool      // see Heartbeat
-	started  time.Time // when this gateway started, or last stopped being Unfit
-	nextLoss time.Time // when the next gateway that is away counts as lost; zero: none is away
-}
-
-// probe is the probe of one network at this gateway.
-type probe struct {
-	to      netip.AddrPort
-	stop    context.CancelFunc // nil: not started yet
-	history probeHistory
-	err     error // error of the last failed probe
+	view     peers.View               // as of the last call of OnPeers
+	own      peers.Probes             // this gateway's report; its map is replaced, never modified
+	lostAt   map[gateway.ID]time.Time // while a gateway carries no flows: when they are given up; see deadline
+	started  time.Time                // when this gateway started, or last stopped being unfit
+	nextLoss time.Time                // when the next gateway that is away counts as lost; zero: none is away
 }
 
 // NewExits returns an Exits, which is idle until Attach is called.
 func NewExits(cfg ExitsConfig) *Exits {
 	return &Exits{
-		cfg: cfg, changed: make(chan struct{}, 1), waiting: make(chan struct{}, 1), started: time.Now(), fitness: Reluctant,
-		peers: map[gateway.ID]exitPeer{}, probes: map[string]*probe{},
+		cfg: cfg, changed: make(chan struct{}, 1), waiting: make(chan struct{}, 1), started: time.Now(),
+		own: peers.Probes{Fitness: peers.Reluctant}, lostAt: map[gateway.ID]time.Time{},
 	}
 }
 
@@ -84,19 +74,10 @@ func changesNetworks(r cluster.Ref) bool {
 		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
 }
 
-// Run applies store changes and runs the probes until ctx ends.
+// Run applies store changes until ctx ends.
 func (x *Exits) Run(ctx context.Context) error {
-	var probes sync.WaitGroup
-	defer probes.Wait()
 	for {
 		x.mu.Lock()
-		for name, p := range x.probes {
-			if p.stop == nil {
-				var running context.Context
-				running, p.stop = context.WithCancel(ctx)
-				probes.Go(func() { x.probeLoop(running, name, p) })
-			}
-		}
 		var loss <-chan time.Time
 		if !x.nextLoss.IsZero() {
 			loss = time.After(time.Until(x.nextLoss))
@@ -116,7 +97,7 @@ func (x *Exits) Run(ctx context.Context) error {
 	}
 }
 
-// Update recomputes the engine's exits. Call it when the result of ExitsConfig.Holders has changed.
+// Update recomputes the engine's exits. Call it when the result of ExitsConfig.Holders, or the state of a probe, has changed.
 func (x *Exits) Update() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -135,113 +116,69 @@ func (x *Exits) read() error {
 	for _, g := range gateways {
 		x.gateways[g.Node] = g
 	}
-	was := x.probes
-	x.probes = map[string]*probe{}
-	for _, n := range networks {
-		switch p := was[n.Name]; {
-		case !n.Probe.IsValid() || !slices.Contains(n.Via, x.cfg.Self):
-		case p != nil && p.to == n.Probe:
-			x.probes[n.Name] = p
-			delete(was, n.Name)
-		default:
-			x.probes[n.Name] = &probe{to: n.Probe, history: newProbeHistory()}
-		}
-	}
-	for p := range maps.Values(was) {
-		p.stop()
-	}
 	x.publish()
 	return nil
 }
 
-func (x *Exits) probeLoop(ctx context.Context, name string, p *probe) {
-	tick := time.Tick(probeInterval)
-	for {
-		attempt, cancel := context.WithTimeout(ctx, probeInterval)
-		err := x.cfg.Probe(attempt, p.to)
-		if cancel(); ctx.Err() != nil {
-			return
-		}
-		x.onProbe(name, p, err)
-		if !loop.Wait(ctx, nil, tick) {
-			return
-		}
-	}
-}
-
-func (x *Exits) onProbe(name string, p *probe, err error) {
+// Report records this gateway's fitness, and returns the fields of a heartbeat that concern exits. The result must not be modified.
+// A gateway that is cut off is used as an exit only for networks that no other gateway reaches.
+func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	was := p.history.reachability
-	if p.history, p.err = p.history.after(err == nil), cmp.Or(err, p.err); p.history.reachability == was {
-		return
+	if f == x.own.Fitness && cutOff == x.own.CutOff {
+		return x.own
 	}
+	if x.own.Fitness == peers.Unfit && f != peers.Unfit { // give all gateways as much time to return as after this gateway's start
+		x.started = time.Now()
+		clear(x.lostAt)
+	}
+	was := x.gateway(x.cfg.Self)
+	x.own.Fitness, x.own.CutOff = f, cutOff
+	x.updateDeadline(was, x.gateway(x.cfg.Self))
 	x.publish()
-	if p.history.reachability == unreached {
-		x.cfg.Log.Warn("probe of a network fails", "network", name, "err", err)
-	} else if was == unreached {
-		x.cfg.Log.Info("probe of a network is answered again", "network", name)
-	}
+	return x.own
 }
 
-// Heartbeat records this gateway's fitness and returns its heartbeat payload. The payload has at most 1281 bytes and must not be
-// modified. cutOff means that this gateway's uplink probe fails. A cut-off gateway is used as an exit only for networks that no
-// other gateway reaches.
-func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
+// OnPeers must be called when the view has changed.
+func (x *Exits) OnPeers() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.fitness == Unfit && f != Unfit {
-		x.restartWaits()
-	}
-	if f != x.fitness || cutOff != x.cutOff {
-		x.fitness, x.cutOff = f, cutOff
-		x.publish()
-	}
-	return x.peers[x.cfg.Self].report
-}
-
-// restartWaits gives all gateways as much time to return as after this gateway's start. The caller holds x.mu.
-func (x *Exits) restartWaits() {
-	x.started = time.Now()
-	for id, p := range x.peers {
-		if !p.report.cutOff() {
-			p.lostAt = x.started.Add(restartWait)
-			x.peers[id] = p
+	view, changed := x.cfg.Peers.View(), false
+	for was, is := range view.Changes(x.view) {
+		a, b := was.Report, is.Report
+		if was.Down() != is.Down() || was.HasReport() != is.HasReport() || (is.Presence == peers.Left && was.Presence != peers.Left) ||
+			a.Fitness != b.Fitness || a.CutOff != b.CutOff {
+			x.updateDeadline(was, is)
+			changed = true
 		}
+		changed = changed || !maps.Equal(a.Networks, b.Networks) || (was.SteadyRTT != is.SteadyRTT && x.offersNetwork(is.ID))
 	}
-}
-
-// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat; OnPeer retains it.
-func (x *Exits) OnPeer(e mesh.Event, report []byte) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	id := e.Member.ID
-	was := x.peer(id)
-	is := was
-	switch e.Kind {
-	case mesh.Heartbeat:
-		is = was.reporting(report, time.Now())
-		is.rtt = steadyRTT(was.rtt, e.Member.RTT)
-	case mesh.Down:
-		is = was.down(e.Member.Exited, CanRoute(x.gateways[id]), time.Now())
-	case mesh.Left:
-		is = exitPeer{}
-	default:
-		return
-	}
-	x.peers[id] = is
-	if e.Kind != mesh.Heartbeat || !bytes.Equal(is.report, was.report) || (is.rtt != was.rtt && x.offersNetwork(id)) {
+	x.view = view
+	if changed {
 		x.publish()
 	}
 }
 
-// peer returns what is known about a gateway. A gateway that has not been heard since this process started may be restarting
-// too. The caller holds x.mu.
-func (x *Exits) peer(id gateway.ID) exitPeer {
-	if p, ok := x.peers[id]; ok {
-		return p
+// gateway returns a gateway from x.view, or this gateway as the others see it. The caller holds x.mu.
+func (x *Exits) gateway(id gateway.ID) peers.Gateway {
+	if id != x.cfg.Self {
+		return x.view.Of(id)
 	}
-	return exitPeer{lostAt: x.started.Add(restartWait)}
+	return peers.Gateway{Contact: peers.Contact{ID: id, Presence: peers.Up}, Report: peers.Report{Probes: x.own}, Reported: x.started}
+}
+
+// deadline returns when the flows of a gateway that does not carry them are given up. A gateway that has not been heard since this
+// process started may be restarting too. The caller holds x.mu.
+func (x *Exits) deadline(id gateway.ID) time.Time {
+	if at, ok := x.lostAt[id]; ok {
+		return at
+	}
+	return x.started.Add(restartWait)
+}
+
+// updateDeadline follows the change of a gateway. The caller holds x.mu.
+func (x *Exits) updateDeadline(was, is peers.Gateway) {
+	x.lostAt[is.ID] = nextDeadline(x.deadline(is.ID), was, is, CanRoute(x.gateways[is.ID]), time.Now())
 }
 
 func (x *Exits) offersNetwork(id gateway.ID) bool {
@@ -251,7 +188,7 @@ func (x *Exits) offersNetwork(id gateway.ID) bool {
 // publish recomputes this gateway's report and the engine's exits. The caller holds x.mu.
 func (x *Exits) publish() {
 	now := time.Now()
-	x.peers[x.cfg.Self] = x.peer(x.cfg.Self).reporting(x.ownReport(), now)
+	x.own.Networks = x.unansweredProbes()
 	gateways, nextLoss := x.exitStates(now)
 	exits := vpn.Exits{Self: x.cfg.Self, Gateways: gateways}
 	for _, n := range x.networks {
@@ -268,42 +205,38 @@ func (x *Exits) publish() {
 // exitStates returns the gateways for the engine, and the next value of x.nextLoss. The caller holds x.mu.
 func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextLoss time.Time) {
 	all = map[vpn.PartnerID]vpn.Exit{}
-	for id, p := range x.peers {
-		if p.carries() { // its entry may not be in the store yet
-			all[id] = vpn.Exit{State: vpn.ExitUp}
+	for _, g := range append(x.view.Where(peers.Gateway.HasReport), x.gateway(x.cfg.Self)) {
+		if carries(g) { // its entry may not be in the store yet
+			all[g.ID] = vpn.Exit{State: vpn.ExitUp}
 		}
 	}
 	for id, g := range x.gateways {
-		p := x.peer(id)
-		e := vpn.Exit{State: p.state(now)}
+		lostAt := x.deadline(id)
+		e := vpn.Exit{State: exitState(x.gateway(id), lostAt, now)}
 		if CanRoute(g) {
 			e.NoNAT = g.NoNAT
 		}
 		switch {
-		case e.State == vpn.ExitLost && x.fitness == Unfit: // this gateway may be the one that is cut off, as when the LAN's switch restarts
+		case e.State == vpn.ExitLost && x.own.Fitness == peers.Unfit: // this gateway may be the one that is cut off, as when the LAN's switch restarts
 			e.State = vpn.ExitAway
-		case e.State == vpn.ExitAway && (nextLoss.IsZero() || p.lostAt.Before(nextLoss)):
-			nextLoss = p.lostAt
+		case e.State == vpn.ExitAway && (nextLoss.IsZero() || lostAt.Before(nextLoss)):
+			nextLoss = lostAt
 		}
 		all[id] = e
 	}
 	return all, nextLoss
 }
 
-// ownReport returns this gateway's heartbeat payload. The caller holds x.mu.
-func (x *Exits) ownReport() exitReport {
-	report := exitReport{byte(x.fitness)}
-	if x.cutOff {
-		report[0] |= cutOffBit
-	}
+// unansweredProbes returns the value for [peers.Probes.Networks]. The caller holds x.mu.
+func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
+	all := map[uint32]peers.Probe{}
 	for _, n := range x.networks {
-		if x.cutOff && slices.Contains(n.Via, x.cfg.Self) {
-			report = report.with(n.Name, unreached)
-		} else if p := x.probes[n.Name]; p != nil {
-			report = report.with(n.Name, p.history.reachability)
+		state := x.cfg.Prober.ofNetwork(n).history.state
+		if state != peers.NoProbe && state != peers.ProbeAnswered && len(all) < cluster.MaxNamedNetworks { // a merge can exceed the limit
+			all[nameHash(n.Name)] = peers.Probe{State: state}
 		}
 	}
-	return report
+	return all
 }
 
 // ownNATAddresses returns the NAT addresses that this gateway can hold and translate to. The caller holds x.mu.
@@ -353,15 +286,15 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 func (x *Exits) candidates(n cluster.Network) []candidate {
 	all := make([]candidate, len(n.Via))
 	for i, id := range n.Via {
-		g, peer, distance := x.gateways[id], x.peers[id], 2
+		g, peer, distance := x.gateways[id], x.gateway(id), 2
 		if id == x.cfg.Self {
 			distance = 0
 		} else if g.Site != "" && g.Site == x.gateways[x.cfg.Self].Site {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: peer.alive, fitness: peer.report.fitness(), reachability: peer.report.reachability(n.Name),
-			distance: distance, rtt: peer.rtt, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !CanRoute(g),
+			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness, reachability: reachabilityOf(peer.Report.Probes, n.Name),
+			distance: distance, rtt: peer.SteadyRTT, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !CanRoute(g),
 		}
 	}
 	return all
@@ -385,8 +318,8 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		if p := x.probes[n.Name]; c.node == x.cfg.Self && p != nil && p.err != nil && c.reachability != reached {
-			out[i].Problem = p.err.Error()
+		if err := x.cfg.Prober.ofNetwork(n).err; err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
+			out[i].Problem = err.Error()
 		}
 	}
 	return out
@@ -403,9 +336,9 @@ func inOrderOf(gateways []gateway.ID, exits []candidate) []candidate {
 type candidate struct {
 	node         gateway.ID
 	alive        bool
-	fitness      Fitness
-	reachability reachability
-	distance     int // 0: this gateway, 1: at its site, 2: elsewhere
+	fitness      peers.Fitness
+	reachability peers.ProbeState // see reachabilityOf
+	distance     int              // 0: this gateway, 1: at its site, 2: elsewhere
 	rtt          time.Duration
 	mesh         []netip.AddrPort
 
@@ -416,9 +349,9 @@ type candidate struct {
 // candidate's probe succeeds. If all probes fail, the candidates are kept, because the network may work although its probe target is
 // down.
 func orderExits(all []candidate) []candidate {
-	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == Unfit })
-	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
-		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == unreached })
+	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == peers.Unfit })
+	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == peers.ProbeAnswered }) {
+		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == peers.ProbeFailing })
 	}
 	slices.SortFunc(exits, func(a, b candidate) int {
 		return cmp.Or(
@@ -429,9 +362,9 @@ func orderExits(all []candidate) []candidate {
 	return exits
 }
 
-func (c candidate) willing() Fitness {
+func (c candidate) willing() peers.Fitness {
 	if c.masquerades {
-		return Reluctant
+		return peers.Reluctant
 	}
 	return c.fitness
 }
@@ -440,15 +373,15 @@ func (c candidate) health() string {
 	switch {
 	case !c.alive:
 		return api.ExitDown
-	case c.fitness == Unfit:
+	case c.fitness == peers.Unfit:
 		return api.ExitUnavailable
-	case c.reachability == unreached:
+	case c.reachability == peers.ProbeFailing:
 		return api.ExitProbeFails
-	case c.reachability == doubtful:
+	case c.reachability == peers.ProbeDoubtful:
 		return api.ExitUnsure
 	case c.masquerades:
 		return api.ExitMasquerades
-	case c.fitness == Reluctant:
+	case c.fitness == peers.Reluctant:
 		return api.ExitDraining
 	}
 	return api.ExitHealthy
@@ -491,72 +424,25 @@ func routesOf(n cluster.Network, exits []candidate, holders map[netip.Addr][]gat
 	return routes
 }
 
-// steadyRTT returns the RTT by which a gateway is ranked. It keeps the previous value unless the measurement differs by more
-// than jitter.
-func steadyRTT(was, measured time.Duration) time.Duration {
-	if was == 0 || (measured-was).Abs() > max(2*time.Millisecond, was/4) {
-		return measured
-	}
-	return was
-}
-
-// Fitness says how suitable a gateway is as an exit, for all networks.
-type Fitness uint8
-
-const (
-	Unfit     Fitness = iota // carries no packets
-	Reluctant                // keeps its flows; gets new ones only if no other gateway can take them
-	Fit
-)
-
-// exitReport is a gateway's heartbeat payload. An empty report means that the gateway is not an exit.
-//
-//	fitness    1 byte, with the bit cutOffBit
-//	then for each network whose probe is not answered:
-//	hash       4 bytes, of the network's name
-//	reach      1 byte
-type exitReport []byte
-
-const (
-	reportEntry = 5    // bytes
-	cutOffBit   = 0x80 // see Exits.Heartbeat
-)
-
 func nameHash(name string) uint32 {
 	h := fnv.New32a()
 	h.Write([]byte(name))
 	return h.Sum32()
 }
 
-// with appends the reachability of a network.
-func (r exitReport) with(name string, is reachability) exitReport {
-	if is == reached {
-		return r
+// reachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
+// probe counts as answered.
+func reachabilityOf(r peers.Probes, network string) peers.ProbeState {
+	switch state := r.Networks[nameHash(network)].State; {
+	case r.Fitness == peers.Unfit || r.CutOff:
+		return peers.ProbeFailing
+	case state == peers.NoProbe:
+		return peers.ProbeAnswered
+	case state == peers.ProbeUnknown:
+		return peers.ProbeDoubtful
+	default:
+		return state
 	}
-	return append(binary.BigEndian.AppendUint32(r, nameHash(name)), byte(is))
-}
-
-// fitness returns Unfit for a malformed report.
-func (r exitReport) fitness() Fitness {
-	if len(r)%reportEntry != 1 || len(r) > 1+cluster.MaxNamedNetworks*reportEntry {
-		return Unfit
-	}
-	return min(Fitness(r[0]&^cutOffBit), Fit)
-}
-
-func (r exitReport) cutOff() bool { return len(r) > 0 && r[0]&cutOffBit != 0 }
-
-func (r exitReport) reachability(name string) reachability {
-	if r.fitness() == Unfit {
-		return unreached
-	}
-	hash := nameHash(name)
-	for entry := range slices.Chunk(r[1:], reportEntry) {
-		if binary.BigEndian.Uint32(entry) == hash {
-			return min(reachability(entry[4]), unreached)
-		}
-	}
-	return reached
 }
 
 // How long the flows that are pinned to a gateway wait for it. Waiting saves the connections if the gateway returns, and delays
@@ -566,48 +452,32 @@ const (
 	silenceWait = 3 * time.Second  // the gateway may be frozen or powered off
 )
 
-// exitPeer is what this gateway knows about a gateway as an exit. The zero value is a lost gateway. Its methods read no clock.
-type exitPeer struct {
-	alive  bool
-	report exitReport    // replaced, never modified; empty unless alive
-	rtt    time.Duration // see steadyRTT
-	lostAt time.Time     // while the gateway carries no flows: when they are given up
-}
+// carries reports whether a gateway forwards the flows that are pinned to it.
+func carries(g peers.Gateway) bool { return g.Report.Fitness != peers.Unfit && !g.Report.CutOff }
 
-// carries reports whether the gateway forwards the flows that are pinned to it.
-func (p exitPeer) carries() bool { return p.report.fitness() != Unfit && !p.report.cutOff() }
-
-func (p exitPeer) state(now time.Time) vpn.ExitState {
+// exitState returns the state of a gateway whose flows are given up at the time lostAt. The flows of a gateway that is cut off do
+// not wait, because its probe has already failed for seconds.
+func exitState(g peers.Gateway, lostAt, now time.Time) vpn.ExitState {
 	switch {
-	case p.carries():
+	case carries(g):
 		return vpn.ExitUp
-	case now.Before(p.lostAt):
+	case now.Before(lostAt) && !g.Report.CutOff:
 		return vpn.ExitAway
 	}
 	return vpn.ExitLost
 }
 
-// reporting returns p after a heartbeat. The flows of a gateway that is cut off do not wait, because its probe has already failed
-// for seconds.
-func (p exitPeer) reporting(r exitReport, now time.Time) exitPeer {
+// nextDeadline returns when the flows of a gateway are given up, after the gateway has changed. inKernel is false if the gateway's
+// process holds its NAT mappings.
+func nextDeadline(lostAt time.Time, was, is peers.Gateway, inKernel bool, now time.Time) time.Time {
+	wentDown := is.Down() && !was.Down()
 	switch {
-	case r.cutOff():
-		p.lostAt = now
-	case p.carries():
-		p.lostAt = now.Add(silenceWait)
+	case is.Presence == peers.Left, is.Report.CutOff, exitState(was, lostAt, now) == vpn.ExitLost, wentDown && is.Exited() && !inKernel:
+		return now
+	case wentDown && is.Exited():
+		return now.Add(restartWait)
+	case wentDown, carries(was):
+		return now.Add(silenceWait)
 	}
-	p.alive, p.report = true, r
-	return p
-}
-
-// down returns p after the gateway was declared down. exited is [mesh.Member.Exited]. inKernel is false if the gateway's process
-// holds its NAT mappings.
-func (p exitPeer) down(exited, inKernel bool, now time.Time) exitPeer {
-	switch {
-	case p.state(now) == vpn.ExitLost, exited && !inKernel:
-		return exitPeer{}
-	case exited:
-		return exitPeer{lostAt: now.Add(restartWait)}
-	}
-	return exitPeer{lostAt: now.Add(silenceWait)}
+	return lostAt
 }

@@ -1,6 +1,7 @@
 package network
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -12,18 +13,20 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
 
 func TestOrderExits(t *testing.T) {
 	for want, all := range map[string][]candidate{
-		"dcba": {{fitness: Fit, distance: 2, rtt: 9}, {fitness: Fit, distance: 2, rtt: 5}, {fitness: Fit, distance: 1, rtt: 7}, {fitness: Fit}},
-		"cab":  {{fitness: Reluctant}, {fitness: Fit, reachability: doubtful}, {fitness: Fit, distance: 2}, {fitness: Fit, reachability: unreached}, {}},
-		"ba":   {{fitness: Fit, masquerades: true}, {fitness: Fit, distance: 2}},
-		"ab":   {{fitness: Fit, reachability: unreached}, {fitness: Fit, reachability: unreached}, {reachability: reached}},
+		"dcba": {{fitness: peers.Fit, distance: 2, rtt: 9}, {fitness: peers.Fit, distance: 2, rtt: 5}, {fitness: peers.Fit, distance: 1, rtt: 7}, {fitness: peers.Fit}},
+		"cab":  {{fitness: peers.Reluctant}, {fitness: peers.Fit, reachability: peers.ProbeDoubtful}, {fitness: peers.Fit, distance: 2}, {fitness: peers.Fit, reachability: peers.ProbeFailing}, {}},
+		"ba":   {{fitness: peers.Fit, masquerades: true}, {fitness: peers.Fit, distance: 2}},
+		"ab":   {{fitness: peers.Fit, reachability: peers.ProbeFailing}, {fitness: peers.Fit, reachability: peers.ProbeFailing}, {reachability: peers.ProbeAnswered}},
 	} {
 		for i := range all {
+			all[i].reachability = cmp.Or(all[i].reachability, peers.ProbeAnswered)
 			all[i].node[0] = byte('a' + i)
 		}
 		var got []byte
@@ -44,21 +47,12 @@ func TestExitsOwnAddress(t *testing.T) {
 	}
 }
 
-func TestSteadyRTT(t *testing.T) {
-	var steady time.Duration
-	for _, step := range [][2]time.Duration{{1, 1}, {3, 1}, {40, 40}, {49, 40}, {31, 40}, {20, 20}} {
-		if steady = steadyRTT(steady, step[0]*time.Millisecond); steady != step[1]*time.Millisecond {
-			t.Errorf("after %d ms: %v", step[0], steady)
-		}
-	}
-}
-
 func TestProbeHistory(t *testing.T) {
 	for answers, want := range map[string]string{"+-+--+-+++": "0000111110", "-----+----+++": "1112211112110"} {
-		h, got := newProbeHistory(), ""
+		h, got := probeHistory{state: peers.ProbeUnknown}, ""
 		for _, a := range answers {
-			h = h.after(a == '+')
-			got += fmt.Sprint(h.reachability)
+			h = h.after(networkRules, a == '+', time.Now())
+			got += fmt.Sprint(int(reachabilityOf(peers.Probes{Fitness: peers.Fit, Networks: map[uint32]peers.Probe{nameHash("n"): {State: h.state}}}, "n") - peers.ProbeAnswered))
 		}
 		if got != want {
 			t.Errorf("%s: %s, want %s", answers, got, want)
@@ -83,16 +77,6 @@ func TestProbe(t *testing.T) {
 	} else if err != nil {
 		t.Error(err)
 	}
-}
-
-func FuzzExitReport(f *testing.F) {
-	f.Add([]byte(exitReport{byte(Fit)}.with("servers", doubtful)))
-	f.Add([]byte{2, 1})
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if r := exitReport(b); r.fitness() > Fit || r.reachability("servers") > unreached {
-			t.Error(b)
-		}
-	})
 }
 
 func TestPlanBranches(t *testing.T) {
@@ -138,25 +122,35 @@ func TestPlanHasAllRoutedNetworks(t *testing.T) {
 
 func TestExitStates(t *testing.T) {
 	now := time.Now()
-	fit, unfit, cutOff := exitReport{byte(Fit)}, exitReport{byte(Unfit)}, exitReport{byte(Reluctant) | cutOffBit}
-	up := exitPeer{}.reporting(fit, now.Add(-time.Hour))
+	reporting := func(r peers.Probes) peers.Gateway {
+		return peers.Gateway{Contact: peers.Contact{Presence: peers.Up}, Report: peers.Report{Probes: r}}
+	}
+	fit, unfit := reporting(peers.Probes{Fitness: peers.Fit}), reporting(peers.Probes{})
+	cutOff := reporting(peers.Probes{Fitness: peers.Reluctant, CutOff: true})
+	silent, exited := peers.Gateway{Contact: peers.Contact{Presence: peers.Silent}}, peers.Gateway{Contact: peers.Contact{Presence: peers.Refused}}
 	for name, c := range map[string]struct {
-		peer  exitPeer
-		waits time.Duration
+		changes   []peers.Gateway
+		userspace bool
+		waits     time.Duration
 	}{
-		"silent":                  {up.down(false, true, now), silenceWait},
-		"exited":                  {up.down(true, true, now), restartWait},
-		"exited in userspace":     {up.down(true, false, now), 0},
-		"silent in userspace":     {up.down(false, false, now), silenceWait},
-		"unfit":                   {up.reporting(unfit, now), silenceWait},
-		"back, but unfit":         {up.down(true, true, now).reporting(unfit, now.Add(time.Second)), restartWait},
-		"cut off":                 {up.reporting(cutOff, now), 0},
-		"exited when it was lost": {up.reporting(cutOff, now).down(true, true, now), 0},
+		"silent":                  {[]peers.Gateway{silent}, false, silenceWait},
+		"exited":                  {[]peers.Gateway{exited}, false, restartWait},
+		"exited in userspace":     {[]peers.Gateway{exited}, true, 0},
+		"silent in userspace":     {[]peers.Gateway{silent}, true, silenceWait},
+		"unfit":                   {[]peers.Gateway{unfit}, false, silenceWait},
+		"back, but unfit":         {[]peers.Gateway{exited, unfit}, false, restartWait},
+		"cut off":                 {[]peers.Gateway{cutOff}, false, 0},
+		"exited when it was lost": {[]peers.Gateway{cutOff, exited}, false, 0},
 	} {
-		if c.peer.state(now.Add(c.waits)) != vpn.ExitLost || (c.waits > 0 && c.peer.state(now.Add(c.waits-1)) != vpn.ExitAway) {
-			t.Errorf("%s: %+v, want flows to wait for %v", name, c.peer, c.waits)
+		g, lostAt := fit, time.Time{}
+		for _, next := range c.changes {
+			g, lostAt = next, nextDeadline(lostAt, g, next, !c.userspace, now)
 		}
-		if c.peer.reporting(fit, now.Add(time.Hour)).state(now.Add(time.Hour)) != vpn.ExitUp {
+		end := now.Add(c.waits)
+		if exitState(g, lostAt, end) != vpn.ExitLost || (c.waits > 0 && exitState(g, lostAt, end.Add(-1)) != vpn.ExitAway) {
+			t.Errorf("%s: flows wait for %v, want %v", name, lostAt.Sub(now), c.waits)
+		}
+		if exitState(fit, lostAt, now.Add(time.Hour)) != vpn.ExitUp {
 			t.Errorf("%s: the gateway does not carry flows again", name)
 		}
 	}

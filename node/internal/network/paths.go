@@ -1,10 +1,8 @@
 package network
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/binary"
 	"hash/crc32"
 	"log/slog"
 	"maps"
@@ -17,8 +15,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
@@ -47,6 +45,7 @@ type PathKernel interface {
 type PathsConfig struct {
 	Self   gateway.ID
 	Store  *cluster.Store
+	Peers  *peers.Tracker
 	Engine PathEngine
 	MTU    int // of the tunnel, in bytes
 	Log    *slog.Logger
@@ -55,7 +54,7 @@ type PathsConfig struct {
 	Kernel      func() (PathKernel, kernel.Status)
 	HostChanged func() bool                                 // see [loop.Host.Changed]
 	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Probe]
-	Away        func(why string)                            // starts evacuating the devices; "" ends the evacuation
+	Evacuation  *Evacuation
 }
 
 // Paths probes the routes of device traffic with full-size packets. There are three kinds of probe: into the host and back, through
@@ -65,41 +64,35 @@ type PathsConfig struct {
 // evacuates the devices, which moves them to other gateways.
 type Paths struct {
 	cfg   PathsConfig
-	stale atomic.Bool                // the store or a peer's addresses have changed
-	shown atomic.Pointer[shownPaths] // for heartbeats; nil: nothing to report
-
-	needsWitness atomic.Bool // see ProbeSummary
+	stale atomic.Bool                // the store has changed
+	shown atomic.Pointer[shownPaths] // for heartbeats; nil before the first round
 
 	turn    chan struct{} // capacity 1: held during a round; guards the field below
 	planned planInputs
 
-	mu         sync.Mutex // guards the fields below, and serializes calls of cfg.Away
+	mu         sync.Mutex // guards the fields below
 	paths      []path     // replaced by the goroutine that holds p.turn, never modified
 	subnets    []kernel.Path
-	peers      map[gateway.ID]witness // live peers only
-	addresses  map[gateway.ID][]byte  // addresses of those peers; see decodeAddresses
-	assessment pathAssessment         // of the last conclusive round
-	history    uplinkHistory
-	evacuation evacuationState
+	assessment pathAssessment // of the last conclusive round
+	history    probeHistory
 }
 
-// shownPaths is the state that Heartbeat reports.
+// shownPaths is the state from which Report is made.
 type shownPaths struct {
-	addresses pathReport
-	history   uplinkHistory
-	passing   []networkID // see pathAssessment
-	vouches   bool        // see pathAssessment
+	pathAssessment
+	addresses []netip.Addr
+	history   probeHistory
 }
 
 // planInputs is what the paths were derived from, besides the store and the host.
 type planInputs struct {
 	kernel PathKernel
-	peers  []gateway.ID
+	peers  map[gateway.ID][]netip.Addr // the live gateways, with their hosts' addresses
 }
 
 // NewPaths returns a Paths, which is idle until Run or Probe is called.
 func NewPaths(cfg PathsConfig) *Paths {
-	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1), peers: map[gateway.ID]witness{}, addresses: map[gateway.ID][]byte{}}
+	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1)}
 	cfg.Store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, changesNetworks) {
 			p.stale.Store(true)
@@ -239,9 +232,12 @@ func (p *Paths) proberOf(to path) prober {
 func (p *Paths) plan(kernel PathKernel) []path {
 	p.mu.Lock()
 	was := slices.Clone(p.paths)
-	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b gateway.ID) int { return bytes.Compare(a[:], b[:]) })
 	p.mu.Unlock()
-	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !slices.Equal(alive, p.planned.peers)
+	alive := map[gateway.ID][]netip.Addr{}
+	for _, g := range p.cfg.Peers.View().Where(peers.Gateway.HasReport) {
+		alive[g.ID] = g.Report.Addresses
+	}
+	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !maps.EqualFunc(alive, p.planned.peers, slices.Equal)
 	if kernel != nil { // replan after a missed probe too: a device may have taken the probe's source address
 		stale = p.cfg.HostChanged() || stale || slices.ContainsFunc(was, func(q path) bool { return q.proven && q.misses > 0 })
 	}
@@ -262,7 +258,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 }
 
 // findPaths returns the paths to probe, with their previous state, and the subnets of the host.
-func (p *Paths) findPaths(plane PathKernel, alive []gateway.ID, was []path) (paths []path, subnets []kernel.Path, err error) {
+func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, was []path) (paths []path, subnets []kernel.Path, err error) {
 	gateways, err := p.cfg.Store.Gateways()
 	if err != nil {
 		return nil, nil, err
@@ -276,9 +272,9 @@ func (p *Paths) findPaths(plane PathKernel, alive []gateway.ID, was []path) (pat
 		if g.Node == p.cfg.Self && g.Probe.IsValid() {
 			query.Hosts = append(query.Hosts, g.Probe.Addr())
 		}
-		if slices.Contains(alive, g.Node) {
+		if addresses, ok := alive[g.Node]; ok {
 			paths = append(paths, path{gateway: g.Node, name: g.Name})
-			for _, a := range p.addressesOf(g.Node) {
+			for _, a := range addresses {
 				query.Neighbours, names[a] = append(query.Neighbours, a), g.Name
 			}
 		}
@@ -309,12 +305,6 @@ func (p *Paths) findPaths(plane PathKernel, alive []gateway.ID, was []path) (pat
 	return inherit(paths, was), subnets, err
 }
 
-func (p *Paths) addressesOf(id gateway.ID) []netip.Addr {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return decodeAddresses(p.addresses[id])
-}
-
 func (p *Paths) isTaken(a netip.Addr) bool {
 	_, err := p.cfg.Store.DeviceIn(netip.PrefixFrom(a, a.BitLen()))
 	return err == nil
@@ -324,212 +314,100 @@ func (p *Paths) isTaken(a netip.Addr) bool {
 func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	was := p.paths
 	p.paths = paths
-	p.applyLinkMTUs(was)
+	p.applyLinks()
 	v := assessPaths(paths)
 	if conclusive {
-		p.history, p.assessment = p.history.after(v.fault == "", began), v
+		p.history, p.assessment = p.history.after(uplinkRules, v.fault == "", began), v
 	}
-	p.needsWitness.Store(p.history.misses > 0)
-	if v.vouches || len(p.subnets) > 0 {
-		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing, v.vouches})
-	} else {
-		p.shown.Store(nil)
+	shown := &shownPaths{pathAssessment: v, history: p.history}
+	for _, s := range p.subnets[:min(len(p.subnets), peers.MaxAddresses)] {
+		shown.addresses = append(shown.addresses, s.Own.WithZone("").Unmap())
 	}
+	p.shown.Store(shown)
 	if p.history.misses == uplinkMisses && conclusive {
 		p.cfg.Log.Error("this host does not forward the packets of devices", "problem", v.fault)
 	}
-	// A witness is a peer whose successful probes show that a fault is local to this gateway. Only a peer that was alive for the
-	// whole round counts. A peer that came up later may have probed after a fault common to both gateways had ended.
-	var others []witness
-	for id, w := range p.peers {
-		if p.evacuation.away || (conclusive && slices.Contains(p.planned.peers, id)) {
-			others = append(others, w)
-		}
-	}
-	p.decide(others)
+	// Only a peer that was alive for the whole round can start an evacuation. A peer that came up later may have probed after a fault
+	// common to both gateways had ended.
+	p.decide(func(g peers.Gateway) bool {
+		_, wasAlive := p.planned.peers[g.ID]
+		lost := func(id networkID) bool { return slices.Contains(v.lost, id) }
+		return conclusive && wasAlive && slices.ContainsFunc(g.Report.Passing, lost)
+	})
 }
 
-// applyLinkMTUs passes changed link MTUs to the engine. The caller holds p.mu.
-func (p *Paths) applyLinkMTUs(was []path) {
-	before := map[gateway.ID]int{}
-	for _, q := range was {
-		if q.isLink() && q.mtu != 0 {
-			before[q.gateway] = q.mtu
+// applyLinks passes the results for the other gateways' WireGuard ports to the view and the engine. The caller holds p.mu.
+func (p *Paths) applyLinks() {
+	for g := range p.cfg.Peers.View().All() {
+		found := peers.Measured{ID: g.ID}
+		if i := slices.IndexFunc(p.paths, func(q path) bool { return q.gateway == g.ID }); i >= 0 {
+			found.MTU, found.Blocked = p.paths[i].mtu, p.paths[i].isDown()
 		}
-	}
-	for _, q := range p.paths {
-		if q.isLink() && q.mtu != 0 {
-			if q.mtu != before[q.gateway] {
-				p.cfg.Log.Warn("link to a gateway loses large packets; MTU of the trunk lowered", "gateway", q.name, "mtu", q.mtu)
-				p.cfg.Engine.SetLinkMTU(q.gateway, q.mtu)
-			}
-			delete(before, q.gateway)
+		if found.MTU == g.Port.MTU && found.Blocked == g.Port.Blocked {
+			continue
 		}
-	}
-	for id := range before {
-		p.cfg.Engine.SetLinkMTU(id, 0)
+		p.cfg.Peers.Apply(found)
+		p.cfg.Engine.SetLinkMTU(g.ID, found.MTU)
+		if found.MTU != 0 && found.MTU != g.Port.MTU {
+			p.cfg.Log.Warn("link to a gateway loses large packets; MTU of the trunk lowered", "gateway", g.Name, "mtu", found.MTU)
+		}
 	}
 }
 
-// OnPeer handles a mesh event. For a heartbeat, the report argument is the result of the peer's Heartbeat method. The "takes"
-// flag says whether the peer accepts devices, and the "full" flag whether it is at capacity.
-func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
+// OnPeers must be called when the view has changed. It can end an evacuation, but only a round can start one.
+func (p *Paths) OnPeers() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch id := e.Member.ID; e.Kind {
-	case mesh.Heartbeat:
-		addresses, passing, history := pathReport(report).split()
-		if !bytes.Equal(addresses, p.addresses[id]) {
-			p.addresses[id] = bytes.Clone(addresses)
-			p.stale.Store(true)
+	if p.cfg.Evacuation.state(byPaths).away {
+		p.decide(nil)
+	}
+}
+
+// decide starts or ends an evacuation. To start one, the witnesses are the gateways that satisfy showsLocalFault: they reach a
+// network that is lost here. During an evacuation, all gateways are witnesses. The caller holds p.mu.
+func (p *Paths) decide(showsLocalFault func(peers.Gateway) bool) {
+	var others []witness
+	away := p.cfg.Evacuation.state(byPaths).away
+	for g := range p.cfg.Peers.View().All() {
+		if away || showsLocalFault(g) {
+			others = append(others, witnessOf(g, g.Report.Forwarding))
 		}
-		var w witness
-		lost := func(id networkID) bool { return slices.Contains(p.assessment.lost, id) }
-		if p.evacuation.away || slices.ContainsFunc(passing, lost) { // before evacuating, a witness must reach a network lost here
-			_, w = decodeUplink(history, time.Now().Add(-e.Member.RTT/2))
-		}
-		w.takes, w.full = takes, full
-		p.peers[id] = w
-	case mesh.Down, mesh.Left:
-		delete(p.peers, id)
-		delete(p.addresses, id)
-	default:
+	}
+	p.cfg.Evacuation.decide(byPaths, p.history, others, p.assessment.fault+", while another gateway is healthy")
+}
+
+// Report fills in the fields of a heartbeat that concern the host. It does not block.
+func (p *Paths) Report(r *peers.Probes) {
+	s := p.shown.Load()
+	if s == nil {
 		return
 	}
-	if p.evacuation.away {
-		p.decide(slices.Collect(maps.Values(p.peers)))
+	r.Addresses, r.Forwarding = s.addresses, peers.Probe{Missed: s.history.misses > 0}
+	if s.vouches {
+		r.Forwarding, r.Passing = s.history.report(time.Now()), s.passing[:min(len(s.passing), peers.MaxPassing)]
 	}
-}
-
-// decide starts or ends an evacuation, by the same rules as [Uplink]. The caller holds p.mu.
-func (p *Paths) decide(others []witness) {
-	was := p.evacuation
-	p.evacuation = was.next(p.history, others, time.Now())
-	switch away := p.evacuation.away; {
-	case away && !was.away:
-		p.cfg.Away(p.assessment.fault + ", while another gateway is healthy")
-		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.assessment.fault, "hold", p.evacuation.hold)
-	case !away && was.away:
-		p.cfg.Away("")
-		p.cfg.Log.Info("serving devices again", "probes", p.history.state)
-	}
-}
-
-// Heartbeat returns the heartbeat payload: at most 160 bytes, read only.
-func (p *Paths) Heartbeat() []byte {
-	switch s := p.shown.Load(); {
-	case s == nil:
-		return nil
-	case s.vouches:
-		return s.addresses.with(s.passing, s.history, time.Now())
-	default:
-		return s.addresses
-	}
-}
-
-// Summary returns the summary of what Heartbeat returns. It does not block.
-func (p *Paths) Summary() ProbeSummary {
-	s := ProbeSummary{NeedsWitness: p.needsWitness.Load()}
-	switch shown := p.shown.Load(); {
-	case shown == nil:
-	case shown.vouches:
-		s.report = string(shown.addresses.with(shown.passing, shown.history, shown.history.last.Add(maxAge)))
-	default:
-		s.report = string(shown.addresses)
-	}
-	return s
 }
 
 // Fails reports whether the host is known to drop the packets of devices.
 func (p *Paths) Fails() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.history.state == api.ProbeFailing && isOutage(p.paths, p.evacuation.away)
-}
-
-// IsSilent reports whether the WireGuard port of another gateway answers no probe of any size.
-func (p *Paths) IsSilent(id gateway.ID) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return slices.ContainsFunc(p.paths, func(q path) bool { return q.gateway == id && q.isDown() })
+	return p.history.state == peers.ProbeFailing && isOutage(p.paths, p.cfg.Evacuation.state(byPaths).away)
 }
 
 // Check returns the probe results so far. It does not block.
 func (p *Paths) Check() []api.Check {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	dead := func(q path) bool { _, alive := p.peers[q.gateway]; return q.isLink() && !alive }
-	return checkPaths(slices.DeleteFunc(slices.Clone(p.paths), dead), p.cfg.MTU, p.evacuation)
+	dead := func(q path) bool { return q.isLink() && !p.cfg.Peers.Of(q.gateway).HasReport() }
+	return checkPaths(slices.DeleteFunc(slices.Clone(p.paths), dead), p.cfg.MTU, p.cfg.Evacuation.state(byPaths))
 }
 
-// pathReport is the heartbeat payload of a gateway with the kernel data plane.
-//
-//	size       1 byte, of the addresses
-//	addresses  each 1 byte for its size and 4 or 16 bytes: the host's addresses, for neighbours to probe
-//	count      1 byte, of the networks; omitted, with all that follows, unless the host is known to forward packets
-//	networks   each 4 bytes, a networkID: networks that answer a device's ping; none while a router does not respond
-//	history    see encodeUplink
-type pathReport []byte
-
-const (
-	maxReportedAddresses = 6
-	maxReportedNetworks  = 8
-)
-
 // networkID is a checksum of a path's destination subnet, or of its destination address if that is not on-link.
-type networkID uint32
+type networkID = uint32
 
 func networkOf(p kernel.Path) networkID {
 	b, _ := cmp.Or(p.Subnet, netip.PrefixFrom(p.To, p.To.BitLen())).MarshalBinary() // never fails
-	return networkID(crc32.ChecksumIEEE(b))
-}
-
-// encodeAddresses returns a report that has only the addresses. subnets are paths of kind [kernel.ToSubnet].
-func encodeAddresses(subnets []kernel.Path) pathReport {
-	r := pathReport{0}
-	for _, s := range subnets[:min(len(subnets), maxReportedAddresses)] {
-		r = append(append(r, byte(s.Own.BitLen()/8)), s.Own.AsSlice()...)
-	}
-	r[0] = byte(len(r) - 1)
-	return r
-}
-
-// with returns a copy of an address-only report with the networks and the history appended.
-func (r pathReport) with(passing []networkID, h uplinkHistory, now time.Time) pathReport {
-	passing = passing[:min(len(passing), maxReportedNetworks)]
-	r = append(slices.Clone(r), byte(len(passing)))
-	for _, id := range passing {
-		r = binary.BigEndian.AppendUint32(r, uint32(id))
-	}
-	return append(r, encodeUplink(netip.AddrPort{}, h, now)...)
-}
-
-// split returns the parts of a report. Missing or malformed parts are empty.
-func (r pathReport) split() (addresses []byte, passing []networkID, history []byte) {
-	if len(r) == 0 || len(r) <= int(r[0]) {
-		return nil, nil, nil
-	}
-	addresses, rest := r[1:1+int(r[0])], r[1+int(r[0]):]
-	if len(rest) == 0 || rest[0] > maxReportedNetworks || len(rest) <= 4*int(rest[0]) {
-		return addresses, nil, nil
-	}
-	end := 1 + 4*int(rest[0])
-	for id := range slices.Chunk(rest[1:end], 4) {
-		passing = append(passing, networkID(binary.BigEndian.Uint32(id)))
-	}
-	return addresses, passing, rest[end:]
-}
-
-// decodeAddresses decodes the address part of a report, up to the first malformed entry.
-func decodeAddresses(b []byte) (all []netip.Addr) {
-	for len(b) > 0 && len(b) > int(b[0]) && len(all) < maxReportedAddresses {
-		a, ok := netip.AddrFromSlice(b[1 : 1+int(b[0])])
-		if !ok {
-			break
-		}
-		all, b = append(all, a.Unmap()), b[1+int(b[0]):]
-	}
-	return all
+	return crc32.ChecksumIEEE(b)
 }

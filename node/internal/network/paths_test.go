@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
@@ -111,9 +112,9 @@ func newFakeHost(store *cluster.Store, self gateway.ID) *fakeHost {
 	h := new(fakeHost)
 	h.host.Store(new(kernel.Status))
 	h.Paths = NewPaths(PathsConfig{
-		Self: self, Store: store, Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
+		Self: self, Store: store, Peers: new(peers.Tracker), Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
 		Kernel: func() (PathKernel, kernel.Status) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
-		Away: func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) },
+		Evacuation: NewEvacuation(func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) }, slog.New(slog.DiscardHandler)),
 		Ping: func(_ context.Context, to netip.AddrPort) error {
 			if h.routerSilent.Load() || h.isSilent(to.Addr()) {
 				return errors.New("no answer")
@@ -140,8 +141,11 @@ func withTwoHosts(t *testing.T, name string, test func(t *testing.T, a, b *fakeH
 				running.Go(func() { _ = h.Run(ctx) })
 				running.Go(func() {
 					for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
-						e := mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{ID: h.cfg.Self}}
-						hosts[1-i].OnPeer(e, h.Heartbeat(), !h.away.Load(), false)
+						r := peers.Report{Serving: !h.away.Load()}
+						h.Report(&r.Probes)
+						member := mesh.Member{ID: h.cfg.Self, Key: []byte{1}, Status: mesh.Alive, Linked: true, Heartbeat: r.Encode()}
+						hosts[1-i].cfg.Peers.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: member})
+						hosts[1-i].OnPeers()
 					}
 				})
 			}
@@ -382,23 +386,6 @@ func TestLateReplyCounts(t *testing.T) {
 		}
 		if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != 1420 {
 			t.Errorf("%+v", s)
-		}
-	})
-}
-
-func FuzzPathReport(f *testing.F) {
-	own := []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}
-	r := encodeAddresses([]kernel.Path{{Own: own[0]}, {Own: own[1]}}).with([]networkID{7}, uplinkHistory{state: api.ProbeAnswered}, time.Now())
-	addresses, passing, history := r.split()
-	if _, w := decodeUplink(history, time.Now()); !slices.Equal(decodeAddresses(addresses), own) ||
-		!slices.Equal(passing, []networkID{7}) || w.state != api.ProbeAnswered {
-		f.Errorf("%x: %v, %+v", r, decodeAddresses(addresses), w)
-	}
-	f.Add([]byte(r))
-	f.Add([]byte{2, 255, 0})
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if addresses, _, _ := pathReport(b).split(); len(decodeAddresses(addresses)) > maxReportedAddresses {
-			t.Error("too many addresses")
 		}
 	})
 }

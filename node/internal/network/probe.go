@@ -2,69 +2,258 @@ package network
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
+	"slices"
+	"sync"
 	"time"
 
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/peers"
 )
 
-const (
-	probeInterval = time.Second // also the probe timeout
+// ProberConfig configures a Prober. All fields are required.
+type ProberConfig struct {
+	Self  gateway.ID
+	Store *cluster.Store
+	Probe func(context.Context, netip.AddrPort) error // see [Probe]
+	Log   *slog.Logger
 
-	// Numbers of consecutive probe results that change the reachability:
-	missesToDoubt  = 2
-	missesToFail   = 4
-	answersToTrust = 3
+	OnUplink  func() // called after each probe of the uplink, and whenever the targets have been read
+	OnNetwork func() // called when the state of a network's probe has changed
+}
+
+// Prober probes the targets that an administrator has set: this gateway's uplink, and the networks that it offers. [Uplink] and
+// [Exits] act on the results.
+type Prober struct {
+	cfg     ProberConfig
+	changed chan struct{} // capacity 1: the store has changed
+
+	mu     sync.Mutex // guards the field below, and the results
+	probes map[target]*probe
+}
+
+// target is what a probe tests.
+type target struct {
+	network string // "" stands for the uplink
+	to      netip.AddrPort
+}
+
+// probe is the running probe of a target.
+type probe struct {
+	probeResult
+	stop context.CancelFunc
+}
+
+// probeResult is the outcome of the probes of one target. The zero value means that there is no probe.
+type probeResult struct {
+	to      netip.AddrPort
+	history probeHistory
+	err     error // error of the last failed probe
+}
+
+// NewProber returns a Prober, which is idle until Run is called.
+func NewProber(cfg ProberConfig) *Prober {
+	p := &Prober{cfg: cfg, changed: make(chan struct{}, 1), probes: map[target]*probe{}}
+	loop.Follow(cfg.Store.Subscribe, changesNetworks, p.changed)
+	return p
+}
+
+// Run probes the targets in the store until ctx ends.
+func (p *Prober) Run(ctx context.Context) error {
+	var loops sync.WaitGroup
+	defer loops.Wait()
+	for {
+		if targets, err := p.readTargets(); err == nil {
+			p.follow(ctx, &loops, targets)
+		} else if ctx.Err() == nil {
+			p.cfg.Log.Error("read the targets of probes", "err", err)
+		}
+		p.cfg.OnUplink()
+		if !loop.Wait(ctx, p.changed, nil) {
+			return nil
+		}
+	}
+}
+
+func (p *Prober) readTargets() (targets []target, err error) {
+	own, err := p.cfg.Store.Gateway(p.cfg.Self)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the entry is missing if the disk has been full since the gateway joined
+		return nil, err
+	}
+	if own.Probe.IsValid() {
+		targets = append(targets, target{to: own.Probe})
+	}
+	networks, err := p.cfg.Store.Networks()
+	for _, n := range networks {
+		if n.Probe.IsValid() && slices.Contains(n.Via, p.cfg.Self) {
+			targets = append(targets, target{n.Name, n.Probe})
+		}
+	}
+	return targets, err
+}
+
+// follow starts and stops probes. A new address has no history, so that correcting a wrong address takes effect at once.
+func (p *Prober) follow(ctx context.Context, loops *sync.WaitGroup, targets []target) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for t, running := range p.probes {
+		if !slices.Contains(targets, t) {
+			running.stop()
+			delete(p.probes, t)
+		}
+	}
+	for _, t := range targets {
+		if p.probes[t] == nil {
+			ctx, stop := context.WithCancel(ctx)
+			running := &probe{probeResult{to: t.to, history: probeHistory{state: peers.ProbeUnknown}}, stop}
+			p.probes[t] = running
+			loops.Go(func() { p.probeLoop(ctx, t, running) })
+		}
+	}
+}
+
+func (p *Prober) probeLoop(ctx context.Context, t target, running *probe) {
+	rules := networkRules
+	if t.network == "" {
+		rules = uplinkRules
+	}
+	tick := time.Tick(rules.interval)
+	for again := true; again; again = loop.Wait(ctx, nil, tick) {
+		began := time.Now()
+		attempt, cancel := context.WithTimeout(ctx, rules.interval)
+		err := p.cfg.Probe(attempt, t.to)
+		if cancel(); ctx.Err() != nil {
+			return
+		}
+		p.mu.Lock()
+		was, is := running.history, running.history.after(rules, err == nil, began)
+		running.history, running.err = is, cmp.Or(err, running.err)
+		p.mu.Unlock()
+		if t.network == "" {
+			p.cfg.OnUplink()
+		} else if is.state != was.state {
+			p.cfg.OnNetwork()
+			p.logNetwork(t.network, was.state, is.state, err)
+		}
+	}
+}
+
+func (p *Prober) logNetwork(name string, was, is peers.ProbeState, err error) {
+	if is == peers.ProbeFailing {
+		p.cfg.Log.Warn("probe of a network fails", "network", name, "err", err)
+	} else if was == peers.ProbeFailing {
+		p.cfg.Log.Info("probe of a network is answered again", "network", name)
+	}
+}
+
+// ofUplink returns the result for the uplink.
+func (p *Prober) ofUplink() probeResult {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for t, running := range p.probes {
+		if t.network == "" {
+			return running.probeResult
+		}
+	}
+	return probeResult{}
+}
+
+// ofNetwork returns the result for a network. The state is unknown if the probe has yet to start.
+func (p *Prober) ofNetwork(n cluster.Network) probeResult {
+	if !n.Probe.IsValid() || !slices.Contains(n.Via, p.cfg.Self) {
+		return probeResult{}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if running := p.probes[target{n.Name, n.Probe}]; running != nil {
+		return running.probeResult
+	}
+	return probeResult{to: n.Probe, history: probeHistory{state: peers.ProbeUnknown}}
+}
+
+// probeRules are the interval and the hysteresis for a kind of target.
+type probeRules struct {
+	interval time.Duration // between probes; also the probe timeout
+
+	missesToDoubt, missesToFail, answersToTrust int           // consecutive results that change the state
+	recoverFor                                  time.Duration // how long the state stays doubtful after a failure, at least
+}
+
+var (
+	// uplinkRules also judge the rounds of [Paths].
+	uplinkRules = probeRules{uplinkInterval, uplinkMisses, uplinkMisses, 1, recoverFor}
+
+	// With networkRules, flows do not move when the probe's target itself dies or returns. Gateways probe at different moments, so
+	// they do not notice such a change together. But all of them become doubtful before the first one completes the transition.
+	networkRules = probeRules{interval: time.Second, missesToDoubt: 2, missesToFail: 4, answersToTrust: 3}
 )
 
-// reachability is the result of a gateway's probes of a network. The intermediate state, doubtful, keeps flows from moving when the
-// probe target itself dies or returns. Gateways probe at different moments, so they do not notice such a change together. But all of
-// them become doubtful before the first one completes the transition.
+// probeHistory summarizes the results of probing one target. It uses no clock; its times are the start times of probes.
 //
-//	          missesToDoubt             missesToFail
-//	reached ───────────────► doubtful ──────────────► unreached
-//	        ◄───────────────          ◄──────────────
-//	          answersToTrust             one answer
-type reachability uint8
-
-const (
-	reached  reachability = iota // also the state of a network that has no probe
-	doubtful                     // also the state before the first probe
-	unreached
-)
-
-// probeHistory derives the reachability of a network from probe results. It uses no clock.
+//	         an answer              missesToDoubt               missesToFail
+//	unknown ──────────► answered ─────────────────► doubtful ─────────────────► failing
+//	                             ◄─────────────────          ◄─────────────────
+//	                          answersToTrust, recoverFor          an answer
 type probeHistory struct {
-	reachability    reachability
-	answers, misses int // numbers of consecutive answers and misses
+	state           peers.ProbeState
+	answers, misses int       // numbers of consecutive answers and misses; one of them is 0
+	first, last     time.Time // bounds of the current run of answers or misses
+	back            time.Time // the first answer after the last failure; zero: never failed
 }
 
-// newProbeHistory returns a history in which a single answer marks the network as reachable.
-func newProbeHistory() probeHistory {
-	return probeHistory{reachability: doubtful, answers: answersToTrust - 1}
-}
-
-func (h probeHistory) after(answered bool) probeHistory {
+func (h probeHistory) after(rules probeRules, answered bool, began time.Time) probeHistory {
+	isFirst := h.last.IsZero()
+	if isFirst || answered == (h.misses > 0) {
+		h.first, h.answers, h.misses = began, 0, 0
+	}
+	h.last = began
 	if answered {
-		h = probeHistory{reachability: min(h.reachability, doubtful), answers: min(h.answers+1, answersToTrust)}
+		h.answers++
 	} else {
-		h = probeHistory{reachability: h.reachability, misses: min(h.misses+1, missesToFail)}
+		h.misses++
 	}
 	switch {
-	case h.answers == answersToTrust:
-		h.reachability = reached
-	case h.misses == missesToFail:
-		h.reachability = unreached
-	case h.misses >= missesToDoubt:
-		h.reachability = max(h.reachability, doubtful)
+	case h.misses >= rules.missesToFail:
+		h.state = peers.ProbeFailing
+	case h.misses >= rules.missesToDoubt:
+		h.state = max(h.state, peers.ProbeDoubtful)
+	case answered && h.state == peers.ProbeFailing:
+		h.state, h.back = peers.ProbeDoubtful, began
+	case (isFirst || h.answers >= rules.answersToTrust) && h.answeredFor(rules.recoverFor):
+		h.state = peers.ProbeAnswered
 	}
 	return h
+}
+
+// answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the failing state.
+func (h probeHistory) answeredFor(d time.Duration) bool {
+	return h.answers > 0 && h.last.Sub(h.back) >= d
+}
+
+// maxAge bounds the ages in a [peers.Probe].
+const maxAge = time.Minute
+
+// report returns the history for a heartbeat.
+func (h probeHistory) report(now time.Time) peers.Probe {
+	r := peers.Probe{State: h.state, Missed: h.misses > 0}
+	if h.answers > 0 {
+		age := func(t time.Time) uint16 { return uint16(min(now.Sub(t), maxAge).Milliseconds()) }
+		r.First, r.Last = age(h.first), age(h.last)
+	}
+	return r
 }
 
 // Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.

@@ -1,7 +1,7 @@
 // Package network maintains the engine's routes and packet filter. Each component tracks one source of state, independently of
 // the others:
 //
-//	members of the mesh      ─► Trunks ─► which gateways have a tunnel to this one
+//	the view of the gateways ─► Trunks ─► which gateways have a tunnel to this one
 //	the session table        ─► Owners ─► which of them serves a device
 //	networks, probes, health ─► Exits  ─► which of them reach a network, nearest first
 //	rules, tags              ─► Rules  ─► the compiled filter
@@ -29,6 +29,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -46,13 +47,11 @@ const (
 type TrunksConfig struct {
 	Self   gateway.ID
 	Store  *cluster.Store
+	Peers  *peers.Tracker
 	Engine *vpn.Gateway
 	Mesh   *mesh.Mesh
 	Log    *slog.Logger
 
-	// Report returns the WireGuard port and the engine's incarnation from a gateway's last heartbeat. It returns 0 if there has
-	// been no heartbeat.
-	Report func(gateway.ID) (port uint16, incarnation uint64)
 	// Resolve is [net.Resolver.LookupNetIP].
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	// Routable receives the gateways to which packets can be routed. It must not block.
@@ -64,26 +63,17 @@ type Trunks struct {
 	cfg     TrunksConfig
 	changed chan struct{} // capacity 1
 
-	mu         sync.Mutex // guards the fields below
-	stale      bool       // members have changed in the store
-	peerStates map[gateway.ID]peerState
-	named      map[gateway.ID][]netip.AddrPort // what public names resolve to
-}
-
-// peerState is what the mesh has reported about a gateway.
-type peerState struct {
-	alive       bool
-	down        time.Time // when it went down
-	addr        netip.Addr
-	port        uint16
-	incarnation uint64
+	mu    sync.Mutex                      // guards the fields below
+	stale bool                            // members have changed in the store
+	view  peers.View                      // as of the last call of OnPeers
+	named map[gateway.ID][]netip.AddrPort // what public names resolve to
 }
 
 // NewTrunks must be called before the mesh runs.
 func NewTrunks(cfg TrunksConfig) *Trunks {
 	t := &Trunks{
 		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
-		peerStates: map[gateway.ID]peerState{}, named: map[gateway.ID][]netip.AddrPort{},
+		named: map[gateway.ID][]netip.AddrPort{},
 	}
 	cfg.Store.Subscribe(t.onChange)
 	kindFallback.Handle(cfg.Mesh, func(from gateway.ID, payload []byte) error {
@@ -103,28 +93,17 @@ func (t *Trunks) onChange(refs []cluster.Ref) {
 	}
 }
 
-// OnMeshEvent tracks the other gateways. TrunksConfig.Report must already reflect the event. It does not block.
-func (t *Trunks) OnMeshEvent(e mesh.Event) {
-	id := e.Member.ID
-	port, incarnation := t.cfg.Report(id)
+// OnPeers must be called when the view has changed. It does not block.
+func (t *Trunks) OnPeers() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.peerStates[id]
-	switch e.Kind {
-	case mesh.Up:
-		s.alive, s.addr = true, e.Member.Addr.Addr().Unmap()
-	case mesh.Down, mesh.Left:
-		s.alive, s.down = false, time.Now()
-	case mesh.Heartbeat:
-		if port != 0 {
-			s.addr, s.port, s.incarnation = e.Member.Addr.Addr().Unmap(), port, incarnation
+	view := t.cfg.Peers.View()
+	for was, is := range view.Changes(t.view) {
+		if was.Alive() != is.Alive() || was.Port.Addr != is.Port.Addr || was.Report.Incarnation != is.Report.Incarnation {
+			loop.Wake(t.changed)
 		}
-	default:
 	}
-	if s != t.peerStates[id] {
-		t.peerStates[id] = s
-		loop.Wake(t.changed)
-	}
+	t.view = view
 }
 
 // trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
@@ -209,14 +188,14 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	wait := 2 * downGrace
 	t.mu.Lock()
 	for id, end := range ends {
-		s := t.peerStates[id]
+		g := t.view.Of(id)
 		trunks = append(trunks, vpn.Trunk{
-			ID: id, Key: end.WireGuard, Alive: s.alive, Incarnation: s.incarnation,
-			Addrs: append(trunkAddrs(s, end.Public), t.named[id]...), Fallback: end.meshFallback.put,
+			ID: id, Key: end.WireGuard, Alive: g.Alive(), Incarnation: g.Report.Incarnation,
+			Addrs: append(trunkAddrs(g.Port.Addr, end.Public), t.named[id]...), Fallback: end.meshFallback.put,
 		})
-		if s.alive {
+		if g.Alive() {
 			routable = append(routable, id)
-		} else if left := time.Until(s.down.Add(downGrace)); left > 0 {
+		} else if left := time.Until(g.Since.Add(downGrace)); g.Down() && left > 0 {
 			routable, wait = append(routable, id), min(wait, left)
 		}
 	}
@@ -231,9 +210,9 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 
 // trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address, and the
 // gateway's public address.
-func trunkAddrs(s peerState, public string) (addrs []netip.AddrPort) {
-	if s.port != 0 {
-		addrs = append(addrs, netip.AddrPortFrom(s.addr, s.port))
+func trunkAddrs(reported netip.AddrPort, public string) (addrs []netip.AddrPort) {
+	if reported.IsValid() {
+		addrs = append(addrs, reported)
 	}
 	if at, err := netip.ParseAddrPort(public); err == nil {
 		addrs = append(addrs, at)
@@ -245,7 +224,7 @@ func trunkAddrs(s peerState, public string) (addrs []netip.AddrPort) {
 func (t *Trunks) resolveWhenUsed(ctx context.Context, id gateway.ID, used <-chan struct{}) {
 	var last time.Time
 	for loop.Wait(ctx, used, nil) {
-		if time.Since(last) < resolveInterval || t.cfg.Engine.Reaches(id) {
+		if time.Since(last) < resolveInterval || t.cfg.Peers.Of(id).Port.Answers(time.Now()) {
 			continue
 		}
 		last = time.Now()

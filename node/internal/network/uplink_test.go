@@ -1,12 +1,11 @@
 package network
 
 import (
-	"net/netip"
 	"strings"
 	"testing"
 	"time"
 
-	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 )
 
 // simulateUplinks plays the probes of gateways, one character for each: '.' is answered and 'x' is missed. At '-' a gateway is
@@ -14,25 +13,25 @@ import (
 // 'A' for each probe after which the gateway was away.
 func simulateUplinks(scripts ...string) (away []string) {
 	type gateway struct {
-		history    uplinkHistory
+		history    probeHistory
 		evacuation evacuationState
 		is         byte
 	}
 	all, now := make([]gateway, len(scripts)), time.Unix(1e9, 0)
 	away = make([]string, len(scripts))
 	for i := range all {
-		all[i].history.state = api.ProbeUnknown
+		all[i].history.state = peers.ProbeUnknown
 	}
 	for step := range len(scripts[0]) {
 		for i := range all {
 			now = now.Add(uplinkInterval / time.Duration(len(all)))
 			g := &all[i]
 			g.is = scripts[i][step]
-			g.history = g.history.after(g.is != 'x', now)
+			g.history = g.history.after(uplinkRules, g.is != 'x', now)
 			var others []witness
 			for j, o := range all {
 				if j != i && o.is != '-' && o.is != 'n' {
-					_, w := decodeUplink(encodeUplink(netip.AddrPort{}, o.history, now), now)
+					w := witnessOf(peers.Gateway{Reported: now}, o.history.report(now))
 					w.takes, w.full = !o.evacuation.away && o.is != 'd', o.is == 'f'
 					others = append(others, w)
 				}
@@ -82,8 +81,8 @@ func TestUplinkEvacuation(t *testing.T) {
 
 func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	own := uplinkHistory{state: api.ProbeFailing, misses: uplinkMisses, first: now.Add(-time.Second), last: now}
-	others := []witness{{takes: true, state: api.ProbeAnswered, first: now.Add(-time.Minute), last: now}}
+	own := probeHistory{state: peers.ProbeFailing, misses: uplinkMisses, first: now.Add(-time.Second), last: now}
+	others := []witness{{takes: true, state: peers.ProbeAnswered, first: now.Add(-time.Minute), last: now}}
 	for ago, want := range map[time.Duration]time.Duration{time.Second: maxHold, holdMemory: recoverFor} {
 		if got := (evacuationState{hold: maxHold, returned: now.Add(-ago)}).next(own, others, now); !got.away || got.hold != want {
 			t.Errorf("%v after its return: %+v, want a hold of %v", ago, got, want)
@@ -91,16 +90,10 @@ func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 	}
 }
 
-func FuzzUplinkReport(f *testing.F) {
-	now, to := time.Unix(1e9, 0), netip.MustParseAddrPort("[fd99:1:2:3:4:5:6:7]:65535")
-	longest := encodeUplink(to, uplinkHistory{state: api.ProbeRecovering, first: now.Add(-time.Hour), last: now.Add(-time.Second)}, now)
-	if got, w := decodeUplink(longest, now); got != to || now.Sub(w.first) != maxAge || now.Sub(w.last) != time.Second {
-		f.Fatalf("decoded %v, %+v", got, w)
+func TestAgesOfAProbe(t *testing.T) {
+	now := time.Unix(1e9, 0)
+	h := probeHistory{state: peers.ProbeAnswered, answers: 7200, first: now.Add(-time.Hour), last: now.Add(-time.Second)}
+	if w := witnessOf(peers.Gateway{Reported: now}, h.report(now)); now.Sub(w.first) != maxAge || now.Sub(w.last) != time.Second {
+		t.Errorf("%+v", w)
 	}
-	f.Add(longest)
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if _, w := decodeUplink(b, now); w.last.After(now) || (w.state == "" && w != (witness{})) {
-			t.Errorf("%+v", w)
-		}
-	})
 }

@@ -145,8 +145,8 @@ func (s *Service) AlertChecks(q alert.Query) (own, shared []api.Check) {
 	// Omit the replication check. A disconnected gateway always makes it fail, and that gateway already has its own alert.
 	own = slices.DeleteFunc(s.ownProblems(r), func(c api.Check) bool { return c.Name == "replication" })
 	var away []string
-	for _, m := range r.Mesh.Members() {
-		if !m.Linked {
+	for m := range s.peers.View().All() {
+		if !m.Linked() {
 			away = append(away, m.ID.String())
 		}
 	}
@@ -292,8 +292,8 @@ func sanitizeProblems(all []api.Check) []api.Check {
 // that gateway's reply.
 func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func() []api.Check {
 	answers := map[string]func() []api.Check{s.self.String(): func() []api.Check { return s.ownProblems(r) }}
-	for _, m := range r.Mesh.Members() {
-		if !m.Linked {
+	for m := range s.peers.View().All() {
+		if !m.Linked() {
 			s.problems.Delete(m.ID)
 			continue
 		}

@@ -10,9 +10,9 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/vip"
 )
 
@@ -235,7 +235,7 @@ type infrastructure struct {
 	networks []exitNetwork
 	virtual  []vip.Status
 	names    cluster.DNS
-	members  []mesh.Member
+	members  []peers.Gateway // the linked ones
 }
 
 // exitNetwork is a network with the state of its exits, in the order of Via.
@@ -248,7 +248,7 @@ func (s *Service) infrastructure(r *Running) (infrastructure, error) {
 	gateways, err1 := s.fileGateways()
 	networks, err2 := s.store.Networks()
 	names, err3 := s.store.DNS(nil)
-	in := infrastructure{gateways: gateways, virtual: s.cfg.Virtual.All(), names: names, members: r.Mesh.Members()}
+	in := infrastructure{gateways: gateways, virtual: s.cfg.Virtual.All(), names: names, members: s.peers.View().Linked()}
 	for _, n := range networks {
 		in.networks = append(in.networks, exitNetwork{n, r.Exits(n)})
 	}
@@ -409,7 +409,7 @@ func (in infrastructure) virtualNeeds() (all []need) {
 // be able to relay.
 func (in infrastructure) relayNeeds() (all []need) {
 	for _, m := range in.members {
-		if relay := m.Relay; m.Linked && !relay.IsZero() {
+		if relay := m.Relay; !relay.IsZero() {
 			all = append(all, need{
 				subject: "gateway " + in.gateways.byNode(m.ID).Name, providers: []gateway.ID{relay}, uncertain: true,
 				hint: "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",

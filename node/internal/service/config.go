@@ -479,7 +479,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 		return err
 	}
 	var g errgroup.Group
-	for _, m := range r.Mesh.Members() {
+	for _, m := range s.peers.View().Linked() {
 		g.Go(func() error {
 			answer, _ := kindPool.Call(ctx, r.Mesh, m.ID, []byte(prefix))
 			return refusal(m.Name, answer)

@@ -17,6 +17,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/peers"
 )
 
 // kindConnections is the mesh call that counts the connections of a peer's devices that leave at one gateway.
@@ -42,12 +43,12 @@ func (s *Service) Connections(ctx context.Context, ref string) (api.Connections,
 func (s *Service) countConnections(ctx context.Context, q connectionQuery) api.Connections {
 	ctx, cancel := context.WithTimeout(ctx, connectionsWait)
 	defer cancel()
-	peers := s.running.Load().Mesh
-	members := slices.DeleteFunc(peers.Members(), func(m mesh.Member) bool { return m.Status != mesh.Alive })
+	r := s.running.Load()
+	members := s.peers.View().Where(peers.Gateway.Alive)
 	counts, errs := make([]uint32, len(members)), make([]error, len(members))
 	var g errgroup.Group
 	for i, m := range members {
-		g.Go(func() error { counts[i], errs[i] = kindConnections.Call(ctx, peers, m.ID, q); return nil })
+		g.Go(func() error { counts[i], errs[i] = kindConnections.Call(ctx, r.Mesh, m.ID, q); return nil })
 	}
 	own, _ := s.onConnections(ctx, s.self, q) // returns no error
 	_ = g.Wait()

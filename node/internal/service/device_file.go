@@ -278,7 +278,7 @@ func (s *Service) clientGateways() (fileGateways, error) {
 			members = append(members, g)
 		}
 	}
-	return newFileGateways(members, func(n gateway.ID) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
+	return newFileGateways(members, func(n gateway.ID) bool { return n == s.self || s.peers.Of(n).Alive() }), nil
 }
 
 // DNS implements [api.ShowDNS].

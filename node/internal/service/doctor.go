@@ -241,8 +241,8 @@ func (s *Service) checkProxies(r *Running) []api.Check {
 	}
 	var names []string
 	for _, g := range gateways {
-		p := s.sessions.Peer(g.Node)
-		if g.Node != s.self && p.Alive && p.Serving && g.HasGatewayKey() && (!s.sessions.CanProxy(g.Node) || r.Paths.IsSilent(g.Node)) {
+		p := s.peers.Of(g.Node)
+		if p.Report.Serving && g.HasGatewayKey() && (!p.CanProxy(time.Now()) || p.Port.Blocked) {
 			names = append(names, g.Name)
 		}
 	}

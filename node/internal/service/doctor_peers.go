@@ -46,13 +46,9 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	if err != nil {
 		return []api.Check{{Name: "gateways", Result: api.Fail, Text: err.Error()}}
 	}
-	linked := map[gateway.ID]bool{s.self: true}
-	for _, m := range r.Mesh.Members() {
-		linked[m.ID] = m.Linked
-	}
 	var missing, heard []string
 	for _, a := range admitted {
-		if !linked[gateway.IDOf(a.Key)] {
+		if id := gateway.IDOf(a.Key); id != s.self && !s.peers.Of(id).Alive() {
 			missing = append(missing, a.Name)
 			if i := slices.IndexFunc(seen, func(g discovery.Gateway) bool { return g.ID == gateway.IDOf(a.Key) }); i >= 0 {
 				heard = append(heard, fmt.Sprintf("%s at %s", a.Name, seen[i].Addr))
@@ -103,7 +99,7 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 		return id.String()
 	}
 	var relayed []string
-	for _, m := range r.Mesh.Members() {
+	for m := range s.peers.View().All() {
 		if m.Relay != (gateway.ID{}) {
 			relayed = append(relayed, fmt.Sprintf("%s at %s (relayed by %s)", name(m.ID), m.Addr, name(m.Relay)))
 		}
@@ -131,8 +127,8 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	defer cancel()
 	asked := 0
 	var failed []string
-	for _, m := range r.Mesh.Members() {
-		if !m.Linked || m.Relay != (gateway.ID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
+	for m := range s.peers.View().All() {
+		if !m.Linked() || m.Relay != (gateway.ID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
 			continue
 		}
 		answer, err := kindReach.Call(ctx, r.Mesh, m.ID, r.Mesh.Addr())
@@ -210,8 +206,7 @@ func (s *Service) probe(ctx context.Context, public string) {
 // onReach tries to connect to the requesting peer's mesh port. It accepts only the peer's known addresses, so that a peer cannot
 // use this gateway for port scans.
 func (s *Service) onReach(ctx context.Context, from gateway.ID, at netip.AddrPort) ([]byte, error) {
-	r := s.running.Load()
-	known := slices.ContainsFunc(r.Mesh.Members(), func(m mesh.Member) bool { return m.ID == from && m.Addr == at })
+	known := s.peers.Of(from).Addr == at
 	g, err := s.store.Gateway(from)
 	known = known || (err == nil && slices.Contains(g.Mesh, at))
 	if !known || !at.IsValid() {
@@ -247,12 +242,11 @@ func (s *Service) checkClocks(r *Running) api.Check {
 	var worst time.Duration
 	var ahead, behind []string
 	compared := 0
-	for _, m := range r.Mesh.Members() {
-		peer := s.sessions.Peer(m.ID)
-		if m.Status != mesh.Alive || !peer.ClockKnown {
+	for m := range s.peers.View().All() {
+		d, known := m.ClockOffset()
+		if !known {
 			continue
 		}
-		d := peer.ClockOffset
 		compared++
 		if d > clockWarn {
 			ahead = append(ahead, m.Name)
@@ -459,8 +453,8 @@ func (s *Service) malformedCounts(ctx context.Context, r *Running) map[gateway.I
 	own := s.sessions.BalancerOf(s.self)
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	for _, m := range r.Mesh.Members() {
-		if id := m.ID; own.Address != "" && m.Linked && s.sessions.BalancerOf(id) == own {
+	for m := range s.peers.View().All() {
+		if id := m.ID; own.Address != "" && m.Linked() && s.sessions.BalancerOf(id) == own {
 			if n, err := kindMalformed.Call(ctx, r.Mesh, m.ID, struct{}{}); err == nil {
 				counts[id] = n
 			}

@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 )
 
@@ -46,20 +47,17 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	for _, a := range admissions {
 		admitted[gateway.IDOf(a.Key)] = a
 	}
-	members := map[gateway.ID]mesh.Member{}
-	for _, m := range r.Mesh.Members() {
-		members[m.ID] = m
-	}
+	view := s.peers.View()
 	out := make([]api.Gateway, 0, len(known))
 	for _, g := range known {
-		l := s.gateway(r, g, members)
+		l := s.gateway(r, g, view.Of(g.Node))
 		if a, ok := admitted[g.Node]; ok {
 			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
 		}
 		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node }) {
 			l.State, l.Serving = api.Suspended, false
 		}
-		if relay := members[g.Node].Relay; !relay.IsZero() {
+		if relay := view.Of(g.Node).Relay; !relay.IsZero() {
 			l.Relay = gatewayName(relay, names)
 		}
 		out = append(out, l)
@@ -73,7 +71,7 @@ func gatewayName(id gateway.ID, names map[gateway.ID]string) string {
 }
 
 // gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
-func (s *Service) gateway(r *Running, g cluster.Gateway, members map[gateway.ID]mesh.Member) api.Gateway {
+func (s *Service) gateway(r *Running, g cluster.Gateway, peer peers.Gateway) api.Gateway {
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
@@ -94,33 +92,29 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[gateway.ID]
 		out.Sessions, out.ReadOnly, out.Since = r.Engine.Count(), s.store.Room().ReadOnly, &s.cfg.Started
 		return out
 	}
-	m, ok := members[g.Node]
 	if gone, err := s.store.Departed(g.Node); err == nil && gone {
 		out.State = api.Left
 		return out
 	}
-	if !ok {
+	if peer.Since.IsZero() {
 		return out
 	}
-	out.Since, out.Protocol = &m.Since, m.Protocol
-	switch m.Status {
-	case mesh.Alive:
-		peer := s.sessions.Peer(g.Node)
-		out.State, out.Serving, out.Draining = api.Alive, peer.Serving, peer.Draining
-		out.Sessions, out.ReadOnly = peer.Sessions, peer.ReadOnly
-		out.Mesh = m.Addr.String()
-		if m.Linked && m.RTT > 0 {
-			out.RoundTrip = milliseconds(m.RTT)
+	out.Since, out.Protocol = &peer.Since, peer.Protocol
+	switch {
+	case peer.Alive():
+		out.State, out.Serving, out.Draining = api.Alive, peer.Report.Serving, peer.Report.Draining
+		out.Sessions, out.ReadOnly = peer.Report.Sessions, peer.Report.ReadOnly
+		out.Mesh = peer.Addr.String()
+		if peer.Linked() && peer.RTT > 0 {
+			out.RoundTrip = milliseconds(peer.RTT)
 		}
-		if peer.ClockKnown {
-			out.ClockOffset = milliseconds(peer.ClockOffset)
+		if offset, known := peer.ClockOffset(); known {
+			out.ClockOffset = milliseconds(offset)
 		}
-	case mesh.Left:
+	case peer.Presence == peers.Left:
 		out.State = api.Left
-	default:
-		if m.Stopped {
-			out.State = api.Stopped
-		}
+	case peer.Presence == peers.Stopped:
+		out.State = api.Stopped
 	}
 	return out
 }
@@ -262,7 +256,7 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 		return out, gatewayError(ref, err)
 	}
 	for end := time.Now().Add(reportWait); g.Node != s.self && time.Now().Before(end); {
-		if p := s.sessions.Peer(g.Node); !p.Alive || p.Reported || loop.Sleep(ctx, reportPoll) != nil {
+		if p := s.peers.Of(g.Node); !p.Alive() || p.HasReport() || loop.Sleep(ctx, reportPoll) != nil {
 			break
 		}
 	}
@@ -343,7 +337,7 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 // gateway that is down.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
 	for end := time.Now().Add(network.ProbeSettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
-		if (g.Node != s.self && !s.sessions.Peer(g.Node).Alive) || loop.Sleep(ctx, reportPoll) != nil {
+		if (g.Node != s.self && !s.peers.Of(g.Node).Alive()) || loop.Sleep(ctx, reportPoll) != nil {
 			return
 		}
 	}

@@ -98,7 +98,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 	if err := s.store.CheckImport(im); err != nil {
 		return importError(err)
 	}
-	offline, err := s.offlineMembers(r.Mesh.Members())
+	offline, err := s.offlineMembers()
 	if err != nil {
 		return err
 	}

@@ -203,7 +203,6 @@ func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.K
 
 // RetireKey implements [api.RetireKey].
 func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) ([]api.Key, error) {
-	r := s.running.Load()
 	keys, err := s.wireGuardKeys()
 	if err != nil {
 		return nil, err
@@ -211,7 +210,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if keys, err = keysToRetire(keys, ref); err != nil {
 		return nil, err
 	}
-	offline, err := s.offlineMembers(r.Mesh.Members())
+	offline, err := s.offlineMembers()
 	if err != nil {
 		return nil, err
 	}

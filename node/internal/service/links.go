@@ -35,18 +35,16 @@ func reportOf(ends []linkEnd) linkReport {
 	return report
 }
 
-func ownLinks(r *Running) (ends []linkEnd) {
-	for _, m := range r.Mesh.Members() {
-		if id := m.ID; m.Linked {
-			trunk := trunkOf(r.Engine.TrunkStats(id))
-			ends = append(ends, linkEnd{id, m.Relay, m.RTT, trunk.State == api.TrunkMesh && trunk.MeshBytes > 0})
-		}
+func (s *Service) ownLinks(r *Running) (ends []linkEnd) {
+	for _, g := range s.peers.View().Linked() {
+		trunk := trunkOf(r.Engine.TrunkStats(g.ID))
+		ends = append(ends, linkEnd{g.ID, g.Relay, g.RTT, trunk.State == api.TrunkMesh && trunk.MeshBytes > 0})
 	}
 	return ends
 }
 
 func (s *Service) onLinks(context.Context, gateway.ID, struct{}) ([]linkEnd, error) {
-	return ownLinks(s.running.Load()), nil
+	return s.ownLinks(s.running.Load()), nil
 }
 
 // ListLinks implements [api.ListLinks].
@@ -57,7 +55,7 @@ func (s *Service) ListLinks(ctx context.Context) ([]api.GatewayLink, error) {
 		return nil, err
 	}
 	answers := s.askLinks(ctx, r)
-	reports := map[gateway.ID]linkReport{s.self: reportOf(ownLinks(r))}
+	reports := map[gateway.ID]linkReport{s.self: reportOf(s.ownLinks(r))}
 	for id, answer := range answers {
 		reports[id] = answer()
 	}
@@ -73,8 +71,8 @@ func (s *Service) ListLinks(ctx context.Context) ([]api.GatewayLink, error) {
 // askLinks queries the connected gateways for their links. For each gateway it returns a function that yields the reply.
 func (s *Service) askLinks(ctx context.Context, r *Running) map[gateway.ID]func() linkReport {
 	answers := map[gateway.ID]func() linkReport{}
-	for _, m := range r.Mesh.Members() {
-		if !m.Linked {
+	for m := range s.peers.View().All() {
+		if !m.Linked() {
 			s.links.Delete(m.ID)
 			continue
 		}

@@ -8,9 +8,9 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/peers"
 )
 
 // AdoptionCode implements [api.ShowAdoptionCode].
@@ -130,12 +130,7 @@ const (
 // gateway as missing until it is removed.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r := s.running.Load()
-	others := 0
-	for _, m := range r.Mesh.Members() {
-		if m.Status == mesh.Alive {
-			others++
-		}
-	}
+	others := len(s.peers.View().Where(peers.Gateway.Alive))
 	if others > 0 && !q.Force {
 		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
@@ -168,12 +163,10 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 		return
 	}
 	others, staying := 0, 0
-	for _, m := range r.Mesh.Members() {
-		if m.Linked {
-			others++
-			if !s.sessions.Peer(m.ID).Draining {
-				staying++
-			}
+	for _, g := range s.peers.View().Linked() {
+		others++
+		if !g.Report.Draining {
+			staying++
 		}
 	}
 	if staying == 0 || s.awaitCopies(ctx, r, others) <= others-staying {

@@ -11,7 +11,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/metrics"
@@ -97,24 +96,22 @@ func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []m
 	if err != nil {
 		return nil, err
 	}
-	names, members := distinctNames(gateways), r.Mesh.Members()
+	names, view := distinctNames(gateways), s.peers.View()
 	replicas, err := r.Replication.Peers(names)
 	for id, name := range names {
 		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })
 		if i < 0 { // this gateway, or not a member
 			continue
 		}
-		report := s.sessions.Peer(id)
+		g := view.Of(id)
 		p := metrics.Peer{
-			Name: name, Losses: losses[id], ClockKnown: report.ClockKnown, ClockOffset: report.ClockOffset,
+			Name: name, Losses: losses[id], Up: g.Alive(), RTT: g.RTT, Relayed: !g.Relay.IsZero(),
 			Lacks: replicas[i].Behind, Trunk: r.Engine.TrunkStats(id),
 		}
 		if p.Lacks > 0 {
 			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // Since has a resolution of one second
 		}
-		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return m.ID == id }); i >= 0 {
-			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != gateway.ID{}
-		}
+		p.ClockOffset, p.ClockKnown = g.ClockOffset()
 		all = append(all, p)
 	}
 	return all, err

@@ -11,7 +11,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/session"
@@ -38,7 +37,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		return o, err
 	}
 	names, err1 := s.store.GatewayNames()
-	absent, err2 := s.absentGateways(r, living, names)
+	absent, err2 := s.absentGateways(living)
 	conflicts, err3 := s.indexConflicts(ctx)
 	devices, err4 := s.deviceNeeds(ctx, living)
 	in, err5 := s.infrastructure(r)
@@ -69,18 +68,12 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	return o, nil
 }
 
-// absentGateways returns the members that are not connected and are missing from the list of live gateways. The result is sorted
-// by name.
-func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[gateway.ID]string) (absent []absentGateway, err error) {
-	admissions, err := s.store.Admissions()
-	members := map[gateway.ID]mesh.Member{}
-	for _, m := range r.Mesh.Members() {
-		members[m.ID] = m
-	}
-	for _, a := range admissions {
-		id := gateway.IDOf(a.Key)
-		if m := members[id]; !m.Linked && !slices.ContainsFunc(living, func(g session.Gateway) bool { return g.Node == id }) {
-			absent = append(absent, absentGateway{gatewayName(id, names), m.Exited || m.Status == mesh.Left})
+// absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was listed.
+func (s *Service) absentGateways(living []session.Gateway) (absent []absentGateway, err error) {
+	missing, err := s.missingMembers(s.peers.View())
+	for _, g := range missing {
+		if !slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID }) {
+			absent = append(absent, absentGateway{g.Name, g.Exited()})
 		}
 	}
 	slices.SortFunc(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })

@@ -28,6 +28,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
@@ -39,6 +40,7 @@ type Config struct {
 	Self       gateway.ID
 	Store      *cluster.Store
 	Membership *membership.Manager
+	Peers      *peers.Tracker
 	Sessions   *session.Manager
 	Events     *Events
 	Virtual    *vip.Keeper
@@ -110,6 +112,7 @@ type Service struct {
 	self       gateway.ID
 	store      *cluster.Store
 	membership *membership.Manager
+	peers      *peers.Tracker
 	sessions   *session.Manager
 	log        *slog.Logger
 	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
@@ -150,7 +153,7 @@ var _ api.Starter = (*Service)(nil)
 // New returns a Service, which can accept requests immediately.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
+		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
 		listingAccess: make(chan struct{}, 1),
 		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),

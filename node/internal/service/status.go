@@ -8,10 +8,10 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 )
 
@@ -53,17 +53,23 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	for _, a := range older {
 		out.Older = append(out.Older, a.Name)
 	}
-	peers := r.Mesh.Members()
-	for _, m := range peers {
-		if m.Status == mesh.Alive {
-			out.Gateways++
-			out.Sessions += s.sessions.Peer(m.ID).Sessions
-		}
+	view := s.peers.View()
+	for _, g := range view.Where(peers.Gateway.Alive) {
+		out.Gateways++
+		out.Sessions += g.Report.Sessions
 	}
 	if out.Virtual, err = s.virtualAddresses(); err != nil {
 		return api.Status{}, err
 	}
-	out.Failed, out.Stopped, err = s.missingMembers(peers)
+	missing, err := s.missingMembers(view)
+	out.Failed, out.Stopped = []string{}, []string{}
+	for _, g := range missing {
+		if g.Presence == peers.Stopped {
+			out.Stopped = append(out.Stopped, g.Name)
+		} else {
+			out.Failed = append(out.Failed, g.Name)
+		}
+	}
 	return out, err
 }
 
@@ -75,31 +81,29 @@ func (s *Service) privateEndpoint() string {
 	return s.membership.PrivateEndpoint()
 }
 
-// offlineMembers returns the names of the other members that are not alive according to peers.
-func (s *Service) offlineMembers(peers []mesh.Member) ([]string, error) {
-	failed, stopped, err := s.missingMembers(peers)
-	return append(failed, stopped...), err
-}
-
-// missingMembers is like offlineMembers but separates failed from stopped gateways.
-func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string, err error) {
+// missingMembers returns the other members that are not alive, with the names from the store.
+func (s *Service) missingMembers(view peers.View) (missing []peers.Gateway, err error) {
 	admissions, err := s.store.Admissions()
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	names, err := s.store.GatewayNames()
-	failed, stopped = []string{}, []string{}
 	for _, a := range admissions {
-		id := gateway.IDOf(a.Key)
-		switch i := slices.IndexFunc(peers, func(m mesh.Member) bool { return m.ID == id }); {
-		case id == s.self, i >= 0 && peers[i].Status == mesh.Alive:
-		case i >= 0 && peers[i].Stopped:
-			stopped = append(stopped, names[id])
-		default:
-			failed = append(failed, names[id])
+		if g := view.Of(gateway.IDOf(a.Key)); g.ID != s.self && !g.Alive() {
+			g.Name = gatewayName(g.ID, names)
+			missing = append(missing, g)
 		}
 	}
-	return failed, stopped, err
+	return missing, err
+}
+
+// offlineMembers returns the names of the missing members.
+func (s *Service) offlineMembers() (names []string, err error) {
+	missing, err := s.missingMembers(s.peers.View())
+	for _, g := range missing {
+		names = append(names, g.Name)
+	}
+	return names, err
 }
 
 // ClusterKey implements [api.ShowClusterKey].

@@ -90,7 +90,7 @@ func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
 		return
 	}
 	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
-	if row, owned := m.table.Owner(d.Key); owned && row.Owner != m.self && m.peers.isAlive(row.Owner) {
+	if row, owned := m.table.Owner(d.Key); owned && row.Owner != m.self && m.peers.Of(row.Owner).Alive() {
 		m.sendAlarm(row.Owner, kindLockout, a)
 		return
 	}
@@ -122,7 +122,7 @@ func (m *Manager) watchAlternation(row placement.Session) {
 
 func (m *Manager) announceAlarm(a Alarm) {
 	m.raiseAlarm(a)
-	for _, member := range m.mesh.Members() {
+	for _, member := range m.peers.View().Linked() {
 		m.sendAlarm(member.ID, kindAlarm, a)
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 )
 
 func TestAnnouncements(t *testing.T) {
@@ -56,12 +57,12 @@ func TestPingWaitsForHeartbeatsAndFailover(t *testing.T) {
 	for _, stuck := range []string{"", "heartbeats", "failover"} {
 		synctest.Test(t, func(t *testing.T) {
 			m := &Manager{
-				failover: newFailoverQueue(), peers: newPeers(), ownership: map[cluster.Key]ownership{{}: passive},
+				failover: newFailoverQueue(), ownership: map[cluster.Key]ownership{{}: passive},
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			if stuck != "heartbeats" {
-				time.AfterFunc(time.Second, func() { m.peers.onHeartbeat(time.Now()) })
+				time.AfterFunc(time.Second, func() { m.lease.onHeartbeat(time.Now(), peers.View{}) })
 			}
 			if stuck != "failover" {
 				go func() {

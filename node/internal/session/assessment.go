@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -306,23 +307,16 @@ type Gateway struct {
 func (m *Manager) Gateways() []Gateway {
 	capacity, _ := m.cfg.Offer()
 	traffic := m.engine.Stats()
-	all := append(m.peers.gateways(), Gateway{
+	all := []Gateway{{
 		Node: m.self, Host: m.cfg.Host, Takes: m.Ready() && !m.Has(Draining) && !m.cfg.Silenced(),
 		Sessions: m.engine.Count(), Capacity: capacity,
 		Run: m.engine.Incarnation(), Rx: traffic.RxBytes, Tx: traffic.TxBytes, At: time.Now(),
-	})
-	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
-	return all
-}
-
-func (p *peers) gateways() (all []Gateway) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for id, l := range p.loads {
-		if p.alive[id] {
-			all = append(all, Gateway{id, l.Host, p.takesDevices(id), l.Sessions, l.Capacity, l.Incarnation, l.Rx, l.Tx, l.received})
-		}
+	}}
+	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
+		r := g.Report
+		all = append(all, Gateway{g.ID, r.Host, g.Takes(), r.Sessions, r.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported})
 	}
+	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	return all
 }
 

@@ -163,7 +163,7 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 	if len(open) > 0 {
 		criteria.Reaches = reaches
 	}
-	return m.steering.placer.Place(criteria, own, m.peers.peerLoads(now), r)
+	return m.steering.placer.Place(criteria, own, m.loads.all(now), r)
 }
 
 // How long after its last handshake a device without a session is still steered back to its last gateway.
@@ -180,9 +180,6 @@ func (m *Manager) lastGateway(k cluster.Key, now time.Time) gateway.ID {
 	}
 	return gateway.ID{}
 }
-
-// lives reports whether n is this gateway or a live peer.
-func (m *Manager) lives(n gateway.ID) bool { return n == m.self || m.peers.isAlive(n) }
 
 // A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then initiate a
 // handshake with the device, because a client keeps only one handshake in progress. Gateways see different loads and could
@@ -359,7 +356,7 @@ func (m *Manager) initiatorChoice(row placement.Session, gateways []gateway.ID) 
 	own.Pending = m.steering.answering(now)
 	criteria := m.policies.criteria(row.Device, m.homeOf(row), func(gateway.ID) bool { return true })
 	criteria.Last = m.lastGateway(row.Device, now)
-	return criteria, slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(gateways, l.Node) })
+	return criteria, slices.DeleteFunc(append(m.loads.all(now), own), func(l placement.Load) bool { return !slices.Contains(gateways, l.Node) })
 }
 
 // arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise the
@@ -378,7 +375,7 @@ func (m *Manager) requestDial(initiator gateway.ID, k cluster.Key) {
 	if initiator == m.self {
 		m.dial(k, m.self)
 	} else if kindDial.Send(m.mesh, initiator, k[:]) == nil { // on failure, the backup peer's next message triggers a retry
-		m.peers.countSteered(initiator, m.now())
+		m.loads.countSteered(initiator, m.now())
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/vip"
 )
 
@@ -205,9 +206,8 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		case <-m.copies.wakeup:
 		case <-tick.C:
 			m.sendMinCounters()
-			m.probeUnwatched()
 		}
-		candidates := m.peers.successorCandidates()
+		candidates := m.successorCandidates()
 		now, p, o := m.cfg.Virtual.All(), m.policies.current.Load(), m.overflowOf(m.self)
 		if !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) || p != sites || o != overflow {
 			known, holders, sites, overflow = candidates, now, p, o
@@ -300,7 +300,7 @@ func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) 
 // sendMinCounters sends each successor the current minimum message counters. The successor must reject messages with lower
 // counters as replays.
 func (m *Manager) sendMinCounters() {
-	for _, to := range m.peers.successorCandidates() {
+	for _, to := range m.successorCandidates() {
 		m.engine.MinCounters(to.incarnation, minCounterChunk, func(chunk []byte) {
 			if err := kindMinCounters.Send(m.mesh, to.Node, chunk); err != nil {
 				m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err) // the next copy includes them
@@ -337,7 +337,7 @@ func (m *Manager) flowLoop(ctx context.Context) error {
 	var inFlight sync.Map
 	for {
 		due := 0
-		for _, to := range m.peers.successorCandidates() {
+		for _, to := range m.successorCandidates() {
 			if !m.engine.FlowsDue(to.incarnation) {
 				continue
 			}
@@ -448,7 +448,7 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 		return nil, errors.New("does not accept devices now")
 	}
 	if r.Stopping {
-		m.peers.noteStopping(from)
+		m.peers.Apply(peers.Stopping{ID: from})
 	}
 	if err := m.engine.ImportFlows(r.Flows); err != nil {
 		m.log.Debug("flows refused", "err", err)
@@ -485,7 +485,7 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 // gateway, or a live third gateway, owns the device.
 func (m *Manager) mayTransfer(from gateway.ID, k cluster.Key) bool {
 	s, owned := m.table.Owner(k)
-	return !owned || s.Owner == from || (s.Owner != m.self && !m.peers.isAlive(s.Owner))
+	return !owned || s.Owner == from || (s.Owner != m.self && !m.peers.Of(s.Owner).Alive())
 }
 
 // row returns the sender's row for export i of a final request. known is the locally replicated row, which may be older.

@@ -180,7 +180,7 @@ func (m *Manager) transferFailed(k cluster.Key) {
 	row, _ := m.table.Own(k)
 	reaches := m.reaches(row)
 	next := func(s successor) bool { return reaches(s.Node) && !slices.Contains(missed, s.Node) }
-	if m.Has(evacuating) && slices.ContainsFunc(m.peers.successorCandidates(), next) {
+	if m.Has(evacuating) && slices.ContainsFunc(m.successorCandidates(), next) {
 		m.missed[k] = missed
 		return
 	}
@@ -301,15 +301,6 @@ func (m *Manager) activeDevices(filter func(placement.Session) bool) (devices []
 	return devices
 }
 
-// linkedSuccessors returns the successor candidates that have a mesh link to this gateway now.
-func (m *Manager) linkedSuccessors() []successor {
-	linked := map[gateway.ID]bool{}
-	for _, member := range m.mesh.Members() {
-		linked[member.ID] = member.Linked
-	}
-	return slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !linked[s.Node] })
-}
-
 // transferTo transfers devices to one successor in batches, and stops at the first failed RPC.
 func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.Key) {
 	for batch := range slices.Chunk(keys, drainBatchSize) {
@@ -398,7 +389,7 @@ func (m *Manager) returnToActive(ctx context.Context) {
 	}
 	room := map[successor]int{}
 	for _, s := range m.linkedSuccessors() {
-		if r, ok := m.peers.report(s.Node); ok && !s.Standby && !s.Full && r.Sessions < r.Capacity {
+		if r := m.peers.Of(s.Node).Report; !s.Standby && !s.Full && r.Sessions < r.Capacity {
 			room[s] = r.Capacity - r.Sessions
 		}
 	}
@@ -420,7 +411,7 @@ const transferLinger = 100 * time.Millisecond
 func (m *Manager) flushProxies(routes []rowRoute) {
 	flushed := map[gateway.ID]bool{}
 	for _, r := range routes {
-		if !flushed[r.Proxy] && m.peers.isAlive(r.Proxy) {
+		if !flushed[r.Proxy] && m.peers.Of(r.Proxy).Alive() {
 			flushed[r.Proxy] = true
 			m.engine.Flush(r.Proxy)
 		}

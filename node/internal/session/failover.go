@@ -203,7 +203,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 		}
 		for _, device := range append(scheduler.due(p, m.engine.Silences(), now), m.failover.dueRehandshakes(now)...) {
 			if m.isActive(device) && scheduler.wanted(p, now) && !m.Has(testingAbsent) {
-				m.engine.Rehandshake(device, m.peers.lead())
+				m.engine.Rehandshake(device, m.lead())
 			}
 		}
 		if m.expireClaims(now) || (len(planned) > 0 && !p.muted && !p.othersLive()) || test != nil || m.failover.hasPending() {
@@ -221,7 +221,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 func (m *Manager) startFailover(dead gateway.ID, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
 	p := m.assess()
-	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // otherwise that gateway may be alive
+	if !m.peers.Of(dead).Alive() && !m.Has(Isolated) && !p.replies(dead) { // otherwise that gateway may be alive
 		answered = m.steering.unconfirmed(dead, m.now(), m.rowOf)
 	}
 	sessions := slices.DeleteFunc(m.table.OwnedBy(dead), func(s placement.Session) bool {
@@ -232,7 +232,7 @@ func (m *Manager) startFailover(dead gateway.ID, now time.Time) []plannedTakeove
 	if len(answered) > 0 {
 		m.takeOver(slices.Collect(maps.Values(answered)), api.MoveFailover)
 	}
-	alive := m.peers.failoverCandidates(m.ownCandidate())
+	alive := m.failoverCandidates()
 	if m.Has(evacuating) && len(alive) > 1 {
 		alive = alive[1:] // omit this gateway, as the others do
 	}
@@ -276,7 +276,7 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 		switch row, known := m.table.Latest(t.session.Device); {
 		case !known || (row.Released && row.Epoch < t.session.Epoch): // the device's gateway has restarted and forgotten the device
 			sessions = append(sessions, t.session)
-		case !row.Released && row.Owner == t.session.Owner && !m.peers.isAlive(row.Owner) && !m.isLinked(row.Owner):
+		case !row.Released && row.Owner == t.session.Owner && !m.peers.Of(row.Owner).Alive():
 			sessions = append(sessions, row)
 		}
 	}
@@ -365,28 +365,32 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 	m.log.Info("took over", "with keys", len(taken), "by handshake", len(sessions)-len(taken), "in", time.Since(begin))
 }
 
-// OnPeer handles a mesh event. It does not block.
+// OnPeer reacts to a mesh event, which the view already includes. It does not block.
 func (m *Manager) OnPeer(e mesh.Event) {
-	m.peers.onMeshEvent(e, m.now())
 	m.reports.onMeshEvent(e, time.Now())
 	m.moves.onMeshEvent(e)
-	m.engine.SetPartitionSuspected(m.peers.partitionSuspected())
 	id := e.Member.ID
-	report, _ := m.peers.report(id)
-	m.cfg.Virtual.SetClaims(id, report.Virtual)
+	peer := m.peers.Of(id)
+	m.loads.update(id, nil)
+	m.cfg.Virtual.SetClaims(id, peer.Report.Virtual)
 	switch e.Kind {
 	case mesh.Down, mesh.Left:
+		m.lease.peerSynced(id)
 		m.count.gatewayDown(id)
 		if e.Member.HeartbeatAge > heardWithin { // it was silent before it went down, so it may have been cut off
 			m.restartRehandshakes()
 		}
 		m.onGatewayDown(id)
 	case mesh.Heartbeat:
-		m.probePartner(e.Member)
+		if !peer.Port.Answers(time.Now()) {
+			loop.Wake(m.toAsk.C)
+		}
 	case mesh.Synced:
+		m.lease.peerSynced(id)
+		loop.Wake(m.synced)
 		m.cancelFailover(id)
 		loop.Wake(m.drainWakeup)
-		if m.peers.hasReturned(id) {
+		if e.Returned {
 			m.keepaliveAll()
 			m.rehandshakeWithdrawn()
 		}
@@ -441,18 +445,4 @@ func (m *Manager) keepaliveAll() {
 		devices = append(devices, s.Device)
 	}
 	m.failover.retryKeepalives(time.Now(), devices...)
-}
-
-// isLinked reports whether there is a link to a gateway right now. It reflects a change before the corresponding mesh event
-// arrives.
-func (m *Manager) isLinked(id gateway.ID) bool {
-	return slices.ContainsFunc(m.mesh.Members(), func(member mesh.Member) bool {
-		return member.ID == id && member.Linked
-	})
-}
-
-// ownCandidate returns this gateway as a successor candidate.
-func (m *Manager) ownCandidate() placement.Candidate {
-	capacity, standby := m.cfg.Offer()
-	return placement.Candidate{Node: m.self, Capacity: capacity, Standby: standby, Full: m.Has(full)}
 }

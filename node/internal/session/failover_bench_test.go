@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -75,7 +76,7 @@ func newTestManager(tb testing.TB, self gateway.ID, store *cluster.Store, log *s
 	g.SetSendDeadline(time.Now().Add(time.Hour))
 	m := New(Config{
 		TookOver: func([]cluster.Key) {},
-		Self:     self, Store: store, Now: time.Now, Log: log,
+		Self:     self, Store: store, Peers: new(peers.Tracker), Now: time.Now, Log: log,
 		Offer:        func() (int, bool) { return 10_000, false },
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },

@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
 )
 
 func TestPlanFailover(t *testing.T) {
@@ -83,12 +84,12 @@ func TestFailoverOfAnsweredDevice(t *testing.T) {
 		t.Fatalf("passed to %v, want its owner", d.gateway)
 	}
 
-	m.peers.alive[dead] = true
+	m.peers.Observe(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: dead, Key: []byte{1}, Status: mesh.Alive}})
 	m.startFailover(dead, time.Now())
 	if _, ok := m.table.Own(device); ok || len(m.ownership) > 0 {
 		t.Fatal("taken over from a gateway that has come back")
 	}
-	delete(m.peers.alive, dead)
+	m.peers.Observe(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: dead, Key: []byte{1}, Status: mesh.Failed}})
 	if planned := m.startFailover(dead, time.Now()); len(planned) != 0 {
 		t.Errorf("planned %v, too: that would lead to the old endpoint", planned)
 	}

@@ -15,6 +15,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -320,7 +321,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 			m.initiate(owner)
 		}
 	case !ok || p.message == nil: // forward only once, to avoid loops between gateways that disagree
-	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
+	case m.peers.Of(owner.Owner).Alive():
 		_ = kindDatagram.Send(m.mesh, owner.Owner, datagram{p.from, p.message, p.local}) // lost if the queue is full, as in a router
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
@@ -340,7 +341,8 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, imported, ok := m.endpoints.device(from)
-	if !ok || (!imported && !m.peers.partitionSuspected()) {
+	missed := func(g peers.Gateway) bool { return g.Missed }
+	if !ok || (!imported && !m.peers.View().Any(missed)) {
 		return
 	}
 	var pause time.Duration

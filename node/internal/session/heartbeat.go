@@ -1,77 +1,19 @@
 package session
 
 import (
-	"errors"
 	"reflect"
+	"sync"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
-	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/peers"
 )
-
-// loadReport is the payload of a heartbeat. It holds what other gateways need in order to steer devices to this one.
-type loadReport struct {
-	Sessions    int    `cbor:"1,keyasint"`            // number of confirmed sessions
-	Capacity    int    `cbor:"2,keyasint"`            // maximum number of sessions
-	Serving     bool   `cbor:"3,keyasint"`            // see Manager.Ready
-	Draining    bool   `cbor:"4,keyasint"`            // takes no new devices
-	Incarnation uint64 `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
-	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
-	Standby     bool   `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
-	Full        bool   `cbor:"9,keyasint,omitempty"`  // see isFull
-	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
-	Port        uint16 `cbor:"13,keyasint,omitempty"` // the WireGuard port
-
-	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
-
-	// The following fields are used for the cluster overview.
-	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
-	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
-	Tx   uint64 `cbor:"18,keyasint,omitempty"`
-
-	Overflow placement.Overflow `cbor:"23,keyasint,omitempty"`
-	Exit     []byte             `cbor:"27,keyasint,omitempty"` // see Config.Exit
-	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
-	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
-	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
-	Address  addressKind        `cbor:"61,keyasint,omitempty"` // the kind of the gateway's public address
-	Stopping bool               `cbor:"62,keyasint,omitempty"`
-}
-
-// maxLoad bounds the device counts that another gateway reports.
-const maxLoad = 1 << 30
-
-var errReport = errors.New("load report is out of bounds")
-
-func (r loadReport) encode() []byte {
-	b, err := cbor.Marshal(r)
-	if err != nil {
-		panic(err) // a struct of numbers always encodes
-	}
-	return b
-}
-
-func decodeReport(b []byte) (r loadReport, err error) {
-	if err := cbor.Unmarshal(b, &r); err != nil {
-		return loadReport{}, err
-	}
-	if min(r.Sessions, r.Capacity, r.Arriving) < 0 || max(r.Sessions, r.Capacity, r.Arriving) > maxLoad {
-		return loadReport{}, errReport
-	}
-	if !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
-		return loadReport{}, errReport
-	}
-	return r, nil
-}
 
 // Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat. In
 // single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
-	until, asleep := m.peers.onHeartbeat(time.Now())
+	until, asleep := m.lease.onHeartbeat(time.Now(), m.peers.View())
 	m.engine.AdvanceClock(asleep)
 	if m.singleGateway() {
 		until = time.Now().Add(singleGatewayLease)
@@ -84,23 +26,25 @@ func (m *Manager) Heartbeat() []byte {
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
-	exit := m.cfg.Exit(until.IsZero())
-	uplink, paths := m.cfg.Uplink()
-	r := loadReport{
-		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
-		Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
-		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
-		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
-		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
-		Address: m.addressKindOf(m.self), Stopping: m.Has(Stopping),
+	r := peers.Report{
+		Load:    peers.Load{Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving()},
+		Probes:  m.cfg.Probes(until.IsZero()),
+		Serving: m.Ready(), Draining: m.Has(Draining), Stopping: m.Has(Stopping), Full: m.Has(full),
+		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly, Clock: m.now().UnixMicro(),
+		Address: m.addressKindOf(m.self), Virtual: m.cfg.Virtual.Heartbeat(), Overflow: m.nextOverflow(sessions),
+		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}
 	if m.mesh.IsLarge() {
-		m.peers.renewUnwatched(m.mesh.Members(), m.now())
+		m.loads.renewUnwatched()
 	}
 	if m.sentReport.isOutdatedBy(r, time.Now()) {
 		m.mesh.SendToAll()
 	}
-	return r.encode()
+	if r.Uplink.Missed || r.Forwarding.Missed { // an evacuation needs current reports of the other gateways' probes
+		m.mesh.WatchAll()
+	}
+	loop.Wake(m.toAsk.C)
+	return r.Encode()
 }
 
 // SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to this gateway
@@ -118,20 +62,21 @@ const (
 // sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only Manager.Heartbeat
 // uses it.
 type sentReport struct {
-	last    loadReport // without the fields that change by themselves
-	sampled time.Time  // start of the current trafficInterval
-	bytes   uint64     // Rx plus Tx at that time
-	busy    bool       // the previous trafficInterval was busy
+	last    peers.Report // without the fields that change by themselves
+	sampled time.Time    // start of the current trafficInterval
+	bytes   uint64       // Rx plus Tx at that time
+	busy    bool         // the previous trafficInterval was busy
 }
 
-// isOutdatedBy records r, and reports whether r must reach all peers. The fields Uplink and Paths are left to Config.Uplink.
-func (s *sentReport) isOutdatedBy(r loadReport, now time.Time) (outdated bool) {
+// isOutdatedBy records r, and reports whether r must reach all peers.
+func (s *sentReport) isOutdatedBy(r peers.Report, now time.Time) (outdated bool) {
 	if now.Sub(s.sampled) >= trafficInterval {
 		busy := r.Rx+r.Tx-s.bytes >= busyTraffic
 		outdated = busy || s.busy // one more report shows that the traffic has ended
 		s.sampled, s.bytes, s.busy = now, r.Rx+r.Tx, busy
 	}
-	r.Clock, r.Rx, r.Tx, r.Uplink, r.Paths = 0, 0, 0, nil, nil
+	r.Clock, r.Rx, r.Tx = 0, 0, 0
+	r.Uplink.First, r.Uplink.Last, r.Forwarding.First, r.Forwarding.Last = 0, 0, 0, 0
 	outdated = outdated || !reflect.DeepEqual(r, s.last)
 	s.last = r
 	return outdated
@@ -151,7 +96,7 @@ func (m *Manager) refreshHeartbeat() {
 // catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in single-gateway
 // mode, the next heartbeat would add the suspended time to the age of the new keys.
 func (m *Manager) catchUpAfterSleep() {
-	if m.singleGateway() && m.peers.hasSlept(time.Now()) {
+	if m.singleGateway() && m.lease.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
 		time.Sleep(20 * time.Millisecond)
 	}
@@ -221,6 +166,57 @@ func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
 
 // peerSynced ends the wait for a peer that has synced or is gone.
 func (f *fence[ID]) peerSynced(id ID) { delete(f.waiting, id) }
+
+// sendLease runs the fence on the real clocks, and detects suspends of the host.
+type sendLease struct {
+	mu        sync.Mutex // guards the fields below
+	fence     fence[gateway.ID]
+	suspended time.Duration // total suspended time of the host since boot, as of the last heartbeat
+}
+
+// onHeartbeat returns the deadline for sending datagrams (see fence), and how long the host was suspended since the last
+// heartbeat.
+func (l *sendLease) onHeartbeat(now time.Time, view peers.View) (until time.Time, asleep time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	asleep = slept(monotonicAndWall(l.fence.last, now))
+	if total, known := suspended(); known {
+		asleep = 0
+		if d := total - l.suspended; d >= fenceLease {
+			asleep, l.suspended = d, total
+		}
+	}
+	var alive []gateway.ID
+	for g := range view.All() {
+		if g.Alive() {
+			alive = append(alive, g.ID)
+		}
+	}
+	return l.fence.onHeartbeat(now, alive), asleep
+}
+
+// peerSynced ends the wait for a peer that has synced or is gone.
+func (l *sendLease) peerSynced(id gateway.ID) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.fence.peerSynced(id)
+}
+
+// hasSlept reports whether the host was suspended since the last heartbeat.
+func (l *sendLease) hasSlept(now time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if total, known := suspended(); known {
+		return total-l.suspended >= fenceLease
+	}
+	return slept(monotonicAndWall(l.fence.last, now)) > 0
+}
+
+func (l *sendLease) lastHeartbeat() time.Time {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.fence.last
+}
 
 // minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock slewing causes
 // a far smaller difference between two heartbeats.

@@ -47,6 +47,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 )
@@ -55,6 +56,7 @@ import (
 type Config struct {
 	Self  gateway.ID
 	Store *cluster.Store
+	Peers *peers.Tracker
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
 	Host  uint64 // host identifier; the same for all gateways on one machine
@@ -68,12 +70,9 @@ type Config struct {
 	TookOver     func([]cluster.Key)                 // called with the devices whose sessions this gateway continues; must not block
 	EventsWanted func() bool                         // false: there are no subscribers, so events can be skipped
 
-	// Exit returns at most 2 KiB to include in a heartbeat; peers read the data as Peer.Exit. The fenced argument is true if no
-	// datagram may be sent now.
-	Exit func(fenced bool) []byte
-	// Uplink returns data to include in a heartbeat: at most 128 bytes for uplink and 160 bytes for paths. Peers read them as
-	// Peer.Uplink and Peer.Paths. If all peers must learn a change at once, Uplink must call [mesh.Mesh.SendToAll].
-	Uplink func() (uplink, paths []byte)
+	// Probes returns the results of this gateway's probes, for a heartbeat. The fenced argument is true if no datagram may be sent
+	// now. It must not block.
+	Probes func(fenced bool) peers.Probes
 
 	// IsLocal reports whether an address is assigned to this host.
 	IsLocal func(netip.Addr) bool
@@ -90,6 +89,7 @@ type Manager struct {
 	cfg   Config
 	self  gateway.ID
 	store *cluster.Store
+	peers *peers.Tracker
 	now   func() time.Time
 	log   *slog.Logger
 
@@ -99,7 +99,9 @@ type Manager struct {
 
 	conditions   conditions
 	steering     *steering
-	peers        *peers
+	loads        *loadEstimates
+	lease        sendLease
+	toAsk        *loop.Pending[gateway.ID] // see portLoop
 	paths        pathTable
 	ownPaths     sync.Mutex // keeps a restored NAT mapping from overwriting a newer one; taken before mu
 	reports      *pathReports
@@ -122,6 +124,7 @@ type Manager struct {
 	misrouted    *misroutedQueue
 	holderWakeup chan struct{} // capacity 1
 	drainWakeup  chan struct{} // capacity 1
+	synced       chan struct{} // capacity 1; signaled when a peer has synced
 	rowWritten   chan struct{} // capacity 1; signaled by OnEvent
 
 	channelRequests channelRequests
@@ -143,10 +146,12 @@ type Manager struct {
 // New returns a Manager that is Starting and knows no sessions.
 func New(cfg Config) *Manager {
 	m := &Manager{
-		cfg: cfg, self: cfg.Self, store: cfg.Store, now: cfg.Now, log: cfg.Log,
+		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, now: cfg.Now, log: cfg.Log,
 		table:         placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
 		steering:      newSteering(cfg.Self, cfg.Store.Stamp()),
-		peers:         newPeers(),
+		loads:         &loadEstimates{peers: cfg.Peers, now: cfg.Now, byID: map[gateway.ID]*loadEstimate{}},
+		toAsk:         loop.NewPending[gateway.ID](),
+		synced:        make(chan struct{}, 1),
 		reports:       newPathReports(cfg.Self, time.Now()),
 		presences:     presenceQueue{wakeup: make(chan struct{}, 1)},
 		dialTargets:   dialTargets{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*dialTarget{}},
@@ -165,7 +170,7 @@ func New(cfg Config) *Manager {
 		rowWritten:    make(chan struct{}, 1),
 		ownership:     map[cluster.Key]ownership{},
 		endpoints:     newEndpointIndex(),
-		partition:     partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []gateway.ID, 1)},
+		partition:     partitionWatch{probe: make(chan struct{}, 1)},
 		invited:       map[cluster.Key]rowRoute{},
 		lingering:     map[cluster.Key]bool{},
 		claims:        map[cluster.Key]time.Time{},
@@ -175,6 +180,7 @@ func New(cfg Config) *Manager {
 		keepUntil:     map[cluster.Key]time.Time{},
 	}
 	m.count = m.moves.counters
+	m.lease.suspended, _ = suspended()
 	gateways, err := cfg.Store.Gateways()
 	if err != nil {
 		m.log.Error("read gateways", "err", err)
@@ -228,7 +234,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	case <-ctx.Done():
 	case <-m.mesh.SingleGatewayEnded(): // these loops are not needed in single-gateway mode
 		g.Go(func() error { return m.publicLoop(ctx) })
-		g.Go(func() error { return m.askLoop(ctx) })
+		g.Go(func() error { return m.portLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
 		g.Go(func() error { return m.copyLoop(ctx) })
 		g.Go(func() error { return m.flowLoop(ctx) })
@@ -489,7 +495,7 @@ func (m *Manager) Ping(ctx context.Context) {
 	if m.singleGateway() {
 		fresh += loop.Period
 	}
-	for time.Since(m.peers.lastHeartbeat()) > fresh {
+	for time.Since(m.lease.lastHeartbeat()) > fresh {
 		if loop.Sleep(ctx, pingPoll) != nil {
 			return
 		}
@@ -501,10 +507,4 @@ func (m *Manager) Ping(ctx context.Context) {
 		case m.failover.wakeup <- struct{}{}:
 		}
 	}
-}
-
-func (p *peers) lastHeartbeat() time.Time {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.fence.last
 }

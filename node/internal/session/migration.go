@@ -214,7 +214,7 @@ func (m *Manager) migrationLoop(ctx context.Context) error {
 		if len(all) == 0 {
 			continue
 		}
-		for _, member := range m.mesh.Members() {
+		for _, member := range m.peers.View().Linked() {
 			_ = kindMigrations.Send(m.mesh, member.ID, all) // the next message repeats the whole log
 		}
 	}

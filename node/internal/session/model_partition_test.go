@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 )
 
 // modelWatch is the half of a model gateway that partition.go and rehandshake.go are. Their decisions are the real ones.
@@ -63,17 +64,17 @@ func (m *model) deafen(b int) {
 	}
 }
 
-func (g *modelGateway) members() (all []mesh.Member) {
+func (g *modelGateway) view() (v peers.View) {
 	for i, o := range g.m.gws {
 		member := mesh.Member{ID: o.node, Key: []byte{1}, Status: mesh.Alive, Linked: g.linkedTo(i), Synced: true}
 		if g.fallen[i] {
 			member.Status, member.Since, member.Exited = mesh.Failed, modelTime(g.watch.fell[i]), g.watch.exited[i]
 		}
 		if g.alive[i] || g.fallen[i] {
-			all = append(all, member)
+			v = v.After(modelTime(g.m.now), peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: member}})
 		}
 	}
-	return all
+	return v
 }
 
 // assess is Manager.assess, onPartitionState and the re-handshakes of the failover loop.
@@ -89,7 +90,7 @@ func (g *modelGateway) assess() {
 	if was == testingPeers {
 		g.advancePeerTest(now.Sub(w.since))
 	}
-	w.observe(g.node, g.members(), nil, w.device, w.initiated, now)
+	w.observe(g.node, g.view(), w.device, w.initiated, now)
 	w.device, w.initiated = false, false
 	if w.state != was {
 		w.tried = false

@@ -239,7 +239,7 @@ func (m *Manager) onRemoteRow(row placement.Session) {
 	m.mu.Lock()
 	m.applyTableRow(row.Device)
 	m.mu.Unlock()
-	if row.Owner != m.self && !row.Released && m.peers.isDown(row.Owner) && !m.isLinked(row.Owner) {
+	if row.Owner != m.self && !row.Released && m.peers.Of(row.Owner).Down() {
 		m.failover.retryLater(row.Owner, time.Now())
 	}
 }

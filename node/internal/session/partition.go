@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -24,7 +24,6 @@ const (
 	askInterval = 150 * time.Millisecond // between liveness requests while a decision depends on the reply
 	askRarely   = 5 * time.Second        // between liveness requests otherwise
 	askTime     = 150 * time.Millisecond // time to wait for the first reply, in addition to three round trips
-	replyLife   = time.Second            // how long a reply is valid, counted from its request
 )
 
 // sides compares the two sides of a possible partition. This side is this gateway and the peers that it hears. The other side is
@@ -43,52 +42,52 @@ type sides struct {
 // must if it is on the minority side or hears no peer.
 func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
-// replies holds other gateways' recent liveness replies, received through their trunks. It never contains vpn.NoReply.
-type replies map[gateway.ID]vpn.Liveness
-
 // sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were
 // unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced.
-func sidesOf(self gateway.ID, members []mesh.Member, before []gateway.ID, replied replies) (s sides, unreachable []gateway.ID) {
+func sidesOf(self gateway.ID, view peers.View, before []gateway.ID, now time.Time) (s sides, unreachable []gateway.ID) {
 	var last time.Time
-	for _, m := range members {
-		failed := m.Status == mesh.Failed && m.Key != nil && (!m.Exited || (!m.Stopped && replied[m.ID] != vpn.NoReply)) // a rejecting firewall looks like an exit
-		if failed || (m.Status == mesh.Alive && !m.Synced && slices.Contains(before, m.ID)) {
-			unreachable = append(unreachable, m.ID)
+	for g := range view.All() {
+		unsynced := g.Alive() && g.Presence != peers.Up
+		if g.Unreachable(now) || (unsynced && slices.Contains(before, g.ID)) {
+			unreachable = append(unreachable, g.ID)
 		}
-		if failed && m.Since.After(last) {
-			last = m.Since
+		if g.Unreachable(now) && g.Since.After(last) {
+			last = g.Since
 		}
 	}
 	if len(unreachable) == 0 {
 		return sides{}, nil
 	}
 	here, there := []gateway.ID{self}, []gateway.ID(nil)
-	for _, m := range members {
-		switch isUnreachable := slices.Contains(unreachable, m.ID); {
-		case !isUnreachable && m.Linked && m.HeartbeatAge < heardWithin:
-			here = append(here, m.ID)
-		case m.Status == mesh.Alive, isUnreachable && last.Sub(m.Since) < sameSplit:
-			there = append(there, m.ID)
+	for g := range view.All() {
+		switch isUnreachable := slices.Contains(unreachable, g.ID); {
+		case !isUnreachable && isHeard(g, now):
+			here = append(here, g.ID)
+		case g.Alive(), g.Presence == peers.Discovered, isUnreachable && last.Sub(g.Since) < sameSplit:
+			there = append(there, g.ID)
 		}
 	}
 	s = sides{anyUnreachable: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
 	lowest := slices.MinFunc(here, gateway.ID.Compare)
 	s.inMinority = s.outnumbered || (len(there) == len(here) && slices.MinFunc(there, gateway.ID.Compare).Compare(lowest) < 0)
 	for _, id := range there {
-		s.overtaken = s.overtaken || replied[id] == vpn.TakingOver
-		s.mustYield = s.mustYield || (s.inMinority && (s.overtaken || (replied[id] == vpn.Serving && id.Compare(lowest) < 0)))
+		says := view.Of(id).Port.Says(now)
+		s.overtaken = s.overtaken || says == vpn.TakingOver
+		s.mustYield = s.mustYield || (s.inMinority && (s.overtaken || (says == vpn.Serving && id.Compare(lowest) < 0)))
 	}
 	return s, unreachable
 }
 
+func isHeard(g peers.Gateway, now time.Time) bool { return g.Linked() && g.Silence(now) < heardWithin }
+
 // silentPeers returns the peers that have stopped responding but are not yet declared failed. It returns nil if any peer is
 // still heard.
-func silentPeers(members []mesh.Member, now time.Time) (silent []gateway.ID) {
-	for _, m := range members {
-		if m.Linked && m.HeartbeatAge < heardWithin {
+func silentPeers(view peers.View, now time.Time) (silent []gateway.ID) {
+	for g := range view.All() {
+		if isHeard(g, now) {
 			return nil
-		} else if m.Status == mesh.Alive && min(m.HeartbeatAge, now.Sub(m.Since)) >= heardWithin {
-			silent = append(silent, m.ID)
+		} else if g.Alive() && min(g.Silence(now), now.Sub(g.Since)) >= heardWithin {
+			silent = append(silent, g.ID)
 		}
 	}
 	return silent
@@ -113,17 +112,20 @@ type partition struct {
 	peers   int       // number of other gateways in the store at that time
 }
 
-// observe updates p from the mesh members and their liveness replies. The device flag says whether a device was heard since the
+// observe updates p from the view. The device flag says whether a device was heard since the
 // last call. The initiated flag says whether an initiation was sent since the last call.
-func (p *partition) observe(self gateway.ID, members []mesh.Member, replied replies, device, initiated bool, now time.Time) {
+func (p *partition) observe(self gateway.ID, view peers.View, device, initiated bool, now time.Time) {
 	before, wasReplying := p.unreachable, p.replying
-	p.sides, p.unreachable = sidesOf(self, members, before, replied)
+	p.sides, p.unreachable = sidesOf(self, view, before, now)
 	s := observation{sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming, peerTest: p.peerTest}
 	p.peerTest, p.replying = peerTestOpen, nil
 	var rtt time.Duration
-	for _, m := range members {
-		if rtt = max(rtt, m.RTT); p.doubts() && replied[m.ID] != vpn.NoReply && slices.Contains(p.unreachable, m.ID) {
-			p.replying = append(p.replying, m.ID)
+	for g := range view.All() {
+		if g.Presence != peers.Left {
+			rtt = max(rtt, g.RTT)
+		}
+		if p.doubts() && g.Port.Says(now) != vpn.NoReply && p.isUnreachable(g.ID) {
+			p.replying = append(p.replying, g.ID)
 		}
 	}
 	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= askTime+3*rtt
@@ -132,17 +134,27 @@ func (p *partition) observe(self gateway.ID, members []mesh.Member, replied repl
 	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
-	p.failed = time.Time{}
-	if len(members) < p.peers { // the mesh does not list gateways that failed before this process started
-		p.failed = p.started
-	}
-	for _, m := range members {
-		if m.Status == mesh.Failed && m.Since.After(p.failed) {
-			p.failed = m.Since
+	p.failed = p.lastFailure(view)
+	p.isolation.observe(s, now)
+	p.planAsking(silentPeers(view, now), now)
+}
+
+// lastFailure returns the value for p.failed.
+func (p *partition) lastFailure(view peers.View) (last time.Time) {
+	listed := 0
+	for g := range view.All() {
+		if !g.Since.IsZero() {
+			listed++
+		}
+		failed := g.Presence == peers.Absent || (g.Down() && g.Presence != peers.Left)
+		if failed && g.Since.After(last) {
+			last = g.Since
 		}
 	}
-	p.isolation.observe(s, now)
-	p.planAsking(silentPeers(members, now), now)
+	if listed < p.peers && last.Before(p.started) { // the mesh does not list gateways that failed before this process started
+		return p.started
+	}
+	return last
 }
 
 // planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending requests
@@ -184,8 +196,7 @@ func (p *partition) holdsBackRequester(owner gateway.ID) bool {
 
 // partitionWatch keeps the partition up to date.
 type partitionWatch struct {
-	probe chan struct{}     // capacity 1
-	ask   chan []gateway.ID // capacity 1
+	probe chan struct{} // capacity 1
 
 	initiatedUnbalanced atomic.Bool // an initiation went to a device without a balancer since the last observation; see noteInitiation
 
@@ -197,7 +208,7 @@ type partitionWatch struct {
 	deviceBooted            bool      // a device has booted since the last observation; see heardBackupPeer
 }
 
-// assess updates the partition state from the mesh and the engine, enables or disables sending accordingly, and returns the
+// assess updates the partition state from the view and the engine, enables or disables sending accordingly, and returns the
 // state. It does not block.
 func (m *Manager) assess() partition {
 	w := &m.partition
@@ -208,19 +219,22 @@ func (m *Manager) assess() partition {
 	// A message with unknown keys shows that this gateway can receive, but not that the others are dead.
 	unknown := c.UnknownIndex + c.PassedToOwners
 	heard := w.deviceBooted || received != w.received || (unknown != w.unknown && before.state != listening)
-	members := m.mesh.Members()
 	initiated := w.initiatedUnbalanced.Swap(false) || (c.InitiationsSent != w.sent && len(m.balancers.all()) == 0)
-	w.now.observe(m.self, members, m.repliesOf(members), heard, initiated, now)
+	w.now.observe(m.self, m.peers.View(), heard, initiated, now)
 	w.received, w.unknown, w.sent, w.deviceBooted = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.inMinority)
+	m.engine.SetPartitionSuspected(w.now.anyUnreachable)
 	if m.Set(Isolated, w.now.muted); w.now.muted {
 		m.engine.SetSendDeadline(time.Time{})
 	} else {
 		m.engine.SetSendDeadline(w.lease)
 	}
 	m.engine.SetLiveness(m.liveness(w.now))
-	w.askIfDue(now)
+	if w.askIsDue(now) {
+		w.asked = now
+		m.toAsk.Add(w.now.toAsk...)
+	}
 	if w.now.wantsProbe(now) && w.now.network.Before(w.now.since) {
 		loop.Wake(w.probe)
 	}
@@ -241,18 +255,6 @@ func (m *Manager) noteInitiation(e vpn.Event) {
 	}
 }
 
-func (m *Manager) repliesOf(members []mesh.Member) (r replies) {
-	for _, member := range members {
-		if l := m.engine.LivenessOf(member.ID, replyLife); l != vpn.NoReply {
-			if r == nil {
-				r = replies{}
-			}
-			r[member.ID] = l
-		}
-	}
-	return r
-}
-
 // liveness returns this gateway's reply to liveness requests.
 func (m *Manager) liveness(p partition) vpn.Liveness {
 	switch {
@@ -264,30 +266,13 @@ func (m *Manager) liveness(p partition) vpn.Liveness {
 	return vpn.Serving
 }
 
-// askIfDue triggers askLoop if liveness requests are due. w.mu is held.
-func (w *partitionWatch) askIfDue(now time.Time) {
+// askIsDue reports whether liveness requests are due. w.mu is held.
+func (w *partitionWatch) askIsDue(now time.Time) bool {
 	pause := askInterval
 	if w.now.asking.IsZero() {
 		pause = askRarely
 	}
-	if len(w.now.toAsk) > 0 && (now.Sub(w.asked) >= pause || w.asked.Before(w.now.asking)) {
-		select {
-		case w.ask <- w.now.toAsk:
-			w.asked = now
-		default:
-		}
-	}
-}
-
-// askLoop sends the liveness requests that assess schedules. It is a separate goroutine so that heartbeats never block on a
-// socket.
-func (m *Manager) askLoop(ctx context.Context) error {
-	for gateways := range loop.Receive(ctx, m.partition.ask) {
-		for _, id := range gateways {
-			m.engine.AskLiveness(id)
-		}
-	}
-	return nil
+	return len(w.now.toAsk) > 0 && (now.Sub(w.asked) >= pause || w.asked.Before(w.now.asking))
 }
 
 // noteNonRoaming records whether this gateway owns a non-roaming device, as input for the next observations. A device whose proxy is
@@ -329,7 +314,7 @@ func (m *Manager) renewLease(until time.Time) {
 // Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including this
 // gateway. It does not block.
 func (m *Manager) Outnumbered() bool {
-	s, _ := sidesOf(m.self, m.mesh.Members(), nil, nil)
+	s, _ := sidesOf(m.self, m.peers.View(), nil, time.Now())
 	return s.outnumbered
 }
 
@@ -395,7 +380,7 @@ func (m *Manager) onPartitionState(was partitionState, p partition) {
 // nothing else.
 func (m *Manager) dialOwnDevices() {
 	for _, s := range sample(m.table.OwnedBy(m.self)) {
-		m.engine.Rehandshake(s.Device, m.peers.lead())
+		m.engine.Rehandshake(s.Device, m.lead())
 	}
 }
 

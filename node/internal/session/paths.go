@@ -43,7 +43,7 @@ func (m *Manager) successors(row placement.Session, candidates []placement.Candi
 
 // servingCandidates returns the gateways that accept devices.
 func (m *Manager) servingCandidates() []placement.Candidate {
-	all := m.peers.failoverCandidates(m.ownCandidate())
+	all := m.failoverCandidates()
 	if !m.Ready() || m.Has(Draining) {
 		return all[1:]
 	}

@@ -206,7 +206,7 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 func (m *Manager) nextOverflow(sessions int) placement.Overflow {
 	was, is := m.overflowOf(m.self), placement.Overflow(0)
 	if site := m.policies.current.Load().siteOf(m.self); site != nil {
-		is = was.Next(sessions, within(site, m.peers.peerLoads(m.now())))
+		is = was.Next(sessions, within(site, m.loads.all(m.now())))
 	}
 	if is != was {
 		m.policies.overflow.Store(uint32(is))
@@ -220,7 +220,7 @@ func (m *Manager) overflowOf(n gateway.ID) placement.Overflow {
 	if n == m.self {
 		return placement.Overflow(m.policies.overflow.Load())
 	}
-	return m.peers.overflow(n)
+	return m.peers.Of(n).Report.Overflow
 }
 
 // within removes, in place, the loads of the gateways that are not in the group.
@@ -306,8 +306,8 @@ func (m *Manager) checkPreferred(k cluster.Key) {
 func (m *Manager) returnTargets() (all []*returnTarget) {
 	linked := m.linkedSuccessors()
 	for _, s := range linked {
-		r, _ := m.peers.report(s.Node)
-		since, room := m.peers.takesSince(s.Node), r.Capacity-r.Sessions
+		g := m.peers.Of(s.Node)
+		since, room := g.TakesSince, g.Report.Capacity-g.Report.Sessions
 		if !s.Standby && !s.Full && room > 0 && !since.IsZero() && time.Since(since) >= stableAfter {
 			all = append(all, &returnTarget{s, since, min(max(room/len(linked), 1), placement.MaxBatch)})
 		}

@@ -55,35 +55,6 @@ type channelRequests struct {
 	waiting map[gateway.ID][]channelRequest
 }
 
-// CanProxy reports whether this gateway and another one reach each other's WireGuard port at their mesh addresses, so that
-// either can be the other's proxy.
-func (m *Manager) CanProxy(id gateway.ID) bool {
-	r, _ := m.peers.report(id)
-	return r.Port != 0 && m.engine.Reaches(id)
-}
-
-// proxiesWell is like CanProxy, but also requires that the link carries full-size packets. A link with a smaller MTU is a last
-// resort.
-func (m *Manager) proxiesWell(id gateway.ID) bool {
-	return m.CanProxy(id) && m.engine.LinkMTU(id) == 0
-}
-
-// probePartner probes another gateway's WireGuard port. It is called with each heartbeat from that gateway.
-func (m *Manager) probePartner(member mesh.Member) {
-	if r, _ := m.peers.report(member.ID); r.Port != 0 {
-		m.engine.Probe(member.ID, netip.AddrPortFrom(member.Addr.Addr().Unmap(), r.Port), m.mesh.Addr().Addr().Unmap())
-	}
-}
-
-// probeUnwatched calls probePartner for the peers whose heartbeats are too rare to trigger it.
-func (m *Manager) probeUnwatched() {
-	for _, member := range m.mesh.Members() {
-		if member.Unwatched {
-			m.probePartner(member)
-		}
-	}
-}
-
 // openChannel opens a proxy channel in the engine and returns its number, or 0 on failure.
 func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 	if !zoneless(c.Addr, c.Local) {
@@ -99,7 +70,7 @@ func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 // offerChannel opens the proxy channel through which the target of a forwarded initiation may respond. It returns the channel's
 // number, or 0 if there is none.
 func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target gateway.ID) uint32 {
-	if !m.CanProxy(target) {
+	if !m.canProxy(target) {
 		return 0
 	}
 	return m.openChannel(vpn.Channel{Device: k, Addr: from.Addr, Local: from.Local, Partner: target, AtProxy: true}, 0)
@@ -193,7 +164,7 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 	tick := time.Tick(channelReview)
 	var known []successor
 	for loop.Wait(ctx, nil, tick) {
-		serving := slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !m.CanProxy(s.Node) })
+		serving := slices.DeleteFunc(m.successorCandidates(), func(s successor) bool { return !m.canProxy(s.Node) })
 		fresh := map[gateway.ID]bool{}
 		for _, s := range serving {
 			if fresh[s.Node] = !slices.Contains(known, s); fresh[s.Node] {
@@ -326,7 +297,7 @@ func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 	_, virtual := m.cfg.Virtual.Lookup(row.Local)
 	allowed := m.maySendDirectly(m.self, row)
 	wanted := transferred || virtual || entry != row.Owner || m.NonRoaming(row) || !allowed
-	if wanted && (m.CanProxy(entry) || !m.lives(entry)) { // a dead entry gateway may come back
+	if wanted && (m.canProxy(entry) || !m.lives(entry)) { // a dead entry gateway may come back
 		r := vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		if allowed {
 			r = m.withDirect(row.Device, r, direct)
@@ -359,7 +330,7 @@ func (m *Manager) routeThrough(entry gateway.ID, k cluster.Key, d datagram) vpn.
 	if own.Proxy.IsZero() && !balanced && m.maySendDirectly(m.self, rowBy(k, r)) {
 		r = m.withDirect(k, r, own.Endpoint)
 	}
-	usable := balanced || (!late && !m.awaitsHolderLoop(own, entry, d) && m.CanProxy(entry)) // a balancer has closed the old route
+	usable := balanced || (!late && !m.awaitsHolderLoop(own, entry, d) && m.canProxy(entry)) // a balancer has closed the old route
 	if (is != active && is != initiating) || !usable || !m.openRoute(k, r) {
 		return vpn.Route{}
 	}
@@ -395,7 +366,7 @@ func (m *Manager) placeReachably(
 		returns := target == m.lastGateway(last.Device, now) && now.Sub(last.Handshake) < proxiedConnectionLife
 		wanted := returns || (preferred != nil && preferred(target) && !preferred(m.self))
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
-		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
+		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.loads.all(now), worth)
 	case !m.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
 		here = !direct || (last.RoamingAt(from) != placement.Follows && !m.hasBackupPeer(last.Device, target))
 	}
@@ -489,20 +460,20 @@ func (m *Manager) confirmMiss(k cluster.Key) {
 // hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts devices.
 func (m *Manager) hasOtherPath(row placement.Session) bool {
 	return !m.NonRoaming(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n gateway.ID) bool {
-		return n != row.Owner && n != row.Proxy && m.peers.accepts(n) && m.maySendDirectly(n, row)
+		return n != row.Owner && n != row.Proxy && m.peers.Of(n).Takes() && m.maySendDirectly(n, row)
 	})
 }
 
 // mustLeaveProxy reports whether a device should be transferred because its proxy drains or is dead.
 func (m *Manager) mustLeaveProxy(row placement.Session) bool {
-	return !row.Proxy.IsZero() && !row.Claimed && m.entryOf(row) == row.Proxy && !m.peers.accepts(row.Proxy) && m.hasOtherPath(row)
+	return !row.Proxy.IsZero() && !row.Claimed && m.entryOf(row) == row.Proxy && !m.peers.Of(row.Proxy).Takes() && m.hasOtherPath(row)
 }
 
 // mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry gateway
 // cannot act as a proxy, or cannot proxy full-size packets.
 func (m *Manager) mustJoinEntry(row placement.Session) bool {
 	entry := m.entryOf(row)
-	return entry != m.self && m.peers.accepts(entry) && !m.proxiesWell(entry)
+	return entry != m.self && m.peers.Of(entry).Takes() && !m.proxiesWell(entry)
 }
 
 // leaveProxies transfers the devices that must leave their proxy.
@@ -517,7 +488,7 @@ func (m *Manager) leaveProxies(ctx context.Context) {
 func (m *Manager) keepNonRoaming(k cluster.Key, successor gateway.ID) bool {
 	row, _ := m.table.Own(k)
 	follows := (!m.NonRoaming(row) || m.reaches(row)(successor)) && m.maySendDirectly(successor, row)
-	if follows || m.entryOf(row) != m.self || m.CanProxy(successor) || m.Has(Stopping) {
+	if follows || m.entryOf(row) != m.self || m.canProxy(successor) || m.Has(Stopping) {
 		return false
 	}
 	m.mu.Lock()
@@ -531,7 +502,7 @@ func (m *Manager) keepNonRoaming(k cluster.Key, successor gateway.ID) bool {
 func (m *Manager) becomesProxy(k cluster.Key, successor gateway.ID) bool {
 	row, _ := m.table.Owner(k)
 	untried := func(n gateway.ID) bool {
-		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.maySendDirectly(n, row)
+		return n != successor && m.peers.Of(n).Takes() && !slices.Contains(m.missed[k], n) && m.maySendDirectly(n, row)
 	}
 	triesOthers := m.Has(evacuating) || m.isStandby()
 	return row.Proxy == m.self && (!triesOthers || m.NonRoaming(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))

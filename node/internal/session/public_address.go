@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -27,13 +28,11 @@ const (
 	publicTimeout = 2 * time.Second // timeout of a name lookup
 )
 
-// addressKind describes a gateway's public address. The zero value is a global address of its host, or an unknown address.
-type addressKind uint8
-
+// The properties of a public address.
 const (
-	privateAddress    addressKind = 1 << iota // the address works only within one network
-	translatedAddress                         // belongs to a NAT or balancer; new outgoing flows may use another source
-	oneToOneNAT                               // with translatedAddress: new flows to the internet use the public address
+	privateAddress    peers.AddressKind = 1 << iota // the address works only within one network
+	translatedAddress                               // belongs to a NAT or balancer; new outgoing flows may use another source
+	oneToOneNAT                                     // with translatedAddress: new flows to the internet use the public address
 )
 
 // carrierNAT is the shared address space of RFC 6598.
@@ -58,7 +57,7 @@ type position struct {
 }
 
 // allowsDirect reports whether a gateway with this kind of address may send to a device directly.
-func (k addressKind) allowsDirect(p position) bool {
+func allowsDirect(k peers.AddressKind, p position) bool {
 	if private := k&privateAddress != 0; private != p.privateEndpoint {
 		return p.privateEndpoint
 	}
@@ -67,7 +66,7 @@ func (k addressKind) allowsDirect(p position) bool {
 
 // publicAddress is what a gateway has found out about its own public address.
 type publicAddress struct {
-	kind   addressKind
+	kind   peers.AddressKind
 	source netip.Addr // the source address to send from; if invalid, the kernel chooses
 	port   uint16     // 0: not known
 }
@@ -175,10 +174,9 @@ func (m *Manager) lookUp(ctx context.Context, name string) (addrs []netip.Addr) 
 }
 
 // addressKindOf returns the kind of a living gateway's public address.
-func (m *Manager) addressKindOf(n gateway.ID) addressKind {
+func (m *Manager) addressKindOf(n gateway.ID) peers.AddressKind {
 	if n != m.self {
-		r, _ := m.peers.report(n)
-		return r.Address
+		return m.peers.Of(n).Report.Address
 	}
 	p := m.public.current.Load()
 	if p == nil {
@@ -209,7 +207,7 @@ func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
 func (m *Manager) allowsDirect(n gateway.ID, row placement.Session, hasMapping bool) bool {
 	kind, source := m.addressKindOf(n), row.Endpoint.Addr()
 	return kind == 0 || !source.Is4() || m.losesEntry(row) ||
-		kind.allowsDirect(position{m.hasPrivateEndpoint(row), isPrivate(source), hasMapping})
+		allowsDirect(kind, position{m.hasPrivateEndpoint(row), isPrivate(source), hasMapping})
 }
 
 // maySendDirectly is allowsDirect with the current NAT mappings.
@@ -229,7 +227,7 @@ func (m *Manager) mayAnswerDirectly(n gateway.ID, last placement.Session, from n
 // address.
 func (m *Manager) losesEntry(row placement.Session) bool {
 	entry := m.entryOf(row)
-	if r, _ := m.peers.report(entry); m.lives(entry) && !r.Stopping {
+	if m.lives(entry) && !m.peers.Of(entry).Report.Stopping {
 		return false
 	}
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/node/internal/peers"
 )
 
 func addresses(text string) (all []netip.Addr) {
@@ -22,7 +23,7 @@ func TestClassify(t *testing.T) {
 	for _, c := range []struct {
 		name, addrs, nat string
 		globalHost       bool
-		want             addressKind
+		want             peers.AddressKind
 		source           string
 	}{
 		{addrs: "192.0.2.1", source: "192.0.2.1"},
@@ -62,7 +63,7 @@ func TestClassify(t *testing.T) {
 
 func TestAllowsDirect(t *testing.T) {
 	positions := [...]position{{}, {privateSource: true}, {privateSource: true, hasMapping: true}, {privateEndpoint: true, privateSource: true}}
-	for kind, want := range map[addressKind][len(positions)]bool{
+	for kind, want := range map[peers.AddressKind][len(positions)]bool{
 		0:                                  {true, true, true, true},
 		privateAddress:                     {false, false, false, true},
 		privateAddress | translatedAddress: {false, false, false, false},
@@ -70,7 +71,7 @@ func TestAllowsDirect(t *testing.T) {
 		translatedAddress | oneToOneNAT:    {true, false, true, true},
 	} {
 		for i, p := range positions {
-			if kind.allowsDirect(p) != want[i] {
+			if allowsDirect(kind, p) != want[i] {
 				t.Errorf("kind %03b, %+v: want %t", kind, p, want[i])
 			}
 		}

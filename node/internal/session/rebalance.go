@@ -47,7 +47,7 @@ type rebalanceRound struct {
 // rebalance runs a round of rebalancing if one is due, and returns the latest round.
 func (m *Manager) rebalance(ctx context.Context, last rebalanceRound) rebalanceRound {
 	linked := m.linkedSuccessors()
-	recent := slices.ContainsFunc(linked, func(s successor) bool { return time.Since(m.peers.takesSince(s.Node)) < rebalanceExactly })
+	recent := slices.ContainsFunc(linked, func(s successor) bool { return time.Since(m.peers.Of(s.Node).TakesSince) < rebalanceExactly })
 	exact := last.moved || recent
 	if !exact && time.Since(last.at) < rebalanceReview {
 		return last
@@ -74,7 +74,7 @@ func (m *Manager) rebalance(ctx context.Context, last rebalanceRound) rebalanceR
 func (m *Manager) rebalanceTargets(linked []successor) (targets []rebalanceTarget, awaited []gateway.ID) {
 	now := m.store.Now()
 	for _, s := range linked {
-		to := rebalanceTarget{successor: s, since: m.peers.takesSince(s.Node), settled: now.Add(-stableAfter), proxied: m.proxiesWell(s.Node)}
+		to := rebalanceTarget{successor: s, since: m.peers.Of(s.Node).TakesSince, settled: now.Add(-stableAfter), proxied: m.proxiesWell(s.Node)}
 		if s.Standby || to.since.IsZero() || !m.engine.TrunkStats(s.Node).Direct {
 			continue
 		}

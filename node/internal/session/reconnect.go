@@ -15,7 +15,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -228,19 +228,19 @@ func (m *Manager) askAbsent(ctx context.Context) (serving, majority bool) {
 		if err != nil {
 			m.log.Error("read admissions", "err", err)
 		}
-		all, members := len(absent), m.mesh.Members()
+		all, view := len(absent), m.peers.View()
 		absent = slices.DeleteFunc(absent, func(a cluster.Admission) bool {
 			id := gateway.IDOf(a.Key)
-			return id == m.self || slices.ContainsFunc(members, func(o mesh.Member) bool { return o.ID == id && o.Synced })
+			return id == m.self || view.Of(id).Presence == peers.Up
 		})
 		serving = slices.ContainsFunc(absent, func(a cluster.Admission) bool {
-			return m.engine.LivenessOf(gateway.IDOf(a.Key), replyLife) != vpn.NoReply
+			return view.Of(gateway.IDOf(a.Key)).Port.Says(time.Now()) != vpn.NoReply
 		})
 		if len(absent) == 0 || !time.Now().Before(end) || ctx.Err() != nil {
 			return serving, 2*len(absent) < all
 		}
 		for _, a := range absent {
-			m.engine.AskLiveness(gateway.IDOf(a.Key))
+			m.toAsk.Add(gateway.IDOf(a.Key))
 		}
 		_ = loop.Sleep(ctx, askInterval)
 	}

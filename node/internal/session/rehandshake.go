@@ -332,7 +332,7 @@ func (m *Manager) newPeerTest(planned []plannedTakeover, p partition, now time.T
 func (m *Manager) advancePeerTest(t *peerTest, now time.Time) peerTestResult {
 	for _, c := range t.initiated {
 		row, owned := m.table.Owner(c.session.Device)
-		if !owned || row.Owner == m.self || !m.peers.isAlive(row.Owner) || !m.isLinked(row.Owner) {
+		if !owned || row.Owner == m.self || !m.peers.Of(row.Owner).Linked() {
 			c.atPeer = time.Time{}
 		} else if c.atPeer.IsZero() {
 			c.atPeer = now

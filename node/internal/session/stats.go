@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
 )
@@ -165,7 +166,7 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	}
 	if stats.reused {
 		connected, s.Endpoint = owned && m.isConnected(owner, m.store.Now()), owner.Endpoint
-	} else if !connected && owned && !stats.answered[owner.Owner] && m.peers.isAlive(owner.Owner) {
+	} else if !connected && owned && !stats.answered[owner.Owner] && m.peers.Of(owner.Owner).Alive() {
 		connected, s.Endpoint = true, owner.Endpoint
 	}
 	d.CutOff = connected && owned && !m.routeLives(owner)
@@ -184,7 +185,7 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
-	members := m.mesh.Members()
+	members := m.peers.View().Linked()
 	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool { _, owned := m.table.Owner(k); return owned }) {
 		members = nil // none of them is connected
 	}
@@ -192,19 +193,13 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	errs := make([]error, len(members))
 	var g errgroup.Group
 	for i, member := range members {
-		if errs[i] = mesh.ErrNotLinked; member.Linked {
-			g.Go(func() error {
+		g.Go(func() error {
+			answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
+			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil { // the link may just have been replaced
 				answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
-				if errors.Is(errs[i], mesh.ErrNotLinked) { // the link may be in the middle of being replaced
-					select {
-					case <-ctx.Done():
-					case <-time.After(relinkWait):
-						answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
-					}
-				}
-				return nil
-			})
-		}
+			}
+			return nil
+		})
 	}
 	_ = g.Wait() // no error is returned
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[gateway.ID]bool{m.self: true}}

@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -301,7 +302,7 @@ type steeredInitiation struct {
 
 func (i *steeredInitiation) Valid() bool {
 	return len(i.Initiation) == vpn.OpenedInitiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
-		i.Load >= 0 && i.Load <= maxLoad
+		i.Load >= 0 && i.Load <= peers.MaxLoad
 }
 
 // Steer is the engine's [vpn.SteerFunc]. It returns true if this gateway should respond to the initiation; otherwise it forwards
@@ -316,7 +317,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	to, _ := m.forwarder.successor(device)
 	last := m.latestAt(device, from, m.self, route.Local)
 	accepts := func(n gateway.ID) bool {
-		return m.peers.accepts(n) && (m.CanProxy(n) ||
+		return m.peers.Of(n).Takes() && (m.canProxy(n) ||
 			(!m.NonRoaming(last) && (m.mayAnswerDirectly(n, last, from) || !placement.ActiveHasRoom(m.ownLoad(), nil))))
 	}
 	request := handshakeRequest{
@@ -342,7 +343,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 		return true
 	}
 	m.count.add(&m.count.PassedOn)
-	m.peers.countSteered(d.gateway, now)
+	m.loads.countSteered(d.gateway, now)
 	if m.cfg.EventsWanted() {
 		m.cfg.Publish(api.Event{Kind: api.EventSteered, GatewayID: d.gateway.String(), DeviceID: cluster.KeyString(device)})
 	}
@@ -358,7 +359,7 @@ func (m *Manager) sendInitiation(to gateway.ID, i steeredInitiation) error {
 // onInitiation responds to an initiation that another gateway has forwarded, or returns it to that gateway.
 func (m *Manager) onInitiation(from gateway.ID, i steeredInitiation) error {
 	defer clear(i.Initiation)
-	m.peers.noteLoad(from, i.Load, m.now())
+	m.loads.noteLoad(from, i.Load, m.now())
 	if i.Backlog {
 		m.engine.DeferBackupPeers()
 	}
@@ -404,7 +405,7 @@ func (m *Manager) ownLoad() placement.Load {
 }
 
 // Loads returns the loads of all live gateways, with this gateway's last.
-func (m *Manager) Loads() []placement.Load { return append(m.peers.peerLoads(m.now()), m.ownLoad()) }
+func (m *Manager) Loads() []placement.Load { return append(m.loads.all(m.now()), m.ownLoad()) }
 
 func (m *Manager) isStandby() bool {
 	_, standby := m.cfg.Offer()
@@ -413,8 +414,8 @@ func (m *Manager) isStandby() bool {
 
 // shouldMoveToActive reports whether the owner of a device is a standby gateway although an active one has room.
 func (m *Manager) shouldMoveToActive(owner gateway.ID, now time.Time) bool {
-	if (owner == m.self && !m.isStandby()) || (owner != m.self && !m.peers.isStandby(owner)) {
+	if (owner == m.self && !m.isStandby()) || (owner != m.self && !m.peers.Of(owner).Report.Standby) {
 		return false
 	}
-	return placement.ActiveHasRoom(m.ownLoad(), m.peers.peerLoads(now))
+	return placement.ActiveHasRoom(m.ownLoad(), m.loads.all(now))
 }
