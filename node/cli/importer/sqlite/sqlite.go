@@ -13,26 +13,20 @@ import (
 	"time"
 
 	"github.com/ncruces/go-sqlite3"
-	_ "github.com/ncruces/go-sqlite3/embed" // SQLite as WebAssembly; docs/design/decisions.md explains the version
 	"github.com/ncruces/go-sqlite3/util/vfsutil"
 	"github.com/ncruces/go-sqlite3/vfs"
-	"github.com/tetratelabs/wazero"
 )
 
-// Limits for reading one table.
-const (
-	maxRows  = 1 << 17
-	maxValue = 1 << 20  // bytes
-	maxBytes = 64 << 20 // applies to SQLite's memory and, separately, to the returned rows
-	maxTime  = time.Minute
-)
-
-// wazero compiles SQLite when the first database is opened, which takes about 2 s. It uses its interpreter instead on 32-bit
-// systems, and where memory may not be executable, as in our systemd unit.
-func init() {
-	const wasmPage = 64 << 10
-	sqlite3.RuntimeConfig = wazero.NewRuntimeConfig().WithMemoryLimitPages(maxBytes / wasmPage)
+// limits bounds the reading of one table.
+type limits struct {
+	rows   int
+	value  int   // bytes in one value
+	result int   // bytes in the returned rows
+	memory int64 // bytes that SQLite may allocate
+	time   time.Duration
 }
+
+var defaultLimits = limits{rows: 1 << 17, value: 1 << 20, result: 64 << 20, memory: 64 << 20, time: time.Minute}
 
 // DB is a read-only database, as of its last commit.
 type DB struct {
@@ -41,6 +35,7 @@ type DB struct {
 	LacksLog bool
 
 	files  files
+	limits limits
 	schema []Row
 }
 
@@ -74,9 +69,9 @@ func Open(file, log []byte) (*DB, error) {
 	if pageSize := int(file[16])<<8 | int(file[17])<<16; pageSize == 0 || len(file)%pageSize != 0 {
 		return nil, errDamaged // the file is truncated; SQLite would silently fill the last page with zeros
 	}
-	db := &DB{files: files{"db": file, "db-wal": log}}
+	db := &DB{files: files{"db": file, "db-wal": log}, limits: defaultLimits}
 	return db, db.connect(func(c *sqlite3.Conn) (err error) {
-		if db.schema, err = query(c, "SELECT lower(name) AS name, rootpage FROM sqlite_schema WHERE type IN ('table', 'view')"); err != nil {
+		if db.schema, err = db.query(c, "SELECT lower(name) AS name, rootpage FROM sqlite_schema WHERE type IN ('table', 'view')"); err != nil {
 			return err
 		}
 		committed, _, err := c.WALCheckpoint("main", sqlite3.CHECKPOINT_PASSIVE) // -1 unless in WAL mode
@@ -100,7 +95,7 @@ func (db *DB) Rows(table string, required ...string) (rows []Row, err error) {
 		return nil, fmt.Errorf("%s is not a plain table", table)
 	}
 	err = db.connect(func(c *sqlite3.Conn) error {
-		rows, err = query(c, "SELECT rowid AS rowid, * FROM "+sqlite3.QuoteIdentifier(table)+" ORDER BY 1", required...)
+		rows, err = db.query(c, "SELECT rowid AS rowid, * FROM "+sqlite3.QuoteIdentifier(table)+" ORDER BY 1", required...)
 		return err
 	})
 	if err != nil {
@@ -112,7 +107,7 @@ func (db *DB) Rows(table string, required ...string) (rows []Row, err error) {
 // connect calls f with a connection that is set up as https://sqlite.org/security.html advises.
 func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	defer func() {
-		if p := recover(); p != nil { // the library panics when it runs out of memory
+		if p := recover(); p != nil { // the library reports some errors by panicking
 			err = fmt.Errorf("reading the database: %v", p)
 		} else if errors.Is(err, sqlite3.CORRUPT) {
 			err = errDamaged
@@ -123,7 +118,7 @@ func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	name := rand.Text()
 	vfs.Register(name, db.files)
 	defer vfs.Unregister(name)
-	ctx, cancel := context.WithTimeout(context.Background(), maxTime)
+	ctx, cancel := context.WithTimeout(sqlite3.WithMaxMemory(context.Background(), db.limits.memory), db.limits.time)
 	defer cancel()
 	c, err := sqlite3.OpenContext(ctx, "file:db?vfs="+name)
 	if err != nil {
@@ -131,7 +126,7 @@ func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	}
 	defer c.Close()
 	c.SetInterrupt(ctx)
-	c.Limit(sqlite3.LIMIT_LENGTH, maxValue)
+	c.Limit(sqlite3.LIMIT_LENGTH, db.limits.value)
 	// The exclusive locking mode lets SQLite read the write-ahead log without shared memory.
 	if err := c.Exec("PRAGMA locking_mode=EXCLUSIVE; PRAGMA trusted_schema=OFF; PRAGMA cell_size_check=ON"); err != nil {
 		return err
@@ -139,7 +134,7 @@ func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	return f(c)
 }
 
-func query(c *sqlite3.Conn, sql string, required ...string) (rows []Row, err error) {
+func (db *DB) query(c *sqlite3.Conn, sql string, required ...string) (rows []Row, err error) {
 	stmt, _, err := c.Prepare(sql)
 	if err != nil {
 		return nil, err
@@ -161,8 +156,9 @@ func query(c *sqlite3.Conn, sql string, required ...string) (rows []Row, err err
 			values[i] = stmt.ColumnText(i)
 			size += stringHeader + len(values[i])
 		}
-		if rows = append(rows, Row{columns, values}); len(rows) > maxRows || size > maxBytes {
-			return nil, fmt.Errorf("more than %d rows or %d MiB", maxRows, maxBytes>>20)
+		rows = append(rows, Row{columns, values})
+		if len(rows) > db.limits.rows || size > db.limits.result {
+			return nil, fmt.Errorf("more than %d rows or %d MiB", db.limits.rows, db.limits.result>>20)
 		}
 	}
 	return rows, stmt.Err()

@@ -75,22 +75,41 @@ func TestLogEndsAtLastWholeCommit(t *testing.T) {
 }
 
 func TestRefused(t *testing.T) {
-	wide := ""
-	for i := range 70 {
-		wide += fmt.Sprintf("ALTER TABLE t ADD c%d AS (zeroblob(a * 1e6));", i)
-	}
 	for script, want := range map[string]string{
-		"CREATE VIEW t (a) AS WITH RECURSIVE n(a) AS (SELECT 1 UNION ALL SELECT a FROM n) SELECT a FROM n;": "not a plain table",
-
-		"CREATE TABLE t AS SELECT 1 b; ALTER TABLE t ADD a AS (zeroblob(b << 29));":                              "too big",
-		"CREATE TABLE t AS SELECT 1 b FROM generate_series(1, 200); ALTER TABLE t ADD a AS (zeroblob(b << 19));": "more than",
-		"CREATE TABLE t AS SELECT 1 a;" + wide:                                                                   "out of memory",
-		"CREATE TABLE t (b);":                                                                                    "no column a",
-		"CREATE TABLE u (a);":                                                                                    "no table t",
-		fmt.Sprintf("CREATE TABLE t AS SELECT 1 a FROM generate_series(0, %d);", maxRows):                        "more than",
+		"CREATE VIEW t AS SELECT 1 a;": "not a plain table",
+		"CREATE TABLE t (b);":          "no column a",
+		"CREATE TABLE u (a);":          "no table t",
 	} {
-		if file, _ := written(t, script); !strings.Contains(listed(file, nil, "a"), want) {
-			t.Errorf("%s: got %.80q, want %q", script, listed(file, nil, "a"), want)
+		file, _ := written(t, script)
+		if got := listed(file, nil, "a"); !strings.Contains(got, want) {
+			t.Errorf("%s: got %q, want %q", script, got, want)
+		}
+	}
+}
+
+// TestLimits reads an ordinary table of 2 MB with the default limits, and then with one limit lowered.
+func TestLimits(t *testing.T) {
+	file, _ := written(t, "CREATE TABLE t AS SELECT hex(zeroblob(1000)) a FROM generate_series(1, 1000);")
+	for _, c := range []struct {
+		limit string
+		lower func(*limits)
+		want  string
+	}{
+		{"none", func(*limits) {}, "1000 rows, <nil>"},
+		{"rows", func(l *limits) { l.rows = 999 }, "more than 999 rows"},
+		{"value", func(l *limits) { l.value = 1999 }, "too big"},
+		{"result", func(l *limits) { l.result = 1 << 20 }, "or 1 MiB"},
+		{"memory", func(l *limits) { l.memory = 1 << 20 }, "out of memory"},
+		{"time", func(l *limits) { l.time = 0 }, "deadline exceeded"},
+	} {
+		db, err := Open(file, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.lower(&db.limits)
+		rows, err := db.Rows("t", "a")
+		if got := fmt.Sprintf("%d rows, %v", len(rows), err); !strings.Contains(got, c.want) {
+			t.Errorf("limit %s: got %q, want %q", c.limit, got, c.want)
 		}
 	}
 }
@@ -99,9 +118,9 @@ const smallTree = "PRAGMA page_size=512; CREATE TABLE t AS SELECT hex(zeroblob(v
 
 func TestDamaged(t *testing.T) {
 	file, _ := written(t, smallTree)
-	loop := bytes.Clone(file)
-	loop[512+11] = 2 // the root as its own child
-	files := [][]byte{loop}
+	erased := bytes.Clone(file)
+	clear(erased[512:1024]) // the second page
+	files := [][]byte{erased}
 	for size := 256; size < len(file); size += 256 {
 		files = append(files, file[:size])
 	}

@@ -5,7 +5,7 @@ go 1.26.0
 
 require (
 	github.com/xtls/xray-core v1.260327.0
-	google.golang.org/protobuf v1.36.11
+	google.golang.org/protobuf v1.36.12
 )
 
 require (
