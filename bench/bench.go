@@ -301,7 +301,7 @@ func (r *run) check(ctx context.Context) (err error) {
 		// A Writes run reads the sync status. Check now that this is allowed, because some roles may change devices but not read the
 		// sync status.
 		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
-			_, err := api.Call(ctx, s, api.SyncStatus, "", nil)
+			_, err := api.SyncStatus.Call(ctx, s, "", nil)
 			return err
 		})
 	}

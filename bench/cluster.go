@@ -50,10 +50,10 @@ func Reach(ctx context.Context, dial func(address string) (*api.Client, error), 
 	}
 	defer first.Close()
 	c := &Cluster{dial: dial}
-	if c.status, err = api.Call(ctx, first, api.ShowStatus, "", nil); err != nil {
+	if c.status, err = api.ShowStatus.Call(ctx, first, "", nil); err != nil {
 		return nil, err
 	}
-	gateways, err := api.Call(ctx, first, api.ListGateways, "", nil)
+	gateways, err := api.ListGateways.Call(ctx, first, "", nil)
 	c.servers = []server{{c.status.Gateway, ""}}
 	for _, g := range gateways {
 		if others && g.State == api.Alive && g.Admin != "" && g.ID != c.status.ID {
@@ -140,7 +140,7 @@ func denied(err error) bool {
 // the queried gateway is frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *api.Client) (err error) {
-		all, err = api.Call(ctx, s, api.ListGateways, "", nil)
+		all, err = api.ListGateways.Call(ctx, s, "", nil)
 		return err
 	}
 	if err = c.ask(ctx, time.Second, list); err != nil {
@@ -152,7 +152,7 @@ func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 // devices returns the devices whose name or other text fields contain the run's name.
 func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err error) {
 	err = c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
-		all, err = api.Call(ctx, s, api.ListDevices, "", api.DeviceQuery{Page: api.Page{Search: run}})
+		all, err = api.ListDevices.Call(ctx, s, "", api.DeviceQuery{Page: api.Page{Search: run}})
 		return err
 	})
 	return all, err
@@ -162,7 +162,7 @@ func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err
 func (c *caller) awaitCopies(ctx context.Context) error {
 	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 		for began := time.Now(); ; {
-			sync, err := api.Call(ctx, s, api.SyncStatus, "", nil)
+			sync, err := api.SyncStatus.Call(ctx, s, "", nil)
 			if err != nil || !slices.ContainsFunc(sync.Peers, func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }) {
 				return err
 			}
@@ -302,8 +302,8 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	for _, p := range slices.Backward(c.own.all) {
 		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
 		err := c.own.await(ctx, p, func(s *api.Client) bool {
-			all, _ := api.Call(ctx, s, api.ListGateways, "", nil)
-			c.status, _ = api.Call(ctx, s, api.ShowStatus, "", nil)
+			all, _ := api.ListGateways.Call(ctx, s, "", nil)
+			c.status, _ = api.ShowStatus.Call(ctx, s, "", nil)
 			unready := func(g api.Gateway) bool {
 				return !takesDevices(g) || (g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect)
 			}
@@ -344,7 +344,7 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 			continue
 		}
 		var key api.ClusterKey
-		if err := ps.await(ctx, p, func(s *api.Client) bool { key, _ = api.Call(ctx, s, api.ShowClusterKey, "", nil); return key.Key != "" }); err != nil {
+		if err := ps.await(ctx, p, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
 			return err
 		}
 		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)

@@ -108,10 +108,10 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 func (d *demoRun) introduce(ctx context.Context) error {
 	var overview api.Overview
 	err := d.api.askAt(ctx, 0, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
-		if overview, err = api.Call(ctx, s, api.ShowOverview, "", nil); err != nil {
+		if overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
 			return err
 		}
-		return api.Do(ctx, s, api.AddUser, "", api.NewUser{Name: demoKind, Password: rand.Text()}) // nobody learns the password
+		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Password: rand.Text()}) // nobody learns the password
 	})
 	if err != nil {
 		return fmt.Errorf("prepare the web page: %w", err)
@@ -130,8 +130,8 @@ func (d *demoRun) printLink(ctx context.Context) error {
 	var link api.Link
 	var status api.Status
 	err := d.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
-		if link, err = api.Call(ctx, s, api.CreateLoginLink, demoKind, nil); err == nil {
-			status, err = api.Call(ctx, s, api.ShowStatus, "", nil)
+		if link, err = api.CreateLoginLink.Call(ctx, s, demoKind, nil); err == nil {
+			status, err = api.ShowStatus.Call(ctx, s, "", nil)
 		}
 		return err
 	})
@@ -245,7 +245,7 @@ func (d *demoRun) startGateway(ctx context.Context) error {
 		return err
 	}
 	err := own.await(ctx, p, func(s *api.Client) bool {
-		status, _ := api.Call(ctx, s, api.ShowStatus, "", nil)
+		status, _ := api.ShowStatus.Call(ctx, s, "", nil)
 		gateways, _ := d.api.gateways(ctx)
 		return status.Ready && slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Name == p.name && takesDevices(g) })
 	})

@@ -143,7 +143,7 @@ func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained,
 	err = r.api.ask(ctx, forDrain, func(ctx context.Context, s *api.Client) (err error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), forDrain)
 		defer cancel()
-		drained, err = api.Call(ctx, s, api.DrainGateway, "", api.Drain{Gateway: g.ID})
+		drained, err = api.DrainGateway.Call(ctx, s, "", api.Drain{Gateway: g.ID})
 		return err
 	})
 	if !stop() {
@@ -154,7 +154,7 @@ func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained,
 
 func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
 	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
-		_, err := api.Call(ctx, s, api.DrainGateway, "", api.Drain{Gateway: g.ID, Undo: true})
+		_, err := api.DrainGateway.Call(ctx, s, "", api.Drain{Gateway: g.ID, Undo: true})
 		return err
 	})
 }

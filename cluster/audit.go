@@ -344,7 +344,7 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	}
 	err = s.View(func(txn snapshot) error {
 		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
-		it := crdt.NewIterator(txn, badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that the cutoff q.Since soon excludes old records
+		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that the cutoff q.Since soon excludes old records
 		defer it.Close()
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {

@@ -48,7 +48,7 @@ func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 // eachAuditRecord calls fn with the records, by replica and seq.
 func eachAuditRecord(txn snapshot, fn func(AuditRecord, error) error) error {
 	prefix := append([]byte{crdt.AtEntity, byte(len(kindAudit))}, kindAudit...)
-	it := crdt.NewIterator(txn, crdt.Prefixed(prefix))
+	it := txn.NewIterator(crdt.Prefixed(prefix))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		at, _, ok := crdt.CutRef(it.Item().Key()[1:])

@@ -14,8 +14,9 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gaissmai/bart"
+
 	"gatemesh/cluster/crdt"
-	"gatemesh/internal/prefixmap"
 )
 
 // A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
@@ -165,15 +166,15 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 type branchTable struct {
 	all      []Branch // by name, then key
 	byKey    map[Key]Branch
-	holders  prefixmap.Map[Key] // maps routed networks to their branch
-	prefixes []netip.Prefix     // Prefixes of all branches, oldest claim first
-	reserved []netip.Prefix     // Reserved prefixes of all branches
+	holders  bart.Table[Key] // maps routed networks to their branch
+	prefixes []netip.Prefix  // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix  // Reserved prefixes of all branches
 }
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
-	t := &branchTable{byKey: make(map[Key]Branch, len(claims)), holders: prefixmap.New[Key]()}
+	t := &branchTable{byKey: make(map[Key]Branch, len(claims))}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
@@ -380,7 +381,7 @@ func (s *Store) BranchID(a netip.Addr) string {
 // loadBranches builds the branch table from the claims that loadDevices recorded.
 func (s *Store) loadBranches() (err error) {
 	s.branches.writing = make(chan struct{}, 1)
-	s.branches.table.Store(settleBranches(nil, nil))
+	s.branches.table.Store(&branchTable{})
 	if len(s.branches.claims) > 0 {
 		_, err = s.settleBranches()
 	}

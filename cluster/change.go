@@ -256,7 +256,7 @@ type rememberedKey struct {
 
 func (o *idempotencyLog) load(txn snapshot) error {
 	o.at = map[IdempotencyKey]uint64{}
-	it := crdt.NewIterator(txn, crdt.Prefixed([]byte{atIdempotency}))
+	it := txn.NewIterator(crdt.Prefixed([]byte{atIdempotency}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		b, err := it.Item().ValueCopy(nil)

@@ -217,7 +217,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 	t.Helper()
 	all := map[string][]byte{}
 	check(t, s.View(func(txn snapshot) error {
-		it := crdt.NewIterator(txn, badger.DefaultIteratorOptions)
+		it := txn.NewIterator(badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			k := it.Item().KeyCopy(nil)

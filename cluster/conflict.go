@@ -156,7 +156,7 @@ func derivedID(reason Reason, what string) string {
 
 // sameNames finds names that several devices have.
 func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
-	it := crdt.NewIterator(txn, crdt.KeysOnly(nameKey(prefix)))
+	it := txn.NewIterator(crdt.KeysOnly(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if it.Item().ValueSize() <= int64(len(Key{})) {

@@ -15,7 +15,7 @@ import (
 // journal collects all cells that a replica writes.
 func journal(s *Store, written map[crdt.ReplicaID]map[uint64][]crdt.PlacedCell) error {
 	return s.View(func(txn snapshot) error {
-		it := crdt.NewIterator(txn, crdt.KeysOnly([]byte{crdt.AtDot}))
+		it := txn.NewIterator(crdt.KeysOnly([]byte{crdt.AtDot}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			a, seq, r, field, _ := crdt.CutDot(it.Item().Key())

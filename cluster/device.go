@@ -224,7 +224,7 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 	kind := append([]byte{crdt.AtEntity}, crdt.RefOf(kindDevice, nil)...)
 	kind[len(kind)-1] = byte(len(Key{}))
 	err = s.View(func(txn snapshot) error {
-		it := crdt.NewIterator(txn, crdt.Prefixed(append(kind, head...)))
+		it := txn.NewIterator(crdt.Prefixed(append(kind, head...)))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
 			id := bytes.TrimPrefix(it.Item().Key(), kind)

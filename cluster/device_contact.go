@@ -140,7 +140,7 @@ func decodeLastRoute(b []byte) (r LastRoute) {
 func (s *Store) LastRoutes() (map[Key]LastRoute, error) {
 	routes := map[Key]LastRoute{}
 	err := s.View(func(txn snapshot) (err error) {
-		it := crdt.NewIterator(txn, crdt.Prefixed([]byte{atLastRoute}))
+		it := txn.NewIterator(crdt.Prefixed([]byte{atLastRoute}))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && err == nil; it.Next() {
 			var k Key

@@ -66,7 +66,7 @@ func (s *Store) loadDevices(txn snapshot) error {
 	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
 
-	it := crdt.NewIterator(txn, crdt.Prefixed([]byte{atTimestamp}))
+	it := txn.NewIterator(crdt.Prefixed([]byte{atTimestamp}))
 	defer it.Close()
 	for it.Rewind(); it.Valid() && err == nil; it.Next() {
 		err = it.Item().Value(func(b []byte) error { x.noteTimestamp(string(it.Item().Key()), b); return nil })

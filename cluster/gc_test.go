@@ -350,7 +350,7 @@ func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Stor
 	t.Helper()
 	group := crdt.Overlay{}
 	check(t, s.View(func(txn snapshot) error {
-		it := crdt.NewIterator(txn, badger.DefaultIteratorOptions)
+		it := txn.NewIterator(badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			v, err := it.Item().ValueCopy(nil)

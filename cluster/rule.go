@@ -12,8 +12,9 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/gaissmai/bart"
+
 	"gatemesh/cluster/crdt"
-	"gatemesh/internal/prefixmap"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -369,7 +370,7 @@ type ruleIndex struct {
 }
 
 // namedPrefixes is the immutable set of prefixes that rules name.
-type namedPrefixes struct{ prefixes prefixmap.Map[netip.Prefix] }
+type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
 
 // singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool is the
 // prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not count, because
@@ -440,7 +441,7 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 }
 
 func (x *ruleIndex) publish() {
-	n := &namedPrefixes{prefixmap.New[netip.Prefix]()}
+	n := new(namedPrefixes)
 	for _, prefixes := range x.byRule {
 		for _, p := range prefixes {
 			n.prefixes.Insert(p, p.Masked())

@@ -9,7 +9,6 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
-	"gatemesh/internal/prefixmap"
 )
 
 var selectorTexts = map[string]string{ // what is written, and how it is shown; "": refused
@@ -190,7 +189,7 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 	}
 
 	// Only the last address of a /64 is left, so the search must jump.
-	named, last := &namedPrefixes{prefixmap.New[netip.Prefix]()}, lastAddress(pool.ULA)
+	named, last := new(namedPrefixes), lastAddress(pool.ULA)
 	for a, bits := pool.ULA.Addr(), 65; bits <= 128; bits++ {
 		p := netip.PrefixFrom(a, bits)
 		named.prefixes.Insert(p, p)

@@ -61,7 +61,7 @@ func imageOf(s *Store, version uint64) (image, error) {
 		o := badger.DefaultIteratorOptions
 		o.PrefetchValues = false
 		o.AllVersions = version < math.MaxUint64
-		it := crdt.NewIterator(txn, o)
+		it := txn.NewIterator(o)
 		defer it.Close()
 		var at []byte
 		for it.Rewind(); it.Valid(); it.Next() {

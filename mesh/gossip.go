@@ -174,7 +174,7 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 		for {
 			select {
 			case a := <-m.gossipJoins:
-				joinSerf(m, s, a)
+				m.joinSerf(s, a)
 			case left := <-m.leaveRequests:
 				left <- s.Leave()
 			case name := <-m.pruneNames:
@@ -215,9 +215,8 @@ func (m *Mesh) resetGossip() {
 	}
 }
 
-// joinSerf makes serf exchange member lists with the gateway at the given address. As a method, joinSerf would make every
-// package that uses a Mesh compile the generic types of serf again.
-func joinSerf(m *Mesh, s *serf.Serf, a netip.AddrPort) {
+// joinSerf makes serf exchange member lists with the gateway at the given address.
+func (m *Mesh) joinSerf(s *serf.Serf, a netip.AddrPort) {
 	if m.gossipKnows(a) {
 		return
 	}

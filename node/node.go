@@ -175,23 +175,6 @@ func New(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// Runner is a [Node] without access to its components. A package that uses the type Node compiles the generic types of all
-// components again.
-type Runner interface {
-	Health() health.Gateway
-	Run(context.Context) error
-	Close() error
-}
-
-// NewRunner is like [New], but returns a Runner.
-func NewRunner(cfg Config) (Runner, error) {
-	n, err := New(cfg)
-	if err != nil {
-		return nil, err
-	}
-	return n, nil
-}
-
 // onClose registers a function for Close, which calls them in reverse order.
 func (n *Node) onClose(name string, f func() error) {
 	n.closers = append(n.closers, closer{name, f})

@@ -7,7 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/internal/prefixmap"
+	"github.com/gaissmai/bart"
+
 	"gatemesh/vpn/filter"
 )
 
@@ -70,7 +71,7 @@ func (g *Gateway) SetExits(e Exits) {
 
 // exitTable is the packet path's form of Exits. It is immutable.
 type exitTable struct {
-	networks  prefixmap.Map[*network]
+	networks  bart.Table[*network]
 	elsewhere network // all addresses outside the networks
 	gateways  map[filter.Exit]exit
 }
@@ -110,8 +111,8 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 		return x
 	}
 	t := &exitTable{
-		networks: prefixmap.New[*network](), elsewhere: network{exits: []exit{exitOf(e.Self, ExitUp)}},
-		gateways: map[filter.Exit]exit{},
+		elsewhere: network{exits: []exit{exitOf(e.Self, ExitUp)}},
+		gateways:  map[filter.Exit]exit{},
 	}
 	for id, g := range e.Gateways {
 		x := exitOf(id, g.State)

@@ -7,7 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"gatemesh/internal/prefixmap"
+	"github.com/gaissmai/bart"
+
 	"gatemesh/vpn/filter"
 )
 
@@ -147,7 +148,7 @@ func canonical(prefixes []netip.Prefix) []netip.Prefix {
 type prefixTable[T any] struct {
 	buckets  atomic.Pointer[hostBuckets[T]] // nil: there are none yet
 	hosts    int                            // number of entries in buckets
-	networks prefixmap.Atomic               // the values are of type *T
+	networks atomic.Pointer[bart.Table[*T]] // nil: there are none yet
 }
 
 // hostBuckets is a chained hash table of single addresses. Its length is a power of two.
@@ -176,7 +177,9 @@ func (b hostBuckets[T]) find(addr netip.Addr) (*host[T], *atomic.Pointer[host[T]
 // lookup returns nil if no prefix contains the address.
 func (t *prefixTable[T]) lookup(addr netip.Addr) (v *T) {
 	if v = t.hostValue(addr); v == nil {
-		v, _ = t.networks.Lookup(addr).(*T)
+		if networks := t.networks.Load(); networks != nil {
+			v, _ = networks.Lookup(addr)
+		}
 	}
 	return v
 }
@@ -195,7 +198,9 @@ func (t *prefixTable[T]) get(p netip.Prefix) (v *T) {
 	if p.IsSingleIP() {
 		return t.hostValue(p.Addr())
 	}
-	v, _ = t.networks.Get(p).(*T)
+	if networks := t.networks.Load(); networks != nil {
+		v, _ = networks.Get(p)
+	}
 	return v
 }
 
@@ -204,13 +209,15 @@ func (t *prefixTable[T]) set(p netip.Prefix, v *T) {
 	if t.get(p) == v {
 		return
 	}
-	switch {
+	switch networks := t.networks.Load(); {
 	case p.IsSingleIP():
 		t.setHost(p.Addr(), v)
 	case v == nil:
-		t.networks.Set(p, nil)
+		t.networks.Store(networks.DeletePersist(p))
+	case networks == nil:
+		t.networks.Store(new(bart.Table[*T]).InsertPersist(p, v))
 	default:
-		t.networks.Set(p, v)
+		t.networks.Store(networks.InsertPersist(p, v))
 	}
 }
 

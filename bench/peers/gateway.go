@@ -166,9 +166,10 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 	group.SetLimit(128)
 	for i, d := range devices {
 		group.Go(func() (err error) {
-			files[i], err = api.Call(ctx, client, api.AddDevice, "", api.NewDevice{
-				Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i), NoPresharedKey: true, // as at the other servers
+			files[i], err = api.AddDevice.Call(ctx, client, "", api.NewDevice{
+				Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i), NoPresharedKey: true,
 			})
+
 			return err
 		})
 	}

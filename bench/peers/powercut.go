@@ -126,7 +126,7 @@ func (l *lab) startCluster(program string, data func(int) string) (gateways []*p
 			return nil, err
 		}
 		client := clientOf(data(0))
-		key, err := api.Call(l.ctx, client, api.ShowClusterKey, "", nil)
+		key, err := api.ShowClusterKey.Call(l.ctx, client, "", nil)
 		client.Close()
 		if err != nil {
 			return nil, err
@@ -141,7 +141,7 @@ func (l *lab) untilEqual(gateways []*process, data func(int) string, devices int
 	for i, p := range gateways {
 		client := clientOf(data(i))
 		err := l.until(p, "the cluster is complete", func() bool {
-			s, err := api.Call(l.ctx, client, api.ShowStatus, "", nil)
+			s, err := api.ShowStatus.Call(l.ctx, client, "", nil)
 			return err == nil && s.Ready && s.Gateways == len(gateways) && s.Devices >= devices
 		})
 		if client.Close(); err != nil {

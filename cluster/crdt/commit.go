@@ -153,7 +153,7 @@ func (s *Store) flush(o Overlay) error {
 
 // send starts an asynchronous Badger commit of o. The result is sent on done.
 func (s *Store) send(o Overlay, done chan<- error) error {
-	txn := s.db.(*badger.DB).NewTransaction(true)
+	txn := s.db.NewTransaction(true)
 	if err := o.copyTo(txn); err != nil {
 		txn.Discard()
 		return err
@@ -231,7 +231,7 @@ const (
 type pipeline struct {
 	store      *Store
 	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
-	base       badgerTxn                                // snapshot from before the commit in progress; nil if not open
+	base       *badger.Txn                              // snapshot from before the commit in progress; nil if not open
 	tx         *Tx                                      // reused; empty between requests
 	next       *group
 	committing *group     // nil: none
@@ -536,10 +536,10 @@ func (s *Store) saveUnsaved() error {
 }
 
 // begin returns a transaction that reads the committed state, unsaved writes included. The caller discards it.
-func (s *Store) begin() (badgerTxn, error) {
+func (s *Store) begin() (*badger.Txn, error) {
 	for {
 		writes := s.unsaved.writes.Load()
-		txn := s.db.(*badger.DB).NewTransaction(writes != nil)
+		txn := s.db.NewTransaction(writes != nil)
 		if s.unsaved.writes.Load() != writes { // the unsaved writes changed meanwhile, so txn may not match them
 			txn.Discard()
 			continue

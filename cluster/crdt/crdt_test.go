@@ -160,7 +160,7 @@ func contents(t testing.TB, s *Store, first ...byte) map[string]string {
 	t.Helper()
 	all := map[string]string{}
 	check(t, s.View(func(txn Snapshot) error {
-		it := NewIterator(txn, badger.DefaultIteratorOptions)
+		it := txn.NewIterator(badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			if k := it.Item().Key(); slices.Contains(first, k[0]) {

@@ -105,7 +105,7 @@ func DecodeDigest(b []byte) (Vector, error) {
 // ReadHeads reads the heads of all replicas.
 func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 	heads := map[ReplicaID]Head{}
-	it := NewIterator(txn, Prefixed([]byte{AtHead}))
+	it := txn.NewIterator(Prefixed([]byte{AtHead}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		k := it.Item().Key()
@@ -240,7 +240,7 @@ type packer struct {
 
 // addMissing adds the cells that the given version vector does not cover, replica by replica.
 func (p *packer) addMissing(txn Snapshot, from Vector) error {
-	it := NewIterator(txn, KeysOnly([]byte{AtDot}))
+	it := txn.NewIterator(KeysOnly([]byte{AtDot}))
 	defer it.Close()
 	var at ReplicaID
 	var seq uint64

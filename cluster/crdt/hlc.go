@@ -303,7 +303,7 @@ func (s *Store) releaseHeld(now time.Time) error {
 
 // EachHeld calls fn with the stored and the shown form of each entity that has held cells.
 func EachHeld(txn Snapshot, fn func(r Ref, e, shown *Entity)) error {
-	it := NewIterator(txn, Prefixed([]byte{AtHeld}))
+	it := txn.NewIterator(Prefixed([]byte{AtHeld}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])

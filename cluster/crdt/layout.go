@@ -94,27 +94,16 @@ type Reader interface {
 }
 
 // Snapshot reads a committed state.
-type Snapshot struct{ txn badgerTxn }
-
-// badgerTxn is a [badger.Txn]. If that type appeared in a field or a method's signature, every package that uses a Store would
-// compile Badger's generic caches again.
-type badgerTxn interface {
-	Set(key, value []byte) error
-	Delete(key []byte) error
-	ReadTs() uint64
-	Discard()
-}
+type Snapshot struct{ txn *badger.Txn }
 
 // Version returns Badger's number of the last commit that s contains.
 func (s Snapshot) Version() uint64 { return s.txn.ReadTs() }
 
 // NewIterator returns an iterator over the keys of s. The caller closes the iterator.
-func NewIterator(s Snapshot, o badger.IteratorOptions) *badger.Iterator {
-	return s.txn.(*badger.Txn).NewIterator(o)
-}
+func (s Snapshot) NewIterator(o badger.IteratorOptions) *badger.Iterator { return s.txn.NewIterator(o) }
 
 func (s Snapshot) Get(key []byte) ([]byte, error) {
-	item, err := s.txn.(*badger.Txn).Get(key)
+	item, err := s.txn.Get(key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
 		return nil, nil
 	}
@@ -159,7 +148,7 @@ func (o Overlay) bytes() (n int) {
 }
 
 // copyTo applies the writes to a Badger transaction, which retains the values.
-func (o Overlay) copyTo(txn badgerTxn) (err error) {
+func (o Overlay) copyTo(txn *badger.Txn) (err error) {
 	for k, v := range o {
 		if v == nil {
 			err = txn.Delete([]byte(k))
@@ -213,7 +202,7 @@ func EachIn(s Source, kind string, fn func(id []byte, e *Entity) error) error {
 func (s Snapshot) Entity(r Ref) (*Entity, error) { return ReadEntity(s, r) }
 
 func (s Snapshot) ListRefs(kind string, found map[Ref]struct{}) {
-	it := NewIterator(s, KeysOnly([]byte(string(AtEntity)+KindPrefix(kind))))
+	it := s.NewIterator(KeysOnly([]byte(string(AtEntity) + KindPrefix(kind))))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:]); ok {
@@ -263,7 +252,7 @@ func EachOf(txn Snapshot, kind string, fn func(id []byte, e *Entity) error) erro
 
 // EachEntity calls fn with every entity whose ref begins with a prefix. fn may keep the entity.
 func EachEntity(txn Snapshot, prefix []byte, fn func(r Ref, e *Entity) error) error {
-	it := NewIterator(txn, Prefixed(append([]byte{AtEntity}, prefix...)))
+	it := txn.NewIterator(Prefixed(append([]byte{AtEntity}, prefix...)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		r, _, ok := CutRef(it.Item().Key()[1:])

@@ -56,7 +56,7 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	var p packer
 	p.yield = func(b []byte, _ error) bool { part = b; return true }
 	err = s.View(func(txn Snapshot) error {
-		it := NewIterator(txn, KeysOnly([]byte{AtEntity}))
+		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
 		defer it.Close()
 		for it.Seek(append([]byte{AtEntity}, after...)); it.Valid(); it.Next() {
 			r, _, ok := CutRef(it.Item().Key()[1:])
@@ -147,7 +147,7 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 // EachDot calls fn for each cell that the vector v does not cover, until fn returns false. It visits only the replicas whose IDs
 // have the prefix given in writer.
 func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string) bool) {
-	it := NewIterator(txn, KeysOnly(KeyAt(AtDot, writer)))
+	it := txn.NewIterator(KeysOnly(KeyAt(AtDot, writer)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); {
 		a, n, r, field, ok := CutDot(it.Item().Key())

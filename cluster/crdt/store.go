@@ -14,6 +14,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dgraph-io/badger/v4"
+
 	"gatemesh/cluster/disk"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -69,7 +71,7 @@ type Store struct {
 	dir    string
 	node   gateway.ID
 	log    *slog.Logger
-	db     io.Closer // a *badger.DB; see badgerTxn
+	db     *badger.DB
 	clock  *clock
 	random io.Reader // source of incarnations
 	part   int       // size limit of the parts that Delta makes
@@ -272,7 +274,7 @@ func (s *Store) Changed() <-chan struct{} { return s.changed }
 // IsEmpty reports whether the store has no entities.
 func (s *Store) IsEmpty() (blank bool, err error) {
 	err = s.View(func(txn Snapshot) error {
-		it := NewIterator(txn, KeysOnly([]byte{AtEntity}))
+		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
 		defer it.Close()
 		it.Rewind()
 		blank = !it.Valid()

@@ -8,7 +8,6 @@ package disk
 import (
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"log/slog"
 	"os"
@@ -106,7 +105,7 @@ func damageError(dir string, err error) error {
 
 // Close closes the database in dir. If there is not enough disk space for that, it leaves the database open: all acknowledged
 // writes are in the logs, which the next Open replays as after a crash.
-func (v *Volume) Close(db io.Closer, dir string) error {
+func (v *Volume) Close(db *badger.DB, dir string) error {
 	v.compactor.stop() // outside the timeout: on a slow disk this can exceed closeTimeout
 	done := make(chan error, 1)
 	go func() { done <- v.close(db, dir) }()
@@ -123,7 +122,7 @@ func (v *Volume) Close(db io.Closer, dir string) error {
 	}
 }
 
-func (v *Volume) close(db io.Closer, dir string) error {
+func (v *Volume) close(db *badger.DB, dir string) error {
 	if !v.freeForClose() {
 		free, _, _ := v.measure(dir)
 		v.log.Warn("not enough disk space to close the store; its logs are replayed at the next start", "free", free, "dir", dir)

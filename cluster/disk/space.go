@@ -269,16 +269,9 @@ const (
 	compactRetry  = 10 * time.Second // delay before a failed compaction is retried
 )
 
-// tables is a [badger.DB]. A field of that type would make every importing package compile Badger's generic caches again.
-type tables interface {
-	Levels() []badger.LevelInfo
-	Tables() []badger.TableInfo
-	Flatten(workers int) error
-}
-
 // compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
 type compactor struct {
-	db    tables
+	db    *badger.DB
 	spare func() uint64 // disk space that a compaction may use, in bytes
 	due   chan struct{} // capacity 1
 	stop  func()        // stops the compactor, and waits for a running compaction to end

@@ -32,7 +32,7 @@ var ErrNotRunning = errors.New("no gateway is running here")
 // ErrNotAllowed is returned by a [Client] whose user may not use the socket.
 var ErrNotAllowed = errors.New("the gateway's socket belongs to another user")
 
-// Client is a connection to a gateway over a unix socket or HTTPS. See [Call].
+// Client is a connection to a gateway over a unix socket or HTTPS. See [Op.Call].
 type Client struct {
 	where string // the socket's path or the server's URL, for errors
 	base  string // URL prefix before /v1/
@@ -154,8 +154,8 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// Exchange is [Call] without the check of types. It stores the response in the value that out points to.
-func (c *Client) Exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
+// exchange sends a request, and stores the response in the value that out points to.
+func (c *Client) exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
 	ctx, cancel := withTimeout(ctx, op)
 	defer cancel()
 	resp, err := c.call(ctx, op, ref, in)

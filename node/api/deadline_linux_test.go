@@ -83,7 +83,7 @@ func TestClientGivesUp(t *testing.T) {
 			return conn, nil
 		}}
 		var e *Error
-		if err := Do(t.Context(), c, RemoveDevice, "phone", nil); !errors.As(err, &e) ||
+		if err := RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
 			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "check whether the change was made") {
 			t.Errorf("%#v", err)
 		}

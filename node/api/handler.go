@@ -11,7 +11,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"reflect"
 	"regexp"
 	"strings"
 	"time"
@@ -28,7 +27,7 @@ const decodingOverhead = 5
 
 // Service implements the operations.
 type Service interface {
-	// Routes registers the handler of each operation, mostly with [Serve].
+	// Routes registers the handler of each operation, mostly with [Op.Serve].
 	Routes(*Router)
 }
 
@@ -93,34 +92,6 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 		h = m.guard(op, h)
 	}
 	m.mux.Handle(op.String(), h)
-}
-
-// serve implements [Serve]. f gets a pointer to the input.
-func (m *Router) serve(op *Operation, f func(ctx context.Context, ref string, in any) (any, error)) {
-	m.add(op, jsonHandler{op, f}.handle)
-}
-
-// jsonHandler handles an operation with a JSON response. It is not a closure, which would be compiled again for each operation.
-type jsonHandler struct {
-	op *Operation
-	f  func(ctx context.Context, ref string, in any) (any, error)
-}
-
-func (h jsonHandler) handle(w http.ResponseWriter, r *http.Request) error {
-	in := reflect.New(h.op.input).Interface()
-	if err := readInput(h.op, w, r, in); err != nil {
-		return err
-	}
-	out, err := h.f(r.Context(), r.PathValue("ref"), in)
-	if err != nil || !h.op.Paged {
-		return replyWith(w, out, err)
-	}
-	var p Page
-	if err := decodeQuery(r.URL.Query(), &p); err != nil {
-		return err
-	}
-	page, total, err := selectPage(out, p)
-	return replyPage(w, page, total, err)
 }
 
 // readInput stores the input of a request in the value that in points to: see [Op].

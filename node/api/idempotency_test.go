@@ -23,8 +23,8 @@ type counting struct {
 }
 
 func (c *counting) Routes(r *api.Router) {
-	api.Serve(r, api.AddDevice, c.AddDevice)
-	api.Serve(r, api.ApplyConfig, c.ApplyConfig)
+	api.AddDevice.Serve(r, c.AddDevice)
+	api.ApplyConfig.Serve(r, c.ApplyConfig)
 }
 
 func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {
@@ -144,7 +144,7 @@ func answering(t *testing.T, s api.Service, broken int) *api.Client {
 // A client whose connection breaks before the answer asks again, and what it asked is done once.
 func TestBrokenConnection(t *testing.T) {
 	s := &counting{known: map[api.Request][]byte{}}
-	e, err := api.Call(context.Background(), answering(t, s, 1), api.AddDevice, "", api.NewDevice{Name: "a"})
+	e, err := api.AddDevice.Call(context.Background(), answering(t, s, 1), "", api.NewDevice{Name: "a"})
 	if err != nil || e.Keepalive != 1 || s.added != 1 {
 		t.Errorf("%+v, %v, carried out %d times", e, err, s.added)
 	}
@@ -154,7 +154,7 @@ func TestBrokenConnection(t *testing.T) {
 func TestLargeConfig(t *testing.T) {
 	c := answering(t, &counting{known: map[api.Request][]byte{}}, 0)
 	devices := make([]api.ConfigDevice, 10_000)
-	out, err := api.Call(context.Background(), c, api.ApplyConfig, "", api.ConfigApply{Config: api.Config{Devices: devices}})
+	out, err := api.ApplyConfig.Call(context.Background(), c, "", api.ConfigApply{Config: api.Config{Devices: devices}})
 	if err != nil || len(out.Changes) != len(devices) {
 		t.Errorf("%d changes, %v", len(out.Changes), err)
 	}

@@ -138,10 +138,7 @@ var rawBytes = reflect.TypeFor[[]byte]()
 
 // Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
 // input as a JSON body, except that an [io.Reader] is sent unchanged.
-//
-// Op has no methods and embeds nothing, because each method would be compiled for every operation, again in every package that
-// uses the operation. See [Serve], [Call] and [Do].
-type Op[In, Out any] struct{ Operation *Operation }
+type Op[In, Out any] struct{ *Operation }
 
 // op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
 func op[In, Out any](pattern string, who Audience, summary string, options ...option) Op[In, Out] {
@@ -173,19 +170,34 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 }
 
 // Serve registers f as the operation's handler. f gets the path's {ref}, or "" if the path has none.
-func Serve[In, Out any](mux *Router, o Op[In, Out], f func(ctx context.Context, ref string, in In) (Out, error)) {
-	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
+func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, in In) (Out, error)) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		var in In
+		if err := readInput(o.Operation, w, r, &in); err != nil {
+			return err
+		}
+		out, err := f(r.Context(), r.PathValue("ref"), in)
+		if err != nil || !o.Paged {
+			return replyWith(w, out, err)
+		}
+		var p Page
+		if err := decodeQuery(r.URL.Query(), &p); err != nil {
+			return err
+		}
+		page, total, err := selectPage(out, p)
+		return replyPage(w, page, total, err)
+	})
 }
 
 // Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
-func Call[In, Out any](ctx context.Context, c *Client, o Op[In, Out], ref string, in In) (out Out, err error) {
-	err = c.Exchange(ctx, o.Operation, ref, in, &out)
+func (o Op[In, Out]) Call(ctx context.Context, c *Client, ref string, in In) (out Out, err error) {
+	err = c.exchange(ctx, o.Operation, ref, in, &out)
 	return out, err
 }
 
 // Do is Call for a caller that does not need the output.
-func Do[In, Out any](ctx context.Context, c *Client, o Op[In, Out], ref string, in In) error {
-	return c.Exchange(ctx, o.Operation, ref, in, new(Out))
+func (o Op[In, Out]) Do(ctx context.Context, c *Client, ref string, in In) error {
+	return c.exchange(ctx, o.Operation, ref, in, new(Out))
 }
 
 // Code is the kind of an [Error].

@@ -29,9 +29,9 @@ func newThreeUsers() *threeUsers {
 }
 
 func (s *threeUsers) Routes(r *Router) {
-	Serve(r, ListUsers, s.ListUsers)
+	ListUsers.Serve(r, s.ListUsers)
 	ServeEdit(r, ChangeUser, s.ChangeUser, func(context.Context, string) (User, error) { return s.all[0], nil })
-	Serve(r, AddDevice, nil) // gets only malformed requests
+	AddDevice.Serve(r, nil) // gets only malformed requests
 }
 
 func (s *threeUsers) ListUsers(context.Context, string, None) ([]User, error) {

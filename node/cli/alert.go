@@ -51,7 +51,7 @@ func alertCommand() *cli.Command {
 }
 
 func printAlerts(o *output, alerts []api.ClusterAlert) error {
-	receivers, err := api.Call(o.ctx(), o.client, api.ListReceivers, "", nil)
+	receivers, err := api.ListReceivers.Call(o.ctx(), o.client, "", nil)
 	if err != nil {
 		return err
 	}

@@ -158,7 +158,7 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 		if c.IsSet("as") {
 			return out, "", errRunning
 		}
-		err = ask(c, func(s *api.Client) (err error) { out, err = api.Call(c.Context, s, api.Restore, "", r); return err })
+		err = ask(c, func(s *api.Client) (err error) { out, err = api.Restore.Call(c.Context, s, "", r); return err })
 		return out, "", err
 	}
 	if dir, _, err = dataDir(cmp.Or(c.String("data"), os.Getenv("GATEMESH_DATA"))); err != nil {
@@ -167,12 +167,12 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	socket := cmp.Or(c.String(socketFlag.Name), filepath.Join(dir, node.SocketName))
 	client := api.NewClient(socket)
 	defer client.Close()
-	_, err = api.Call(c.Context, client, api.ShowStatus, "", nil)
+	_, err = api.ShowStatus.Call(c.Context, client, "", nil)
 	switch {
 	case err == nil && c.IsSet("as"):
 		return out, "", errRunning
 	case err == nil:
-		out, err = api.Call(c.Context, client, api.Restore, "", r)
+		out, err = api.Restore.Call(c.Context, client, "", r)
 		return out, "", err
 	case !errors.Is(err, api.ErrNotRunning) || c.String(socketFlag.Name) != "":
 		return out, "", err

@@ -237,7 +237,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		secretsDir = filepath.Dir(path)
 	}
 	err = ask(c, func(s *api.Client) error {
-		settings, err := api.Call(c.Context, s, api.ListSettings, "", nil)
+		settings, err := api.ListSettings.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -253,9 +253,10 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		out, err = api.Call(c.Context, s, api.ApplyConfig, "", api.ConfigApply{
+		out, err = api.ApplyConfig.Call(c.Context, s, "", api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})
+
 		return err
 	})
 	for _, warning := range out.Warnings {
@@ -453,7 +454,7 @@ func clusterSet(c *cli.Context) error {
 		return usagef("missing NAME VALUE")
 	}
 	return ask(c, func(s *api.Client) error {
-		out, err := api.Call(c.Context, s, api.ChangeSettings, "", values)
+		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
 		if err != nil {
 			return err
 		}

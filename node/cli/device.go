@@ -95,7 +95,7 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 		if c.Bool("dry-run") {
 			return checkFile(c, s, rekeyVerb, api.FileCheck{DeviceSelection: sel, File: options, Rekey: true, PublicKey: public})
 		}
-		e, err := api.Call(c.Context, s, api.RekeyDevice, sel.Devices[0], api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+		e, err := api.RekeyDevice.Call(c.Context, s, sel.Devices[0], api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 		if err != nil {
 			return err
 		}
@@ -484,7 +484,7 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 // warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
 // has already been made.
 func warnOfOldRoutes(c *cli.Context, s *api.Client) {
-	devices, _ := api.Call(c.Context, s, api.ListDevices, "", api.DeviceQuery{})
+	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	var names []string
 	for _, d := range devices {
 		if slices.Contains(d.Problems, api.FileOldRoutes) {

@@ -109,7 +109,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
 	if d.DryRun = c.Bool("dry-run"); d.DryRun {
 		return ask(c, func(s *api.Client) error {
-			if err := api.Do(c.Context, s, api.AddDevice, "", d); err != nil {
+			if err := api.AddDevice.Do(c.Context, s, "", d); err != nil {
 				return err
 			}
 			return printPlanned(c, []api.BatchDevice{{Name: d.Name}})
@@ -117,7 +117,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	}
 	signal.Ignore(syscall.SIGPIPE)
 	return ask(c, func(s *api.Client) error {
-		e, err := api.Call(c.Context, s, api.AddDevice, "", d)
+		e, err := api.AddDevice.Call(c.Context, s, "", d)
 		added := err == nil
 		if added && c.Bool("json") {
 			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
@@ -133,7 +133,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context), time.Second)
 		defer cancel()
-		if api.Do(ctx, s, api.RemoveDevice, public, nil) == nil {
+		if api.RemoveDevice.Do(ctx, s, public, nil) == nil {
 			return api.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
 		} else if added {
 			return api.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one", d.Name), "%w", err)
@@ -315,7 +315,7 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	plan, err := api.Call(c.Context, s, api.PlanDevices, "", b)
+	plan, err := api.PlanDevices.Call(c.Context, s, "", b)
 	if err != nil {
 		return err
 	}
@@ -362,7 +362,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 
 // finishBatch adds devices whose files have been written. endpoint is the endpoint in those files, or "" if unknown.
 func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, endpoint string) error {
-	if err := api.Do(c.Context, s, api.AddDevices, "", b); isFinal(err) {
+	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", err)
@@ -393,7 +393,7 @@ func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir,
 // abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not added, and
 // returns the refusal error with a hint on how to proceed.
 func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
-	all, err := api.Call(c.Context, s, api.ListDevices, "", api.DeviceQuery{})
+	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", refusal)
 	}

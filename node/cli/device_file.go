@@ -168,7 +168,7 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 		if c.Bool("dry-run") {
 			return checkFile(c, s, renewVerb, api.FileCheck{DeviceSelection: sel, File: options})
 		}
-		e, err := api.Call(c.Context, s, api.RenewDeviceFile, ref, options)
+		e, err := api.RenewDeviceFile.Call(c.Context, s, ref, options)
 		if err != nil {
 			return err
 		}
@@ -255,7 +255,7 @@ func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) 
 	if old.Peer == nil {
 		return nil
 	}
-	d, err := api.Call(c.Context, s, api.ShowDevice, ref, nil)
+	d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
 	if err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 // checkFiles resolves a selection, and has the gateway check that each device can get a new configuration file. It returns the
 // devices and the paths of their files in dir.
 func checkFiles(c *cli.Context, s *api.Client, check api.FileCheck, dir string) (a api.Affected, paths []string, err error) {
-	if a, err = api.Call(c.Context, s, api.CheckFiles, "", check); err != nil {
+	if a, err = api.CheckFiles.Call(c.Context, s, "", check); err != nil {
 		return a, nil, err
 	}
 	seen := map[string]bool{}
@@ -57,7 +57,7 @@ func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions
 		a.DryRun, s.OnStored = c.Bool("dry-run"), nil
 		for i := 0; i < len(paths) && !a.DryRun; i++ {
 			file, own := combine(old[i], options)
-			e, err := api.Call(c.Context, s, api.RenewDeviceFile, a.Devices[i].ID, own)
+			e, err := api.RenewDeviceFile.Call(c.Context, s, a.Devices[i].ID, own)
 			if err == nil {
 				warnOfDroppedRoutes(c, file, e)
 				err = replaceFile(c, paths[i], wgquick.Text(e, file))
@@ -114,7 +114,7 @@ func rekeyInto(c *cli.Context, s *api.Client, d api.AffectedDevice, options api.
 	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path)}}); err != nil {
 		return err
 	}
-	e, err := api.Call(c.Context, s, api.RekeyDevice, d.ID, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+	e, err := api.RekeyDevice.Call(c.Context, s, d.ID, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 	if err == nil {
 		err = atomicfile.Write(path, []byte(wgquick.Text(e, file)))
 	}
@@ -127,7 +127,7 @@ func rekeyInto(c *cli.Context, s *api.Client, d api.AffectedDevice, options api.
 
 // checkFile is the dry run of `device file` and `device rekey` for a single device.
 func checkFile(c *cli.Context, s *api.Client, v verb, check api.FileCheck) error {
-	a, err := api.Call(c.Context, s, api.CheckFiles, "", check)
+	a, err := api.CheckFiles.Call(c.Context, s, "", check)
 	if err != nil {
 		return err
 	}

@@ -122,7 +122,7 @@ func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.D
 	change.Devices, change.Filter, change.Except = sel.Devices, sel.Filter, sel.Except
 	change.Force, change.DryRun = c.Bool("force"), c.Bool("dry-run")
 	return ask(c, func(s *api.Client) error {
-		a, err := api.Call(c.Context, s, api.SetDetails, "", change)
+		a, err := api.SetDetails.Call(c.Context, s, "", change)
 		if err != nil {
 			return err
 		}
@@ -176,7 +176,7 @@ func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 	r := api.DeviceRemoval{DeviceSelection: sel, DryRun: c.Bool("dry-run"), Force: c.Bool("force")}
 	return ask(c, func(s *api.Client) error {
 		if !r.DryRun && !isSingle(c, sel) && !c.Bool(yesFlag.Name) {
-			a, err := api.Call(c.Context, s, api.RemoveDevices, "", api.DeviceRemoval{DeviceSelection: sel, DryRun: true, Force: r.Force})
+			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{DeviceSelection: sel, DryRun: true, Force: r.Force})
 			if err != nil {
 				return err
 			}
@@ -192,7 +192,7 @@ func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 				r.Devices = append(r.Devices, d.ID)
 			}
 		}
-		a, err := api.Call(c.Context, s, api.RemoveDevices, "", r)
+		a, err := api.RemoveDevices.Call(c.Context, s, "", r)
 		if err != nil {
 			return err
 		}
@@ -206,7 +206,7 @@ func deviceRestore(c *cli.Context) error {
 		return err
 	}
 	return ask(c, func(s *api.Client) error {
-		a, err := api.Call(c.Context, s, api.RestoreDevices, "", api.DeviceRestoration{Devices: sel.Devices, DryRun: c.Bool("dry-run")})
+		a, err := api.RestoreDevices.Call(c.Context, s, "", api.DeviceRestoration{Devices: sel.Devices, DryRun: c.Bool("dry-run")})
 		if err != nil {
 			return err
 		}

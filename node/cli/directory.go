@@ -170,7 +170,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 		return err
 	}
 	return ask(c, func(s *api.Client) error {
-		d, err := api.Call(c.Context, s, api.ShowDirectory, "", nil)
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -179,7 +179,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 			err = tryDirectory(c, s, api.DirectoryTest{Directory: changed}, "nothing was stored; follow the hints above, or use --force")
 		}
 		if err == nil {
-			_, err = api.Call(c.Context, s, api.SetDirectory, "", d)
+			_, err = api.SetDirectory.Call(c.Context, s, "", d)
 		}
 		return err
 	})
@@ -187,7 +187,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 
 // tryDirectory tests the settings and prints the checks. If a check fails, it returns an error with the given hint.
 func tryDirectory(c *cli.Context, s *api.Client, t api.DirectoryTest, hint string) error {
-	checks, err := api.Call(c.Context, s, api.TestDirectory, "", t)
+	checks, err := api.TestDirectory.Call(c.Context, s, "", t)
 	if err != nil {
 		return err
 	}
@@ -199,7 +199,7 @@ func directoryTest(c *cli.Context) error {
 		return usagef("give at most one name")
 	}
 	return ask(c, func(s *api.Client) error {
-		d, err := api.Call(c.Context, s, api.ShowDirectory, "", nil)
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -217,7 +217,7 @@ func directoryRemove(c *cli.Context, kind string) error {
 		}
 	}
 	return ask(c, func(s *api.Client) error {
-		d, err := api.Call(c.Context, s, api.ShowDirectory, "", nil)
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -226,7 +226,7 @@ func directoryRemove(c *cli.Context, kind string) error {
 		} else {
 			d.OIDC = nil
 		}
-		_, err = api.Call(c.Context, s, api.SetDirectory, "", d)
+		_, err = api.SetDirectory.Call(c.Context, s, "", d)
 		return err
 	})
 }

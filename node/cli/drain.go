@@ -96,7 +96,7 @@ func waitForConnections(o *output, d api.Drained, it string) (err error) {
 		}
 		wasNone = none
 		if err = loop.Sleep(o.ctx(), drainPoll); err == nil {
-			d.Connections, err = api.Call(o.ctx(), o.client, api.ShowConnections, d.Connections.GatewayID, nil)
+			d.Connections, err = api.ShowConnections.Call(o.ctx(), o.client, d.Connections.GatewayID, nil)
 		}
 		if err != nil {
 			return err

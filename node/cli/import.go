@@ -139,7 +139,7 @@ func importRunning(c *cli.Context, path string) error {
 		return err
 	}
 	return ask(c, func(s *api.Client) error {
-		plan, err := api.Call(c.Context, s, api.ImportServer, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
+		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
 		switch stopped := errors.Is(err, api.ErrNotRunning); {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, path)
@@ -155,7 +155,7 @@ func importRunning(c *cli.Context, path string) error {
 			fmt.Fprintln(c.App.ErrWriter, "Nothing was changed. To import, stop the server and give --yes in place of --dry-run.")
 			return nil
 		}
-		if _, err := api.Call(c.Context, s, api.ImportServer, "", api.Import{Server: q.Server}); err != nil {
+		if _, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server}); err != nil {
 			return err
 		}
 		fmt.Fprintf(c.App.ErrWriter, "Imported %s.\n", count(len(q.Server.Peers), "device"))
@@ -182,7 +182,7 @@ func awaitRestart(ctx context.Context, s *api.Client) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
-		st, err := api.Call(ctx, s, api.ShowStatus, "", nil)
+		st, err := api.ShowStatus.Call(ctx, s, "", nil)
 		if err == nil && st.State != "starting" && !slices.ContainsFunc(st.Problems, func(c api.Check) bool { return c.Name == api.RestartCheck }) {
 			return nil
 		}

@@ -55,7 +55,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 	}
 	at := api.GatewayAt{Address: where, Code: code, Force: c.Bool("force")}
 	return ask(c, func(s *api.Client) error {
-		found, err := api.Call(c.Context, s, api.InspectGateway, "", at)
+		found, err := api.InspectGateway.Call(c.Context, s, "", at)
 		if err != nil {
 			return err
 		}
@@ -169,7 +169,7 @@ func gatewayRemoveCommand() *cli.Command {
 // warnOfStranded lists the devices whose configuration names no running gateway.
 func warnOfStranded(c *cli.Context, s *api.Client) error {
 	const few = 5
-	devices, err := api.Call(c.Context, s, api.ListDevices, "", api.DeviceQuery{State: "stranded"})
+	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
 	total := len(devices)
 	if err != nil || total == 0 {
 		return err

@@ -187,7 +187,7 @@ func dnsSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("nothing to change: give --inside, --domain, --resolvers or --public-name")
 	}
-	if err := ask(c, func(s *api.Client) error { return api.Do(c.Context, s, api.ChangeSettings, "", values) }); err != nil {
+	if err := ask(c, func(s *api.Client) error { return api.ChangeSettings.Do(c.Context, s, "", values) }); err != nil {
 		return err
 	}
 	return callAndPrint(c, api.ShowDNS, "", nil, printDNS)

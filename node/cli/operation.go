@@ -30,12 +30,7 @@ import (
 //
 // The read function validates and completes the input, and the show function prints the output. Either may be nil.
 func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
-	return deriveUntyped(op.Operation, reflect.TypeFor[In](), &cmd, reflect.ValueOf(read), reflect.ValueOf(show))
-}
-
-// deriveUntyped implements derive. It has no type parameters, and so is compiled once and not for each operation.
-func deriveUntyped(op *api.Operation, input reflect.Type, cmd *cli.Command, read, show reflect.Value) *cli.Command {
-	fields := inputFields(input)
+	fields := inputFields(reflect.TypeFor[In]())
 	var flags []cli.Flag
 	for _, f := range fields {
 		if f.Tag.Get("flag") != "" {
@@ -51,37 +46,31 @@ func deriveUntyped(op *api.Operation, input reflect.Type, cmd *cli.Command, read
 		cmd.Flags = append(cmd.Flags, jsonFlag)
 	}
 	if op.Method == http.MethodGet && (op.Out.Kind() == reflect.Slice || cmd.Name == "list") {
-		watchable(cmd)
+		watchable(&cmd)
 	}
 	cmd.Action = func(c *cli.Context) error {
 		args, err := arguments(c)
 		if err != nil {
 			return err
 		}
-		in := reflect.New(input).Elem()
+		var in In
+		value := reflect.ValueOf(&in).Elem()
 		for _, f := range fields {
-			if err := readField(c, f, in.FieldByIndex(f.Index)); err != nil {
+			if err := readField(c, f, value.FieldByIndex(f.Index)); err != nil {
 				return err
 			}
 		}
-		if err := callIfSet(read, c, in.Addr()); err != nil {
-			return err
+		if read != nil {
+			if err := read(c, &in); err != nil {
+				return err
+			}
 		}
-		if op.Method == http.MethodPatch && len(flags) > 1 && in.IsZero() {
+		if op.Method == http.MethodPatch && len(flags) > 1 && value.IsZero() {
 			return usagef("missing %s", anyOf(flags))
 		}
-		return callAndPrintUntyped(c, op, firstOf(args), in.Interface(), show)
+		return callAndPrint(c, op, firstOf(args), in, show)
 	}
-	return cmd
-}
-
-// callIfSet calls f, a function with two parameters that returns an error. It returns nil if the function is nil.
-func callIfSet(f reflect.Value, first any, second reflect.Value) error {
-	if f.IsNil() {
-		return nil
-	}
-	err, _ := reflect.TypeAssert[error](f.Call([]reflect.Value{reflect.ValueOf(first), second})[0])
-	return err
+	return &cmd
 }
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.
@@ -250,23 +239,20 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 // callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
 // function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
-	return callAndPrintUntyped(c, op.Operation, ref, in, reflect.ValueOf(show))
-}
-
-// callAndPrintUntyped implements callAndPrint. It has no type parameters, and so is compiled once and not for each operation.
-func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, show reflect.Value) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
-			out := reflect.New(op.Out)
-			err := s.Exchange(c.Context, op, ref, in, out.Interface())
+			out, err := op.Call(c.Context, s, ref, in)
 			if err != nil {
 				return err
 			}
 			o := &output{Context: c, client: s, stdout: stdout, notes: notes}
 			if givenAt(c, "json").Bool("json") {
-				o.stdout, o.notes, o.json = io.Discard, io.Discard, out.Elem().Interface()
+				o.stdout, o.notes, o.json = io.Discard, io.Discard, out
 			}
-			if err = callIfSet(show, o, out.Elem()); o.json != nil {
+			if show != nil {
+				err = show(o, out)
+			}
+			if o.json != nil {
 				err = cmp.Or(encode(c.App.Writer, o.json), err)
 			}
 			return err

@@ -48,7 +48,7 @@ func readOwner(c *cli.Context, details *api.Details) error {
 		return usagef("give either --owner PERSON or --no-owner")
 	}
 	return ask(c, func(s *api.Client) error {
-		p, err := api.Call(c.Context, s, api.ShowPerson, c.String(ownerFlag.Name), nil)
+		p, err := api.ShowPerson.Call(c.Context, s, c.String(ownerFlag.Name), nil)
 		details.Owner = new(p.ID + " " + p.Name)
 		return err
 	})

@@ -167,7 +167,7 @@ const gatewayStarting = "starting"
 func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
 	client := api.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()
-	st, err := api.Call(ctx, client, api.ShowStatus, "", nil)
+	st, err := api.ShowStatus.Call(ctx, client, "", nil)
 	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.Unavailable {
 		return gatewayStarting + ": it is waiting for its network or its cluster", nil
 	} else if err != nil {

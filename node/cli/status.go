@@ -29,7 +29,7 @@ func statusCommand() *cli.Command {
 		if o.json != nil {
 			return nil
 		}
-		overview, _ := api.Call(o.ctx(), o.client, api.ShowOverview, "", nil) // on error, the "failover" row is omitted
+		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
 		return o.printf("%s", statusText(st, overview))
 	})
 }
@@ -44,7 +44,7 @@ func healthcheckCommand() *cli.Command {
 			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
 			defer cancel()
 			return ask(c, func(s *api.Client) error {
-				st, err := api.Call(ctx, s, api.ShowStatus, "", nil)
+				st, err := api.ShowStatus.Call(ctx, s, "", nil)
 				if err != nil {
 					return err
 				}
@@ -145,7 +145,7 @@ func stateText(st api.Status) string {
 // warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private address that
 // was chosen automatically. It is called by commands that print the address for use on other machines.
 func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
-	st, _ := api.Call(c.Context, s, api.ShowStatus, "", nil) // best effort: the command has already succeeded
+	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
 	}
@@ -180,7 +180,7 @@ func doctorCommand() *cli.Command {
 func doctor(c *cli.Context) error {
 	var checks []api.Check
 	err := ask(c, func(s *api.Client) (err error) {
-		checks, err = api.Call(c.Context, s, api.Doctor, "", nil)
+		checks, err = api.Doctor.Call(c.Context, s, "", nil)
 		return err
 	})
 	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {
@@ -285,7 +285,7 @@ func diagnostics(c *cli.Context) error {
 	}
 	var a api.Archive
 	err = ask(c, func(s *api.Client) (err error) {
-		a, err = api.Call(c.Context, s, api.Diagnostics, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
+		a, err = api.Diagnostics.Call(c.Context, s, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
 		return err
 	})
 	if err != nil {

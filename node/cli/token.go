@@ -247,7 +247,7 @@ func printLink(o *output, link api.Link, what string) error {
 	if err := o.printf("%s\n", link.URL); err != nil {
 		return err
 	}
-	if st, err := api.Call(o.ctx(), o.client, api.ShowStatus, "", nil); err == nil && st.Admin != nil {
+	if st, err := api.ShowStatus.Call(o.ctx(), o.client, "", nil); err == nil && st.Admin != nil {
 		o.notef("\n%s\n", certificateText(st.Admin))
 	}
 	return nil

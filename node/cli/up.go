@@ -127,7 +127,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		// The store allocates a memory table of 10 MB, of which a small cluster uses little. If the table overlaps free pages that
 		// the runtime has not yet returned, the runtime clears the whole table, and so makes it resident.
 		debug.FreeOSMemory()
-		n, err := node.NewRunner(*cfg)
+		n, err := node.New(*cfg)
 		if err != nil {
 			return err
 		}

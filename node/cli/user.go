@@ -85,7 +85,7 @@ const offboardHelp = "The user's logins end, their invitations and join tokens a
 // empty.
 func confirmOffboarding(c *cli.Context, verb string) error {
 	return ask(c, func(s *api.Client) error {
-		users, err := api.Call(c.Context, s, api.ListUsers, "", nil)
+		users, err := api.ListUsers.Call(c.Context, s, "", nil)
 		i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == c.Args().First() })
 		if i < 0 { // the operation refuses an unknown name
 			return err
@@ -122,16 +122,16 @@ func printOffboarding(w io.Writer, u api.User) {
 
 func logOut(c *cli.Context, ref string) error {
 	return ask(c, func(s *api.Client) error {
-		all, err := api.Call(c.Context, s, api.ListLogins, "", nil)
+		all, err := api.ListLogins.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
 		all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
 		if len(all) == 0 {
-			return api.Do(c.Context, s, api.RevokeLogin, ref, nil)
+			return api.RevokeLogin.Do(c.Context, s, ref, nil)
 		}
 		for _, l := range all {
-			if err := api.Do(c.Context, s, api.RevokeLogin, l.ID, nil); err != nil {
+			if err := api.RevokeLogin.Do(c.Context, s, l.ID, nil); err != nil {
 				return err
 			}
 		}

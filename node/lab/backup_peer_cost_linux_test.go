@@ -98,10 +98,11 @@ func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway,
 	for i := range fleet {
 		adding.Go(func() error {
 			private, public := vpntest.NewKey()
-			file, err := api.Call(t.Context(), client, api.AddDevice, "", api.NewDevice{
+			file, err := api.AddDevice.Call(t.Context(), client, "", api.NewDevice{
 				Name: fmt.Sprint("device", i), PublicKey: cluster.KeyString(public), NoPresharedKey: true,
 				File: api.FileOptions{NoBackups: &noBackups, Endpoint: new(gws[i%len(gws)].Public().String())},
 			})
+
 			if err != nil {
 				return err
 			}

@@ -374,7 +374,7 @@ func (c *balancedCluster) silence() {
 	g, killed := c.busiest(), time.Time{}
 	client := api.NewClient(g.Socket())
 	defer client.Close()
-	o, err := api.Call(c.t.Context(), client, api.ShowOverview, "", nil)
+	o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -203,9 +203,9 @@ func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
 	}
 	client := api.NewClient(g.Socket())
 	defer client.Close()
-	plan, err := api.Call(t.Context(), client, api.PlanDevices, "", batch)
+	plan, err := api.PlanDevices.Call(t.Context(), client, "", batch)
 	if err == nil {
-		err = api.Do(t.Context(), client, api.AddDevices, "", plan.Batch)
+		err = api.AddDevices.Do(t.Context(), client, "", plan.Batch)
 	}
 	for i := 0; err == nil && i < len(fleet); i++ {
 		err = fleet[i].AddPeer(keys[i], plan.Common.PublicKey, g.Public().String())

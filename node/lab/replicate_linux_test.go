@@ -34,13 +34,13 @@ func TestLabVisible(t *testing.T) {
 		began := time.Now()
 		key := deviceKey(i)
 		d := api.NewDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(key[:])}
-		if _, err := api.Call(t.Context(), clients[0], api.AddDevice, "", d); err != nil {
+		if _, err := api.AddDevice.Call(t.Context(), clients[0], "", d); err != nil {
 			t.Fatal(err)
 		}
 		acknowledged = append(acknowledged, time.Since(began))
 		for _, c := range clients {
 			poll(t, recoverLimit, func() bool {
-				_, err := api.Call(t.Context(), c, api.ShowDevice, name, nil)
+				_, err := api.ShowDevice.Call(t.Context(), c, name, nil)
 				return err == nil
 			})
 		}
@@ -87,7 +87,7 @@ func TestLabManyDevices(t *testing.T) {
 	away := gws[2]
 	wholeStore := trafficOf(away) // the join has transferred it
 	inStep := func() bool {
-		s, err := api.Call(t.Context(), clients[0], api.SyncStatus, "", nil)
+		s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 		if err != nil || len(s.Peers) != len(gws)-1 {
 			return false
 		}
@@ -103,14 +103,14 @@ func TestLabManyDevices(t *testing.T) {
 		lab.Eventually(recoverLimit, "all are in step", inStep)
 		away.Loss(100, 100)
 		lab.Eventually(recoverLimit, "the one cut off is missed", func() bool {
-			s, err := api.Call(t.Context(), clients[0], api.SyncStatus, "", nil)
+			s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 			return err == nil && (!s.Peers[0].Linked || !s.Peers[1].Linked)
 		})
 		mark := strconv.FormatInt(time.Now().UnixNano(), 36)
 		changed := func(i int) string { return fmt.Sprint("changed-", i, "-", mark) }
 		for i := range 10 {
 			name := changed(i)
-			if _, err := api.Call(t.Context(), clients[0], api.ChangeDevice, named(i), api.DeviceChange{Name: &name}); err != nil {
+			if _, err := api.ChangeDevice.Call(t.Context(), clients[0], named(i), api.DeviceChange{Name: &name}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -126,7 +126,7 @@ func TestLabManyDevices(t *testing.T) {
 				linked = time.Now()
 			}
 			for i := range 10 {
-				if _, err := api.Call(t.Context(), clients[2], api.ShowDevice, changed(i), nil); err != nil {
+				if _, err := api.ShowDevice.Call(t.Context(), clients[2], changed(i), nil); err != nil {
 					return false
 				}
 			}

@@ -187,7 +187,7 @@ func (c *randomCluster) overloaded() bool {
 func (c *randomCluster) predict(victim string) (loss api.Loss) {
 	for _, g := range c.living() {
 		client := api.NewClient(g.Socket())
-		o, err := api.Call(c.t.Context(), client, api.ShowOverview, "", nil)
+		o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 		client.Close()
 		i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })
 		if err != nil || i < 0 {

@@ -35,7 +35,7 @@ import (
 	"time"
 	"unsafe"
 
-	"gatemesh/internal/prefixmap"
+	"github.com/gaissmai/bart"
 )
 
 // Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
@@ -59,18 +59,12 @@ func only(d Direction) directions { return 1 << d }
 // within reports whether s is a non-empty subset of other.
 func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
 
-// addressSet is a [bart.Fast]. A field of that type would make every importing package compile the table's methods again.
-type addressSet interface {
-	Insert(netip.Prefix, bool)
-	Lookup(netip.Addr) (bool, bool)
-}
-
 // Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A nil Filter
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   addressSet // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
-	classes   prefixmap.Map[*class]
+	devices   bart.Fast[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
+	classes   bart.Table[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports

@@ -4,10 +4,6 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
-
-	"github.com/gaissmai/bart"
-
-	"gatemesh/internal/prefixmap"
 )
 
 // IP protocol numbers. ICMP stands for ICMPv6, too.
@@ -174,7 +170,6 @@ func Compile(p Policy) *Filter {
 	p = p.withExemptRules()
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
-		devices: new(bart.Fast[bool]), classes: prefixmap.New[*class](),
 		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
 		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
 	}

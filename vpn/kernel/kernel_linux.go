@@ -12,11 +12,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
-	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/tun"
 )
 
@@ -56,9 +56,9 @@ type Dataplane struct {
 	bypassErr error // error from the last attempt to set up the bypass
 
 	host    atomic.Pointer[Status]
-	routes6 atomic.Pointer[prefixmap.Map[bool]] // see func routes6
-	sockets []*os.File                          // netlink sockets from subscribe
-	changed chan struct{}                       // signals that the host may have changed
+	routes6 atomic.Pointer[bart.Lite] // see func routes6
+	sockets []*os.File                // netlink sockets from subscribe
+	changed chan struct{}             // signals that the host may have changed
 
 	g errgroup.Group // runs listen
 

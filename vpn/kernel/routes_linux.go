@@ -9,10 +9,9 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
-
-	"gatemesh/internal/prefixmap"
 )
 
 // OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
@@ -380,7 +379,7 @@ func setBypassRules(port uint16, tunnel string, branches []netip.Prefix) error {
 // bypassRoutes returns, by destination, the routes that the main table would use for the branches if there were no tunnel. A
 // branch is omitted if the host has no route to it except through the tunnel.
 func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) map[netip.Prefix]netlink.Route {
-	main := prefixmap.New[*netlink.Route]()
+	var main bart.Table[*netlink.Route]
 	for i, r := range routes {
 		dst, ok := prefixOf(r.Dst)
 		if !ok || r.Table != unix.RT_TABLE_MAIN || r.LinkIndex == tunnel || r.Tos != 0 {

@@ -13,11 +13,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"gatemesh/internal/loop"
-	"gatemesh/internal/prefixmap"
 )
 
 // SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
@@ -493,12 +493,12 @@ func (t *Dataplane) updateStatus(fault error) {
 var internet6 = netip.MustParsePrefix("2000::/3")
 
 // routes6 returns the IPv6 destinations of all routing tables, or nil if they cover the internet or cannot be read.
-func routes6() *prefixmap.Map[bool] {
+func routes6() *bart.Lite {
 	routes, err := allRoutes(netlink.FAMILY_V6)
 	if err != nil {
 		return nil
 	}
-	routed := prefixmap.New[bool]()
+	var routed bart.Lite
 	for _, r := range routes {
 		if r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL {
 			continue
@@ -507,7 +507,7 @@ func routes6() *prefixmap.Map[bool] {
 		if !ok || (dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6)) {
 			return nil
 		}
-		routed.Insert(dst, true)
+		routed.Insert(dst)
 	}
 	return &routed
 }
@@ -517,9 +517,5 @@ func routes6() *prefixmap.Map[bool] {
 // packets of a burst.
 func (t *Dataplane) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
-	if disabled := t.host.Load().IPv6Disabled; disabled || routed == nil || !internet6.Contains(dst) {
-		return disabled
-	}
-	_, found := routed.Lookup(dst)
-	return !found
+	return t.host.Load().IPv6Disabled || (routed != nil && internet6.Contains(dst) && !routed.Contains(dst))
 }

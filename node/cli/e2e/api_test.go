@@ -90,7 +90,7 @@ func (g *httpsGateway) login(role string) string {
 	g.t.Helper()
 	socket := api.NewClient(g.socket)
 	defer socket.Close()
-	if _, err := api.Call(g.t.Context(), socket, api.AddUser, "", api.NewUser{Name: role, Role: role, Password: testPassword}); err != nil {
+	if _, err := api.AddUser.Call(g.t.Context(), socket, "", api.NewUser{Name: role, Role: role, Password: testPassword}); err != nil {
 		g.t.Fatal(err)
 	}
 	resp, body := g.request("", http.MethodPost, "/api/v1/login", fmt.Sprintf(`{"name":%q,"password":%q}`, role, testPassword))
@@ -408,14 +408,14 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	socket, ctx, me := api.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
 	defer socket.Close()
 	var backup bytes.Buffer
-	_, err1 := api.Call(ctx, socket, api.AddDevice, "", api.NewDevice{Name: me + "-kept", PublicKey: randomKey()})
-	_, err2 := api.Call(ctx, socket, api.AddDevice, "", api.NewDevice{Name: me + "-gone", PublicKey: randomKey()})
-	token, err3 := api.Call(ctx, socket, api.CreateToken, "", api.NewToken{})
+	_, err1 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-kept", PublicKey: randomKey()})
+	_, err2 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-gone", PublicKey: randomKey()})
+	token, err3 := api.CreateToken.Call(ctx, socket, "", api.NewToken{})
 	if err := cmp.Or(err1, err2, err3, api.Backup.Call(ctx, socket, nil, &backup)); err != nil {
 		g.t.Fatal(err)
 	}
 	kept := api.NewNetwork{Name: "kept", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}, Via: []string{"gwa"}}
-	_, _ = api.Call(ctx, socket, api.AddNetwork, "", kept) // it exists after the first role
+	_, _ = api.AddNetwork.Call(ctx, socket, "", kept) // it exists after the first role
 	device := func(name string) string {
 		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
 	}
@@ -524,7 +524,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 func checkAudit(g *httpsGateway) {
 	socket := api.NewClient(g.socket)
 	defer socket.Close()
-	records, err := api.Call(g.t.Context(), socket, api.ListAudit, "", api.AuditQuery{})
+	records, err := api.ListAudit.Call(g.t.Context(), socket, "", api.AuditQuery{})
 	for _, role := range []string{api.RoleUser, api.RoleOperator, api.RoleAdmin} {
 		if !slices.ContainsFunc(records, func(r api.AuditRecord) bool {
 			return r.Actor == role && r.Source == "password from 127.0.0.1" && strings.HasPrefix(r.Object, "device")

@@ -85,7 +85,6 @@ var mayImport = map[string][]string{
 	"cluster/disk":             {},
 	"internal/loop":            {},
 	"internal/memory":          {},
-	"internal/prefixmap":       {},
 	"internal/gateway":         {},
 	"internal/testenv":         {},
 	"cluster/placement":        {"cluster"},
@@ -118,7 +117,7 @@ var mayImport = map[string][]string{
 }
 
 // helpers are the packages that every package may import.
-var helpers = []string{"internal/atomicfile", "internal/gateway", "internal/loop", "internal/memory", "internal/prefixmap", "internal/testenv"}
+var helpers = []string{"internal/atomicfile", "internal/gateway", "internal/loop", "internal/memory", "internal/testenv"}
 
 // TestImports holds the arrows between the packages, and fails for a package
 // that has no place in the picture.

@@ -136,9 +136,9 @@ func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 		privates = append(privates, private)
 		batch.Devices = append(batch.Devices, api.BatchDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:])})
 	}
-	plan, err := api.Call(s.t.Context(), client, api.PlanDevices, "", batch)
+	plan, err := api.PlanDevices.Call(s.t.Context(), client, "", batch)
 	check(s.t, err)
-	check(s.t, api.Do(s.t.Context(), client, api.AddDevices, "", plan.Batch))
+	check(s.t, api.AddDevices.Do(s.t.Context(), client, "", plan.Batch))
 	s.Eventually(patience, "all gateways have the devices", func() bool {
 		return gws[1].Status().Devices == devices && gws[2].Status().Devices == devices
 	})
@@ -174,7 +174,7 @@ func TestLoginFlood(t *testing.T) {
 	g.WaitReady()
 	client := api.NewClient(g.Socket())
 	defer client.Close()
-	_, err := api.Call(t.Context(), client, api.AddUser, "", api.NewUser{Name: "anna", Password: password})
+	_, err := api.AddUser.Call(t.Context(), client, "", api.NewUser{Name: "anna", Password: password})
 	check(t, err)
 	logIn := func(network, host int, password string) bool {
 		web := http.Client{Timeout: patience, Transport: &http.Transport{

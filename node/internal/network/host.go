@@ -13,10 +13,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gaissmai/bart"
+
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/internal/prefixmap"
 	"gatemesh/node/api"
 	"gatemesh/vpn/kernel"
 )
@@ -151,9 +152,9 @@ type clash struct {
 // The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
 // connection closes. Newer connections already run through the tunnel.
 func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (plan hostPlan) {
-	routed := prefixmap.New[bool]()
+	var routed bart.Lite
 	for _, p := range was.Branches {
-		routed.Insert(p, true)
+		routed.Insert(p)
 	}
 	for _, b := range branches {
 		plan.ByDevice = append(plan.ByDevice, b.Networks)
@@ -168,10 +169,7 @@ func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (
 			}
 			keep(use.Local, netip.Prefix.IsValid)
 			keep(use.Remote, func(q netip.Prefix) bool { return q.Bits() >= claimedBits(b, p) })
-			keep(use.Peers, func(q netip.Prefix) bool {
-				_, wasRouted := routed.Lookup(q.Addr())
-				return !wasRouted || slices.Contains(was.Kept, q)
-			})
+			keep(use.Peers, func(q netip.Prefix) bool { return !routed.Contains(q.Addr()) || slices.Contains(was.Kept, q) })
 		}
 	}
 	return plan
