@@ -229,8 +229,9 @@ func (l *link) keepBulk(ctx context.Context) {
 		began := time.Now()
 		err := l.dialBulk(ctx)
 		l.mesh.log.Debug("bulk connection closed", "peer", l.id, "err", err)
-		if backoff = min(max(2*backoff, retryMin), retryMax); time.Since(began) > time.Minute {
-			backoff = retryMin
+		backoff = dialBackoff.Next(backoff)
+		if time.Since(began) > time.Minute {
+			backoff = dialBackoff.Min
 		}
 	}
 }
@@ -284,8 +285,6 @@ func (l *link) attach(w *wire, c class) error {
 const (
 	dialTimeout        = time.Second            // TCP connect timeout
 	probeTimeout       = 250 * time.Millisecond // TCP connect timeout after a link broke
-	retryMin           = 500 * time.Millisecond // minimum backoff before redialing a peer
-	retryMax           = 5 * time.Second
 	addrStagger        = 100 * time.Millisecond // delay between dials to two addresses of the same peer
 	redialSpread       = 100 * time.Millisecond // jitter, so that many gateways do not dial the same peer at once
 	redialSoonInterval = time.Second            // minimum time between two redialSoon dials of one peer
@@ -297,6 +296,9 @@ const (
 	maxSeeds           = 64
 	maxAddrs           = 4096 // size limit of the maps keyed by address
 )
+
+// dialBackoff is the pause before a peer is dialed again.
+var dialBackoff = loop.Backoff{Min: 500 * time.Millisecond, Max: 5 * time.Second}
 
 // Connect dials addrs now and keeps redialing them, like the addresses of Config.KnownAddrs. It does not block and may be called
 // before Run. If many calls are pending, further calls are dropped.
@@ -427,7 +429,7 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 	case absent < 24*time.Hour:
 		return dialTimeout, 1500 * time.Millisecond
 	}
-	return dialTimeout, retryMax
+	return dialTimeout, dialBackoff.Max
 }
 
 // dialPeer dials the addresses of p, staggered, until p answers or all dials have failed. If p was up, the dial tests whether p
@@ -454,7 +456,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 		if errors.As(r.err, &no) { // the peer is alive and will probably refuse again
 			m.mu.Lock()
 			if checks == m.rechecks {
-				pause, p.refusedAt = retryMax, time.Now()
+				pause, p.refusedAt = dialBackoff.Max, time.Now()
 			}
 			m.mu.Unlock()
 		}
@@ -480,7 +482,7 @@ func (p *peer) scheduleDial(pause time.Duration) {
 		return
 	}
 	if pause == 0 {
-		p.backoff = min(max(2*p.backoff, retryMin), retryMax)
+		p.backoff = dialBackoff.Next(p.backoff)
 		pause = p.backoff
 	}
 	if next := time.Now().Add(pause/2 + mrand.N(pause)); next.After(p.nextDial) {
@@ -517,7 +519,7 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 // redialSoon is called after a sign of life from p. It schedules a prompt dial, even if another dial is in progress. The caller
 // holds m.mu.
 func (m *Mesh) redialSoon(p *peer, now time.Time) {
-	if !p.down || !p.wantsLink() || now.Sub(p.redialNowAt) < redialSoonInterval || now.Sub(p.refusedAt) < retryMax {
+	if !p.down || !p.wantsLink() || now.Sub(p.redialNowAt) < redialSoonInterval || now.Sub(p.refusedAt) < dialBackoff.Max {
 		return
 	}
 	p.redialNow, p.redialNowAt, p.nextDial = true, now, now.Add(mrand.N(redialSpread))

@@ -249,7 +249,7 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 	if p.relayBackoff > 0 {
 		via = relays[mrand.N(len(relays))].link
 	}
-	p.relayBackoff = min(max(2*p.relayBackoff, heartbeatInterval), retryMax)
+	p.relayBackoff = loop.Backoff{Min: heartbeatInterval, Max: dialBackoff.Max}.Next(p.relayBackoff)
 	p.relayDialing, p.relayAt = true, now.Add(p.relayBackoff)
 	m.spawn(func() {
 		w, err := via.dialThrough(ctx, p.id)

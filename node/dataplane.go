@@ -143,11 +143,12 @@ func (d *dataplane) reopen() (wgtun.Device, error) {
 }
 
 const (
-	reopenMin     = 100 * time.Millisecond // initial backoff between attempts to reopen the data plane
-	reopenMax     = 5 * time.Second        // maximum backoff
 	reopenReset   = time.Minute            // time without a failure after which the backoff is reset
 	evacuateAfter = 500 * time.Millisecond // outage after which devices move to other gateways
 )
+
+// reopenBackoff is the pause between attempts to reopen the data plane.
+var reopenBackoff = loop.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
 
 // run runs the engine. When the TUN device or the socket fails, this gateway accepts no new devices until both are reopened.
 // Sessions that no other gateway has taken over by then continue.
@@ -158,7 +159,7 @@ const (
 //	   └───────────────────────────────┴───────────────────────────────────┘
 func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager) error {
 	d.engine.Store(engine)
-	pause, log := reopenMin, d.cfg.Log
+	pause, log := reopenBackoff.Min, d.cfg.Log
 	for {
 		started := time.Now()
 		err := d.serve(ctx, engine, sessions)
@@ -167,7 +168,7 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *sess
 		}
 		failed := time.Now()
 		if failed.Sub(started) > reopenReset {
-			pause = reopenMin
+			pause = reopenBackoff.Min
 		}
 		sessions.SetFault(session.DataplaneDown, "its data plane has failed: "+err.Error())
 		log.Error("data plane failed; this gateway serves no devices until the data plane is open again", "err", err, "hint", reopenHint(err))
@@ -199,7 +200,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 			err = engine.Reopen(dev)
 		}
 		if err == nil {
-			return min(2*pause, reopenMax)
+			return reopenBackoff.Next(pause)
 		}
 		if last != err.Error() { // log each error once
 			last = err.Error()
@@ -217,7 +218,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 				waiting = false
 			}
 		}
-		pause = min(2*pause, reopenMax)
+		pause = reopenBackoff.Next(pause)
 	}
 }
 

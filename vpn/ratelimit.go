@@ -6,18 +6,20 @@ import (
 	"log/slog"
 	"syscall"
 	"time"
+
+	"gatemesh/internal/loop"
 )
 
 const (
-	minBackoff   = time.Millisecond      // pause after the first failed read; doubled after each further one
-	maxBackoff   = time.Second           // maximum pause
 	failsAtOnce  = 50 * time.Millisecond // a read that fails after more than this time is assumed to have waited for data
 	failingFor   = 5 * time.Second       // reads that keep failing for this long have failed permanently
 	warnInterval = time.Minute           // minimum time between two warnings of one reading goroutine
 )
 
-// backoff delays a loop whose reads fail: by minBackoff after the first error, then twice as long each time, up to
-// maxBackoff. It logs one warning per warnInterval.
+// readBackoff is the pause after a failed read.
+var readBackoff = loop.Backoff{Min: time.Millisecond, Max: time.Second}
+
+// backoff delays a loop whose reads fail. It logs one warning per warnInterval.
 type backoff struct {
 	log    *slog.Logger
 	wait   time.Duration
@@ -39,7 +41,7 @@ func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	} else if b.first.IsZero() || now.Sub(b.until) > failsAtOnce {
 		b.first = now
 	}
-	b.wait = min(max(2*b.wait, minBackoff), maxBackoff)
+	b.wait = readBackoff.Next(b.wait)
 	awake := sleep(ctx, b.wait)
 	b.until = time.Now()
 	return awake

@@ -3,6 +3,8 @@ package vpn
 import (
 	"slices"
 	"time"
+
+	"gatemesh/internal/loop"
 )
 
 // A trunk uses WireGuard's handshake with the two gateway keys. Unlike a device and its gateway, both ends often initiate at the
@@ -43,7 +45,7 @@ func (g *Gateway) initiateTrunk(p *peer) {
 	if p.attempts == 0 {
 		targets = targets[:min(len(targets), 1)]
 	}
-	p.trunk.nextAttempt.Store(int64(now + min(trunkRetry<<min(p.attempts, 4), RekeyTimeout)))
+	p.trunk.nextAttempt.Store(int64(now + loop.Backoff{Min: trunkRetry, Max: RekeyTimeout}.Doubled(int(p.attempts))))
 	p.attempts, p.trunk.lastAttempt = p.attempts+1, now
 	p.mu.Unlock()
 	if len(targets) == 0 {

@@ -23,14 +23,14 @@ import (
 const (
 	portDialTimeout = 10 * time.Second
 	answerTimeout   = 30 * time.Second // long, because retrying at another gateway would repeat a busy gateway's work
-	// The backoff between device requests doubles from minRequestWait to maxRequestWait.
-	minRequestWait = time.Second
-	maxRequestWait = 30 * time.Second
 	// maxDisputed is how long the client keeps retrying when some gateways refuse the device and others do not respond. After
 	// this time the client treats the refusal as final. It cannot wait for all gateways, because a read-only gateway may not
 	// respond for days.
 	maxDisputed = 30 * time.Second
 )
+
+// requestBackoff is the pause between requests to the device port.
+var requestBackoff = loop.Backoff{Min: time.Second, Max: 30 * time.Second}
 
 const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gateway"
 
@@ -55,7 +55,7 @@ func (a *Agent) enrol(ctx context.Context) error {
 			"hint", "if this is the same machine, start the client once with --same-device")
 	}
 	var disputedSince time.Time
-	for wait := minRequestWait; ; wait = min(2*wait, maxRequestWait) {
+	for wait := requestBackoff.Min; ; wait = requestBackoff.Next(wait) {
 		if state := a.store.State(); state.configured() {
 			return nil
 		}
@@ -115,7 +115,7 @@ func (a *Agent) resumeNewer() error {
 // explainFailures queries the device port after each failed search round, until ctx is done. WireGuard silently ignores a
 // refused device, so only the device port can distinguish a disabled device from a blocked path.
 func (a *Agent) explainFailures(ctx context.Context) {
-	for wait := minRequestWait; loop.Wait(ctx, a.roundFailed, nil); {
+	for wait := requestBackoff.Min; loop.Wait(ctx, a.roundFailed, nil); {
 		before, rejection := a.store.State(), a.connection().rejection
 		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // both are needed to authenticate the request
 			continue
@@ -129,8 +129,9 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.networkChanged.raise() // starts a new search
 		}
 		_ = loop.Sleep(ctx, wait)
-		if wait = min(2*wait, maxRequestWait); a.connection().reason == "" {
-			wait = minRequestWait
+		wait = requestBackoff.Next(wait)
+		if a.connection().reason == "" {
+			wait = requestBackoff.Min
 			a.roundFailed.clear()
 		}
 	}

@@ -19,24 +19,24 @@ import (
 const (
 	fetchTimeout  = 30 * time.Second
 	lookupTimeout = 5 * time.Second
-	// maxFollowWait caps the backoff between retries in follow.
-	maxFollowWait = time.Minute
 	// newKeyTimeout is the timeout for a handshake with a new cluster key.
 	newKeyTimeout = 3 * time.Second
 )
 
 // follow keeps the device's configuration in sync with the cluster until ctx is done.
 func (a *Agent) follow(ctx context.Context) {
-	for wait := time.Second; ; {
+	backoff := loop.Backoff{Min: time.Second, Max: time.Minute}
+	for wait := time.Duration(0); ; {
 		a.outdated.clear()
 		var retry <-chan time.Time
 		if err := errors.Join(a.fetch(ctx), a.apply(), a.syncBackupPeers(ctx), a.adoptKey(ctx)); err == nil {
-			wait = time.Second
+			wait = 0
 		} else if ctx.Err() == nil {
-			if wait == time.Second {
+			if wait == 0 {
 				a.log.Warn("cannot sync the configuration with the cluster; retrying", "error", err)
 			}
-			retry, wait = time.After(wait), min(2*wait, maxFollowWait)
+			wait = backoff.Next(wait)
+			retry = time.After(wait)
 		}
 		if !loop.Wait(ctx, a.outdated, retry) {
 			return

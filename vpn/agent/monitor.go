@@ -277,7 +277,7 @@ func (u *udpReturns) firstWait(now time.Time) time.Duration {
 		u.holdoff = 0
 		return firstProbe
 	}
-	u.holdoff = min(max(2*u.holdoff, maxProbeGap), maxHoldoff)
+	u.holdoff = loop.Backoff{Min: maxProbeGap, Max: maxHoldoff}.Next(u.holdoff)
 	return u.holdoff
 }
 
@@ -285,12 +285,13 @@ func (a *Agent) onTCP() bool { return isTCP(a.tunnel.clusterPeer().endpoint) }
 
 // returnToUDP probes UDP while the tunnel is on TCP, and moves the tunnel there when a probe succeeds. It runs until ctx ends.
 func (a *Agent) returnToUDP(ctx context.Context) {
+	backoff := loop.Backoff{Min: firstProbe, Max: maxProbeGap}
 	for ctx.Err() == nil {
 		if !a.onTCP() {
 			loop.Wait(ctx, a.transportChanged, nil)
 			continue
 		}
-		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = min(2*wait, maxProbeGap) {
+		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = backoff.Next(wait) {
 			if addr, ok := a.probeUDP(ctx); ok {
 				a.returns.last = time.Now()
 				a.logFailure(a.tcp.redirectToUDP(addr))

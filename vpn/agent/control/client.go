@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/internal/loop"
 )
 
 const (
@@ -96,7 +98,8 @@ func (c *Client) exchange(ctx context.Context, m message, size int, retry time.D
 		defer c.mu.Unlock()
 		delete(c.waiting, m.id)
 	}()
-	for ; ; retry = min(2*retry, maxRetry) {
+	backoff := loop.Backoff{Min: retry, Max: maxRetry}
+	for ; ; retry = backoff.Next(retry) {
 		c.send(m, size)
 		var again <-chan time.Time
 		if retry > 0 {

@@ -158,11 +158,10 @@ func hostIn(leaf *x509.Certificate, hosts []string) string {
 	return leaf.DNSNames[0]
 }
 
-const (
-	orderTimeout = 3 * time.Minute
-	// The pause after a failure doubles from firstPause to lastPause. Let's Encrypt allows five failures an hour.
-	firstPause, lastPause = 2 * time.Minute, time.Hour
-)
+const orderTimeout = 3 * time.Minute
+
+// orderBackoff is the pause between orders. Let's Encrypt allows five failures an hour.
+var orderBackoff = loop.Backoff{Min: 2 * time.Minute, Max: time.Hour}
 
 // fromACME obtains and renews a certificate for one domain (RFC 8555), and answers the challenge on the admin port (RFC 8737).
 // Package autocert is unsuitable: it cannot be stopped, places orders during handshakes, and does not report why an order
@@ -204,13 +203,13 @@ func (a *fromACME) certificate() *tls.Certificate {
 
 // run orders a certificate whenever one is due, until ctx is done.
 func (a *fromACME) run(ctx context.Context) {
-	for pause := firstPause; ; {
-		wait := firstPause
+	for orders := 0; ; {
+		wait := orderBackoff.Min
 		if c := a.certificate(); c == nil || c.Leaf.NotAfter.Sub(a.now()) < lifetime(c.Leaf)/3 {
 			a.renew(ctx)
-			wait, pause = pause, min(2*pause, lastPause) // back off even after a success: with a wrong clock, renewal always seems due
+			wait, orders = orderBackoff.Doubled(orders), orders+1 // back off even after a success: with a wrong clock, renewal always seems due
 		} else {
-			pause = firstPause
+			orders = 0
 		}
 		if loop.Sleep(ctx, wait) != nil {
 			return

@@ -206,7 +206,7 @@ func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard
 		switch {
 		case it == nil && r.Kind == api.ToAlertmanager: // only a refresh
 		case err != nil && it != nil:
-			it.retry = time.Now().Add(min(firstRetry<<min(it.failures, 16), lastRetry))
+			it.retry = time.Now().Add(loop.Backoff{Min: firstRetry, Max: lastRetry}.Doubled(it.failures))
 			it.failures++
 		case err == nil && e != nil && e.markDelivered(r.key, heard):
 			m.changed(e)

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -114,8 +115,8 @@ func (c *client) needsPush() bool {
 // countPush counts a push, and sets the time of the next push. From the third push on the interval doubles.
 func (c *client) countPush(now time.Time) {
 	c.pushesLeft--
-	doublings := max(maxPushes-c.pushesLeft-2, 0)
-	c.nextPush = now.Add(min(pushInterval<<doublings, maxPushInterval))
+	backoff := loop.Backoff{Min: pushInterval, Max: maxPushInterval}
+	c.nextPush = now.Add(backoff.Doubled(maxPushes - c.pushesLeft - 2))
 }
 
 // restartPushes resets the push schedule, so that a needed push is sent at once.

@@ -402,7 +402,8 @@ type hookFailure struct {
 
 // callHook runs the hook until it succeeds or ctx ends.
 func (k *Keeper) callHook(ctx context.Context, a *address) {
-	for count, pause := 1, time.Second; ; count, pause = count+1, min(2*pause, hookTimeout) {
+	backoff := loop.Backoff{Min: time.Second, Max: hookTimeout}
+	for count := 1; ; count++ {
 		err := runCommand(ctx, hookTimeout, append(slices.Clip(k.cfg.Hook), a.addr.String(), a.link.Interface))
 		if err == nil {
 			a.hookFailure.Store(nil)
@@ -411,7 +412,7 @@ func (k *Keeper) callHook(ctx context.Context, a *address) {
 			return
 		}
 		a.hookFailure.Store(&hookFailure{err, count, time.Now()})
-		if loop.Sleep(ctx, pause) != nil {
+		if loop.Sleep(ctx, backoff.Doubled(count-1)) != nil {
 			return
 		}
 	}
