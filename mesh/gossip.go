@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -22,11 +23,34 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Tags of serf members.
+// The tags that the mesh sets itself.
 const (
 	tagName = "name"
 	tagAddr = "addr"
 )
+
+// tagInterval is the shortest time between two changes of this gateway's tags. Gossip loses values that change faster.
+const tagInterval = time.Second
+
+// SetTags replaces the tags that gossip spreads for this gateway, and that the other gateways see as Member.Tags. It does not block,
+// and takes ownership of the map. Together with the gateway's name and address, the tags must fit in 512 bytes. Only the newest
+// tags are sent, at most once a second. Most members have them half a second later; a member that misses them may wait a minute.
+func (m *Mesh) SetTags(tags map[string]string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.tags = tags
+	loop.Wake(m.tagsChanged)
+}
+
+// ownTags returns a new map with all tags of this gateway.
+func (m *Mesh) ownTags() map[string]string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	tags := map[string]string{}
+	maps.Copy(tags, m.tags)
+	tags[tagName], tags[tagAddr] = m.cfg.Name, m.addr.String()
+	return tags
+}
 
 // gossipStatus is the status of a member in serf. Higher values take precedence.
 type gossipStatus uint8
@@ -68,7 +92,7 @@ func parseNodeName(s string) (gateway.ID, uint64, bool) {
 // bytes.
 func label(cluster [16]byte) string { return "gm-" + hex.EncodeToString(cluster[:4]) }
 
-// gossipConfig returns a configuration of serf for membership only.
+// gossipConfig returns a configuration of serf for membership and tags. Its queries and user events are not used.
 func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	addr, boot := m.currentAddr()
 	m.transport.advertise = addr
@@ -90,7 +114,7 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 
 	c := serf.DefaultConfig()
 	c.NodeName = nodeName(m.self.id, boot)
-	c.Tags = map[string]string{tagName: m.cfg.Name, tagAddr: addr.String()}
+	c.Tags = m.ownTags()
 	c.EventCh = events
 	c.MemberlistConfig = ml
 	c.Logger = logger
@@ -99,8 +123,9 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	c.DisableCoordinates = true            // heartbeats measure the round-trip time
 	c.ReconnectInterval = 5 * time.Second
 	c.ReconnectTimeoutOverride = supersededTimeout{m}
-	c.LeavePropagateDelay = time.Second
-	c.BroadcastTimeout = 2 * time.Second
+	// serf sends a broadcast whether or not the caller waits for it. A wait in SetTags could not be cancelled, and would delay a stop.
+	c.BroadcastTimeout = time.Millisecond
+	c.LeavePropagateDelay = 2 * time.Second
 	return c
 }
 
@@ -166,27 +191,10 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("start serf: %w", err)
 	}
-	// Call serf only from this separate goroutine. serf's Join holds a lock while it dials, so any other caller could be blocked for
-	// that long.
 	asked := make(chan struct{})
 	m.spawn(func() {
 		defer close(asked)
-		for {
-			select {
-			case a := <-m.gossipJoins:
-				m.joinSerf(s, a)
-			case left := <-m.leaveRequests:
-				left <- s.Leave()
-			case name := <-m.pruneNames:
-				if err := s.RemoveFailedNodePrune(name); err != nil {
-					m.log.Debug("cannot remove node from serf", "name", name, "err", err)
-				}
-			case <-m.addrChanged:
-				return
-			case <-ctx.Done():
-				return
-			}
-		}
+		m.callSerf(ctx, s)
 	})
 	for {
 		select {
@@ -203,6 +211,31 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 		return fmt.Errorf("stop serf: %w", err)
 	}
 	return nil
+}
+
+// callSerf makes all calls of serf, until ctx ends or the address of this gateway changes. Its goroutine must not be the one that
+// reads serf's events: Join holds a lock while it dials, and SetTags sends an event.
+func (m *Mesh) callSerf(ctx context.Context, s *serf.Serf) {
+	tagsChanged, tagsPause := m.tagsChanged, (<-chan time.Time)(nil)
+	for {
+		select {
+		case a := <-m.gossipJoins:
+			m.joinSerf(s, a)
+		case <-tagsChanged:
+			tagsChanged, tagsPause = nil, time.After(tagInterval)
+			_ = s.SetTags(m.ownTags()) // reports the BroadcastTimeout, and has set the tags all the same
+		case <-tagsPause:
+			tagsChanged = m.tagsChanged
+		case left := <-m.leaveRequests:
+			left <- s.Leave()
+		case name := <-m.pruneNames:
+			_ = s.RemoveFailedNodePrune(name) // likewise
+		case <-m.addrChanged:
+			return
+		case <-ctx.Done():
+			return
+		}
+	}
 }
 
 // resetGossip forgets the members of the last instance of serf.
@@ -269,7 +302,10 @@ func (m *Mesh) onGossip(e serf.MemberEvent) {
 		}
 		status := gossipUnknown
 		switch e.Type {
-		case serf.EventMemberJoin, serf.EventMemberUpdate:
+		case serf.EventMemberUpdate: // a process keeps its name and address, so there is no reason to dial
+			m.recordTags(id, boot, member.Tags)
+			continue
+		case serf.EventMemberJoin:
 			status = gossipAlive
 		case serf.EventMemberFailed:
 			status = gossipFailed
@@ -308,6 +344,7 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 	}
 	if n.status == gossipAlive {
 		m.learnAddr(p, member)
+		m.recordTags(n.id, n.boot, member.Tags)
 	}
 	var l *link
 	// serf may report an old process as left while a new one is linked.
@@ -321,6 +358,14 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 		delete(m.peers, n.id)
 	}
 	return l
+}
+
+// recordTags records the tags of a member's process, unless another of its processes is linked. The caller holds m.mu.
+func (m *Mesh) recordTags(id gateway.ID, boot uint64, tags map[string]string) {
+	if p := m.peers[id]; p != nil && (p.link == nil || p.gossipBoot == boot) {
+		p.tags, p.tagsBoot = tags, boot
+		m.observe(Changed, p)
+	}
 }
 
 // learnAddr sets the address and name of a peer from its serf tags. The caller holds m.mu.

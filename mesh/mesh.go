@@ -19,9 +19,15 @@
 // Two members that cannot reach each other run these connections through a relay: a third member that is linked to both. The
 // relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the relayed link.
 //
+// # Gossip
+//
+// serf (SWIM: Das, Gupta and Motivala, 2002) introduces the members to each other, and spreads their tags; see [Mesh.SetTags]. Its
+// key is shared, so gossip does not prove who sent it. A member that gossip names is dialed, and is [Up] only once its link is
+// authenticated.
+//
 // # Failure detection
 //
-// serf discovers members, but takes seconds to detect a failure. Links detect it faster:
+// serf takes seconds to detect a failure. Links detect it faster:
 //
 //	           link authenticated
 //	  ┌──────────────────────────────────────┐
@@ -220,6 +226,7 @@ type Mesh struct {
 	eventsReady chan struct{}         // buffered 1: events are queued
 	witnessed   chan struct{}         // buffered 1: a witness answered, or a link of this gateway or a peer changed
 	beatNow     chan struct{}         // buffered 1: send a heartbeat early
+	tagsChanged chan struct{}         // buffered 1: see SetTags
 	addrChanged chan struct{}         // buffered 1: restart serf with the new address
 
 	spawn func(func())  // starts a goroutine that Run waits for; set by Run
@@ -228,7 +235,8 @@ type Mesh struct {
 	mu          sync.Mutex     // guards the fields below
 	addr        netip.AddrPort // where other gateways reach this one
 	own         Addrs
-	gossipBoot  uint64 // boot number in our serf name; equals boot until addr changes
+	tags        map[string]string // see SetTags
+	gossipBoot  uint64            // boot number in our serf name; equals boot until addr changes
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
@@ -282,7 +290,7 @@ func New(cfg Config) (*Mesh, error) {
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
-		beatNow:   make(chan struct{}, 1),
+		beatNow: make(chan struct{}, 1), tagsChanged: make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
 		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),

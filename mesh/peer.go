@@ -57,6 +57,10 @@ type Member struct {
 	Counter       uint64        // what its Config.Counter returned for this gateway, as of that heartbeat
 	Unwatched     bool          // other gateways watch it; its last heartbeat is valid until the next one, however old it is
 	Since         time.Time     // when Status last changed
+
+	// Tags is what gossip says that the member has passed to SetTags; read-only, and nil if unknown. Gossip does not authenticate its
+	// sender: whoever has a gossip key can forge the tags.
+	Tags map[string]string
 }
 
 // EventKind is the kind of an Event.
@@ -211,9 +215,11 @@ type peer struct {
 	stopped    bool  // see Member.Stopped
 	left       bool  // it announced that it leaves the cluster
 	synced     bool
-	gossip     gossipStatus // the highest status among the peer's serf nodes
-	since      time.Time    // when lastStatus changed
-	lastStatus Status       // the last result of the status method
+	gossip     gossipStatus      // the highest status among the peer's serf nodes
+	tags       map[string]string // see Member.Tags
+	tagsBoot   uint64            // boot number in the serf name that the tags belong to
+	since      time.Time         // when lastStatus changed
+	lastStatus Status            // the last result of the status method
 
 	lastHeard   time.Time // last heartbeat on a link
 	rtt         time.Duration
@@ -271,6 +277,9 @@ func (p *peer) member(now time.Time) Member {
 	m.Stopped = p.down && p.exited && p.stopped
 	if p.link != nil {
 		m.Protocol, m.Relay = p.link.proto, p.via
+	}
+	if p.link == nil || p.tagsBoot == p.gossipBoot {
+		m.Tags = p.tags
 	}
 	m.Counter, m.Unwatched = p.counter, p.unwatched
 	switch {

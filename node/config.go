@@ -153,6 +153,8 @@ type Config struct {
 	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; used for the probes of networks and of the uplink
 
 	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
+
+	GossipLoadOnly bool // see session.Config
 }
 
 // A Flag declares a flag of `gatemesh up`. The command-line flag, the environment variable, the configuration file key, the

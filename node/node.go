@@ -153,8 +153,9 @@ func New(cfg Config) (*Node, error) {
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
 		Migrated: n.history.onArrival, Probes: n.reportProbes, Probe: cfg.Probe, Resolve: cfg.Resolve,
-		IsLocal:  func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
-		TookOver: func(devices []cluster.Key) { n.clients.Serving(devices...) },
+		IsLocal:        func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
+		GossipLoadOnly: cfg.GossipLoadOnly,
+		TookOver:       func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },

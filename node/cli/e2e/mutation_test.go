@@ -59,6 +59,16 @@ var mutations = []mutation{
 		edits: []sourceEdit{{"cluster/disk/open.go", "WithSyncWrites(true)", "WithSyncWrites(false)"}},
 		pkg:   "./cluster", test: "TestAcknowledgedWriteIsOnDisk", failure: `acknowledged while .* not on the disk`,
 	},
+	{
+		name:  "never start gossip",
+		edits: []sourceEdit{{"mesh/gossip.go", "loop.Wait(ctx, m.SingleGatewayEnded(), nil)", "loop.Wait(ctx, nil, nil)"}},
+		pkg:   "./mesh", test: "TestGossipIntroducesMembers", failure: `the ends of the chain are linked`,
+	},
+	{
+		name:  "gossip only the first load",
+		edits: []sourceEdit{{"node/internal/session/heartbeat.go", "m.mesh.SetTags(load.Tags())", "m.mesh.SetTags(peers.Load{Capacity: load.Capacity, Version: 1}.Tags())"}},
+		pkg:   "./node", test: "TestGossipAloneSpreadsDevices", failure: `the devices are not spread`,
+	},
 
 	// The design of the replication rules these mistakes out.
 	foundBySimulator("timestamp-only ties", []sourceEdit{

@@ -49,6 +49,7 @@ type Observed struct {
 func (e Observed) about() gateway.ID { return e.Member.ID }
 
 func (e Observed) update(g *Gateway, now time.Time) {
+	gossiped := g.gossiped
 	switch {
 	case e.Kind == mesh.Forgotten && g.Down():
 		g.Presence = Left
@@ -70,6 +71,11 @@ func (e Observed) update(g *Gateway, now time.Time) {
 	case e.Kind == mesh.Heartbeat:
 		e.record(g, now)
 	}
+	isNews := g.gossiped != gossiped && e.Kind != mesh.Heartbeat
+	if (isNews || !g.HasReport()) && g.gossiped.Version > g.Load.Version && (g.Alive() || g.Presence == Discovered) {
+		g.Load = g.gossiped
+		g.Load.At = now
+	}
 	g.forgotten = e.Kind == mesh.Forgotten
 }
 
@@ -84,7 +90,10 @@ func (e Observed) record(g *Gateway, now time.Time) {
 	} else if !g.Takes() || r.Incarnation != g.Report.Incarnation {
 		g.TakesSince = now
 	}
-	r.Load.At = now.Add(-g.RTT / 2)
+	if r.Version != 0 {
+		g.Load = r.Load
+	}
+	g.Load.At = now.Add(-g.RTT / 2)
 	g.Report, g.Reported, g.Steered = r, now, e.Member.Counter
 	g.SteadyRTT = steadyRTT(g.SteadyRTT, g.RTT)
 	g.movePort(r.Port)
@@ -105,7 +114,7 @@ func (g *Gateway) movePort(port uint16) {
 func contactOf(m mesh.Member) Contact {
 	return Contact{
 		ID: m.ID, Name: m.Name, Addr: m.Addr, Presence: presenceOf(m), Since: m.Since,
-		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched,
+		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched, gossiped: loadOfTags(m.Tags),
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
@@ -39,16 +38,6 @@ type Report struct {
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
 }
 
-// Load is a gateway's role and load. It only ranks the gateways that accept devices.
-type Load struct {
-	Sessions int  `cbor:"1,keyasint"`            // number of confirmed sessions
-	Capacity int  `cbor:"2,keyasint"`            // maximum number of sessions
-	Standby  bool `cbor:"8,keyasint,omitempty"`  // it takes devices only while no active gateway has room
-	Arriving int  `cbor:"11,keyasint,omitempty"` // number of handshakes in progress
-
-	At time.Time `cbor:"-"` // when the gateway said so, on the receiver's clock
-}
-
 // AddressKind is a set of properties of a gateway's public address. Package session defines the bits.
 type AddressKind uint8
 
@@ -69,7 +58,6 @@ type Probes struct {
 const (
 	MaxAddresses = 6
 	MaxPassing   = 8
-	MaxLoad      = 1 << 30
 )
 
 // Fitness says how suitable a gateway is as an exit, for all networks.
@@ -128,10 +116,6 @@ func DecodeReport(b []byte) (r Report, err error) {
 		return Report{}, errors.New("report is out of bounds")
 	}
 	return r, nil
-}
-
-func (l Load) valid() bool {
-	return min(l.Sessions, l.Capacity, l.Arriving) >= 0 && max(l.Sessions, l.Capacity, l.Arriving) <= MaxLoad
 }
 
 func (p Probes) valid() bool {

@@ -3,7 +3,7 @@
 // The answer is a [View], an immutable value. The mesh, the engine and the probes supply [Evidence], [View.After] computes the next
 // view, and a [Tracker] publishes it:
 //
-//	mesh: links, failure detector, heartbeats ─┐
+//	mesh: gossip, links and heartbeats ────────┐
 //	engine: answers at the WireGuard port ─────┼─► View.After ─► Tracker ─► session, network, membership, service
 //	network.Paths: the MTU toward that port ───┘
 //
@@ -71,6 +71,8 @@ type Contact struct {
 	RTT       time.Duration // smoothed; 0 if not measured
 	Heard     time.Time     // see [mesh.Member.Heard]
 	Unwatched bool          // other gateways watch it, so its last report is valid however old it is
+
+	gossiped Load // from its gossip tags
 }
 
 // Silence returns for how long the gateway's heartbeats have been missing. It is 0 before the first heartbeat.
@@ -110,6 +112,11 @@ func (p Port) Says(now time.Time) vpn.Liveness {
 type Gateway struct {
 	Contact
 	Port Port
+
+	// Load comes from its last heartbeat, or from gossip if that has brought a later version since. The next heartbeat overrules
+	// gossip, which anybody with a gossip key can forge. So Load ranks gateways, while Report decides whether a gateway takes devices,
+	// and the order of successors. Load is zero while the gateway is down.
+	Load Load
 
 	// Report is its last heartbeat. Its maps and slices are read-only. While the gateway is down, only Incarnation and Overflow
 	// remain.

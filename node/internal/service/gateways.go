@@ -103,7 +103,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, peer peers.Gateway) api
 	switch {
 	case peer.Alive():
 		out.State, out.Serving, out.Draining = api.Alive, peer.Report.Serving, peer.Report.Draining
-		out.Sessions, out.ReadOnly = peer.Report.Sessions, peer.Report.ReadOnly
+		out.Sessions, out.ReadOnly = peer.Load.Sessions, peer.Report.ReadOnly
 		out.Mesh = peer.Addr.String()
 		if peer.Linked() && peer.RTT > 0 {
 			out.RoundTrip = milliseconds(peer.RTT)

@@ -56,7 +56,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	view := s.peers.View()
 	for _, g := range view.Where(peers.Gateway.Alive) {
 		out.Gateways++
-		out.Sessions += g.Report.Sessions
+		out.Sessions += g.Load.Sessions
 	}
 	if out.Virtual, err = s.virtualAddresses(); err != nil {
 		return api.Status{}, err

@@ -314,7 +314,7 @@ func (m *Manager) Gateways() []Gateway {
 	}}
 	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
 		r := g.Report
-		all = append(all, Gateway{g.ID, r.Host, g.Takes(), r.Sessions, r.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported})
+		all = append(all, Gateway{g.ID, r.Host, g.Takes(), g.Load.Sessions, g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported})
 	}
 	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	return all

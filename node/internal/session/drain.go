@@ -389,7 +389,7 @@ func (m *Manager) returnToActive(ctx context.Context) {
 	}
 	room := map[successor]int{}
 	for _, s := range m.linkedSuccessors() {
-		if r := m.peers.Of(s.Node).Report; !s.Standby && !s.Full && r.Sessions < r.Capacity {
+		if r := m.peers.Of(s.Node).Load; !s.Standby && !s.Full && r.Sessions < r.Capacity {
 			room[s] = r.Capacity - r.Sessions
 		}
 	}

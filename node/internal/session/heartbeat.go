@@ -27,7 +27,7 @@ func (m *Manager) Heartbeat() []byte {
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
 	r := peers.Report{
-		Load:    peers.Load{Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving()},
+		Load:    m.spreadLoad(peers.Load{Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving()}),
 		Probes:  m.cfg.Probes(until.IsZero()),
 		Serving: m.Ready(), Draining: m.Has(Draining), Stopping: m.Has(Stopping), Full: m.Has(full),
 		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly, Clock: m.now().UnixMicro(),
@@ -47,9 +47,25 @@ func (m *Manager) Heartbeat() []byte {
 	return r.Encode()
 }
 
+// spreadLoad gives this gateway's load its version, passes a changed load to gossip, and returns the load for the heartbeat.
+func (m *Manager) spreadLoad(load peers.Load) peers.Load {
+	load = load.Following(m.sentReport.load)
+	if load.Version != m.sentReport.load.Version {
+		m.mesh.SetTags(load.Tags())
+	}
+	m.sentReport.load = load
+	if m.cfg.GossipLoadOnly {
+		return peers.Load{Capacity: load.Capacity, Standby: load.Standby}
+	}
+	return load
+}
+
 // SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to this gateway
 // have confirmed their keys since this gateway started.
 func (m *Manager) SteeredBy(peer gateway.ID) uint64 {
+	if m.cfg.GossipLoadOnly {
+		return 0
+	}
 	return m.steering.confirmedFrom(peer)
 }
 
@@ -63,6 +79,7 @@ const (
 // uses it.
 type sentReport struct {
 	last    peers.Report // without the fields that change by themselves
+	load    peers.Load   // the last load that gossip was given
 	sampled time.Time    // start of the current trafficInterval
 	bytes   uint64       // Rx plus Tx at that time
 	busy    bool         // the previous trafficInterval was busy

@@ -74,6 +74,8 @@ type Config struct {
 	// now. It must not block.
 	Probes func(fenced bool) peers.Probes
 
+	GossipLoadOnly bool // for tests: no message on a link carries the load
+
 	// IsLocal reports whether an address is assigned to this host.
 	IsLocal func(netip.Addr) bool
 	// Probe reports whether this host can receive from the network that leads to the given device addresses. It returns true if

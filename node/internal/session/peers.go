@@ -118,7 +118,7 @@ type loadEstimate struct {
 
 // report passes a peer's load to the estimate, as a report that was made at the given time.
 func (e *loadEstimate) report(g peers.Gateway, at time.Time) {
-	e.load = g.Report.Load
+	e.load = g.Load
 	e.Report(at, e.load.Sessions, g.Steered)
 	e.SetTotal(at, e.load.Sessions+e.load.Arriving)
 }
@@ -134,8 +134,8 @@ func (l *loadEstimates) current(g peers.Gateway) *loadEstimate {
 		e = &loadEstimate{since: g.Since}
 		l.byID[g.ID] = e
 	}
-	if e.load != g.Report.Load {
-		e.report(g, l.now().Add(-time.Since(g.Report.Load.At)))
+	if e.load != g.Load {
+		e.report(g, l.now().Add(-time.Since(g.Load.At)))
 	}
 	return e
 }
@@ -180,8 +180,8 @@ func (l *loadEstimates) all(now time.Time) []placement.Load {
 	all := make([]placement.Load, 0, len(l.byID)+1)
 	for g := range l.peers.View().All() {
 		if e := l.current(g); e != nil {
-			load := e.Load(g.ID, g.Report.Capacity, !g.Takes(), now)
-			load.Standby = g.Report.Standby
+			load := e.Load(g.ID, g.Load.Capacity, !g.Takes(), now)
+			load.Standby = g.Load.Standby
 			all = append(all, load)
 		}
 	}

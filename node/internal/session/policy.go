@@ -307,7 +307,7 @@ func (m *Manager) returnTargets() (all []*returnTarget) {
 	linked := m.linkedSuccessors()
 	for _, s := range linked {
 		g := m.peers.Of(s.Node)
-		since, room := g.TakesSince, g.Report.Capacity-g.Report.Sessions
+		since, room := g.TakesSince, g.Load.Capacity-g.Load.Sessions
 		if !s.Standby && !s.Full && room > 0 && !since.IsZero() && time.Since(since) >= stableAfter {
 			all = append(all, &returnTarget{s, since, min(max(room/len(linked), 1), placement.MaxBatch)})
 		}

@@ -352,7 +352,10 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 
 // sendInitiation sends i, with this gateway's load, to another gateway. It does not block.
 func (m *Manager) sendInitiation(to gateway.ID, i steeredInitiation) error {
-	i.Load, i.Backlog = m.engine.Count()+m.arriving(), m.engine.HasBacklog()
+	i.Backlog = m.engine.HasBacklog()
+	if !m.cfg.GossipLoadOnly {
+		i.Load = m.engine.Count() + m.arriving()
+	}
 	return kindInitiation.Send(m.mesh, to, i)
 }
 
@@ -414,7 +417,7 @@ func (m *Manager) isStandby() bool {
 
 // shouldMoveToActive reports whether the owner of a device is a standby gateway although an active one has room.
 func (m *Manager) shouldMoveToActive(owner gateway.ID, now time.Time) bool {
-	if (owner == m.self && !m.isStandby()) || (owner != m.self && !m.peers.Of(owner).Report.Standby) {
+	if (owner == m.self && !m.isStandby()) || (owner != m.self && !m.peers.Of(owner).Load.Standby) {
 		return false
 	}
 	return placement.ActiveHasRoom(m.ownLoad(), m.loads.all(now))

@@ -1,0 +1,68 @@
+package mesh_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"gatemesh/mesh"
+	"gatemesh/mesh/meshtest"
+)
+
+// Each gateway is told only the address of the previous one, and has no stored addresses.
+func TestGossipIntroducesMembers(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		n := meshtest.NewNetwork(1)
+		var all []*testGateway
+		for i := range 4 {
+			g := build(t, n, fmt.Sprint("g", i+1), i+1)
+			g.mesh.SetTags(map[string]string{"place": fmt.Sprint(i)})
+			g.launch()
+			if i > 0 {
+				g.mesh.Connect(addrs(all[i-1]))
+			}
+			all = append(all, g)
+		}
+		first, last := all[0], all[3]
+		within(t, 5*time.Second, "the ends of the chain are linked", func() bool { return meshed(all...) && first.sees(last).Relay.IsZero() })
+		within(t, time.Minute, "the tags are known", func() bool {
+			return first.sees(last).Tags["place"] == "3" && last.sees(first).Tags["place"] == "0"
+		})
+		closeAll(all...)
+	})
+}
+
+func TestTags(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		n := meshtest.NewNetwork(1)
+		a, b, c := three(t, n)
+		seen, began := map[string]bool{}, time.Now()
+		for i := range 300 {
+			a.mesh.SetTags(map[string]string{"n": fmt.Sprint(i), "name": "another"})
+			seen[b.sees(a).Tags["n"]] = true
+			time.Sleep(10 * time.Millisecond)
+		}
+		if len(seen) > 5 {
+			t.Errorf("%d values were sent in %v", len(seen)-1, time.Since(began))
+		}
+		within(t, time.Minute, "the newest tags arrive", func() bool { return b.sees(a).Tags["n"] == "299" && c.sees(a).Tags["n"] == "299" })
+		if name := b.sees(a).Tags["name"]; name != a.cfg.Name {
+			t.Errorf("SetTags has changed the name to %q", name)
+		}
+
+		time.Sleep(2 * time.Second)
+		a.mesh.SetTags(map[string]string{"n": "last"})
+		time.Sleep(10 * time.Millisecond)
+		began = time.Now()
+		if a.close(); time.Since(began) > 100*time.Millisecond {
+			t.Errorf("the stop waited %v for gossip", time.Since(began))
+		}
+		a = start(t, n, a.cfg.Name, 1)
+		a.mesh.Connect(addrs(b))
+		within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b, c) })
+		if got := b.sees(a); got.Status != mesh.Alive || got.Tags["n"] != "" {
+			t.Errorf("the new process has the tags of the old process: %v", got.Tags)
+		}
+		closeAll(a, b, c)
+	})
+}

@@ -1,0 +1,55 @@
+package peers
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/mesh"
+)
+
+func TestLoadFromGossipAndLinks(t *testing.T) {
+	load := func(sessions int, version uint64) Load {
+		return Load{Sessions: sessions, Capacity: 100, Version: version}
+	}
+	with := func(e Observed, gossiped Load) Observed {
+		e.Member.Tags = gossiped.Tags()
+		return e
+	}
+	report := func(l Load) Observed { return heartbeat(Report{Load: l, Serving: true}) }
+	forged := Load{Capacity: MaxLoad, Standby: true, Version: 1 << 60}
+	var v View
+	for _, step := range []struct {
+		name     string
+		evidence Observed
+		want     Load
+		takes    bool
+	}{
+		{"gossip alone gives no device", with(observed(mesh.Changed, Discovered), load(1, 1)), load(1, 1), false},
+		{"nor does a link", with(observed(mesh.Up, Syncing), load(1, 1)), load(1, 1), false},
+		{"a report", with(report(load(3, 3)), load(1, 1)), load(3, 3), true},
+		{"late gossip", with(observed(mesh.Changed, Up), load(2, 2)), load(3, 3), true},
+		{"gossip is ahead", with(observed(mesh.Changed, Up), load(4, 4)), load(4, 4), true},
+		{"a report without a load", with(report(Load{}), load(4, 4)), load(4, 4), true},
+		{"forged gossip", with(observed(mesh.Changed, Up), forged), forged, true},
+		{"the next report overrules it", with(report(load(4, 4)), forged), load(4, 4), true},
+		{"for good", with(observed(mesh.Changed, Up), forged), load(4, 4), true},
+		{"gossip revives no gateway", with(observed(mesh.Down, Silent), load(5, 5)), Load{}, false},
+	} {
+		v = v.After(start, step.evidence)
+		g := v.Of(other)
+		if g.Load.At = (time.Time{}); g.Load != step.want || g.Takes() != step.takes || g.Report.Standby {
+			t.Errorf("%s: load %+v, takes devices %v; want %+v, %v", step.name, g.Load, g.Takes(), step.want, step.takes)
+		}
+	}
+}
+
+func FuzzLoadOfTags(f *testing.F) {
+	f.Add("standby", "7", "1024", "3")
+	f.Add("active", "-1", "1", "1")
+	f.Fuzz(func(t *testing.T, role, sessions, capacity, version string) {
+		l := loadOfTags(map[string]string{tagRole: role, tagSessions: sessions, tagCapacity: capacity, tagVersion: version})
+		if !l.valid() || loadOfTags(l.Tags()) != l {
+			t.Errorf("%+v", l)
+		}
+	})
+}
