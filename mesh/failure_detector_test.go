@@ -14,22 +14,20 @@ func TestEvaluatePeer(t *testing.T) {
 		want peerState
 		wait time.Duration
 	}{
-		"heard":                       {evidence{silence: 100 * ms, witnesses: 1}, peerAlive, 500 * ms},
-		"heard, unlinked":             {evidence{silence: 100 * ms}, peerAlive, 500 * ms},
-		"heard, though serf fails it": {evidence{silence: 100 * ms, gossipDead: true}, peerAlive, 500 * ms},
-		"far away":                    {evidence{silence: 900 * ms, rtt: 300 * ms}, peerAlive, 300 * ms},
-		"silent, no witness":          {evidence{silence: 600 * ms}, peerDead, 0},
-		"all silent at once":          {evidence{silence: 700 * ms, othersSilent: 2}, peerAlive, 300 * ms},
-		"all silent for long":         {evidence{silence: 1000 * ms, othersSilent: 2}, peerDead, 0},
-		"one of two died before":      {evidence{silence: 600 * ms, othersSilent: 1, witnesses: 1}, peerSuspected, witnessTimeout},
-		"silent, a witness":           {evidence{silence: 600 * ms, witnesses: 1}, peerSuspected, witnessTimeout},
-		"witness is slow":             {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, missedBy: 1}, peerAlive, 100 * ms},
-		"witness does not answer":     {evidence{silence: 800 * ms, witnesses: 2, asked: true, waited: 200 * ms, missedBy: 1}, peerDead, 0},
-		"witnesses miss it too":       {evidence{silence: 601 * ms, witnesses: 2, asked: true, waited: ms, missedBy: 2}, peerDead, 0},
-		"one hears it":                {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, heardBy: 1, missedBy: 1}, peerAlive, 400 * ms},
-		"one heard it a while ago":    {evidence{silence: 1100 * ms, witnesses: 2, asked: true, waited: 500 * ms, heardBy: 1}, peerSuspected, witnessTimeout},
-		"our link is the dead one":    {evidence{silence: 2 * time.Second, linked: true, witnesses: 1, asked: true, heardBy: 1}, peerLinkBroken, witnessRetry},
-		"unlinked and failed in serf": {evidence{silence: time.Second, gossipDead: true, witnesses: 1, asked: true, heardBy: 1}, peerDead, 0},
+		"heard":                    {evidence{silence: 100 * ms, witnesses: 1}, peerAlive, 500 * ms},
+		"heard, unlinked":          {evidence{silence: 100 * ms}, peerAlive, 500 * ms},
+		"far away":                 {evidence{silence: 900 * ms, rtt: 300 * ms}, peerAlive, 300 * ms},
+		"silent, no witness":       {evidence{silence: 600 * ms}, peerDead, 0},
+		"all silent at once":       {evidence{silence: 700 * ms, othersSilent: 2}, peerAlive, 300 * ms},
+		"all silent for long":      {evidence{silence: 1000 * ms, othersSilent: 2}, peerDead, 0},
+		"one of two died before":   {evidence{silence: 600 * ms, othersSilent: 1, witnesses: 1}, peerSuspected, witnessTimeout},
+		"silent, a witness":        {evidence{silence: 600 * ms, witnesses: 1}, peerSuspected, witnessTimeout},
+		"witness is slow":          {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, missedBy: 1}, peerAlive, 100 * ms},
+		"witness does not answer":  {evidence{silence: 800 * ms, witnesses: 2, asked: true, waited: 200 * ms, missedBy: 1}, peerDead, 0},
+		"witnesses miss it too":    {evidence{silence: 601 * ms, witnesses: 2, asked: true, waited: ms, missedBy: 2}, peerDead, 0},
+		"one hears it":             {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, heardBy: 1, missedBy: 1}, peerAlive, 400 * ms},
+		"one heard it a while ago": {evidence{silence: 1100 * ms, witnesses: 2, asked: true, waited: 500 * ms, heardBy: 1}, peerSuspected, witnessTimeout},
+		"our link is the dead one": {evidence{silence: 2 * time.Second, linked: true, witnesses: 1, asked: true, heardBy: 1}, peerLinkBroken, witnessRetry},
 	} {
 		if got, wait := evaluatePeer(c.e); got != c.want || wait != c.wait {
 			t.Errorf("%s: finding %d, again in %v; want %d, %v", name, got, wait, c.want, c.wait)

@@ -293,8 +293,8 @@ func (m *Mesh) gossipKnows(a netip.AddrPort) bool {
 
 // onGossip handles an event of serf.
 func (m *Mesh) onGossip(e serf.MemberEvent) {
-	var closing []*link
 	m.mu.Lock()
+	defer m.mu.Unlock()
 	for _, member := range e.Members {
 		id, boot, ok := parseNodeName(member.Name)
 		if !ok || id == m.self.id {
@@ -312,20 +312,14 @@ func (m *Mesh) onGossip(e serf.MemberEvent) {
 		case serf.EventMemberLeave:
 			status = gossipLeft
 		}
-		if l := m.recordGossipNode(gossipNode{id, boot, status}, member); l != nil {
-			closing = append(closing, l)
-		}
+		m.recordGossipNode(gossipNode{id, boot, status}, member)
+		loop.Wake(m.dialDue)
 	}
-	m.mu.Unlock()
-	for _, l := range closing {
-		l.close(errGoodbyeReceived)
-	}
-	loop.Wake(m.dialDue)
 }
 
-// recordGossipNode records the status of one serf node. If it returns a link, the caller must close the link. The caller holds
-// m.mu.
-func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
+// recordGossipNode records the status of one serf node. Gossip can be forged, so it never takes down a peer that is up. The
+// caller holds m.mu.
+func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) {
 	if n.status == gossipUnknown {
 		delete(m.gossipNodes, member.Name)
 	} else {
@@ -333,7 +327,7 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 	}
 	p := m.peer(n.id)
 	if p == nil {
-		return nil
+		return
 	}
 	p.gossip = gossipUnknown
 	known := false
@@ -346,18 +340,13 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 		m.learnAddr(p, member)
 		m.recordTags(n.id, n.boot, member.Tags)
 	}
-	var l *link
-	// serf may report an old process as left while a new one is linked.
-	if p.gossip == gossipLeft && (p.link == nil || p.gossipBoot == n.boot) {
-		if l = m.setGone(p, Left); l == nil {
-			p.left = true
-		}
+	if p.gossip == gossipLeft && !p.up {
+		p.left = true
 	}
 	p.updateStatus(time.Now())
 	if !known && p.link == nil && !p.up && !p.down {
 		delete(m.peers, n.id)
 	}
-	return l
 }
 
 // recordTags records the tags of a member's process, unless another of its processes is linked. The caller holds m.mu.

@@ -2,17 +2,24 @@ package mesh_test
 
 import (
 	"fmt"
+	"net/netip"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/serf/serf"
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
 
-// Each gateway is told only the address of the previous one, and has no stored addresses.
+// Each gateway is told only the address of the previous one, and has no stored addresses. The ends of the chain have no common
+// neighbour, so no relay can introduce them.
 func TestGossipIntroducesMembers(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
+		for _, i := range []int{1, 2} {
+			n.Cut([]netip.Addr{meshtest.Addr(i)}, []netip.Addr{meshtest.Addr(i + 2)})
+		}
 		var all []*testGateway
 		for i := range 4 {
 			g := build(t, n, fmt.Sprint("g", i+1), i+1)
@@ -24,11 +31,26 @@ func TestGossipIntroducesMembers(t *testing.T) {
 			all = append(all, g)
 		}
 		first, last := all[0], all[3]
-		within(t, 5*time.Second, "the ends of the chain are linked", func() bool { return meshed(all...) && first.sees(last).Relay.IsZero() })
+		within(t, time.Minute, "the ends of the chain are linked", func() bool { return first.sees(last).Linked })
 		within(t, time.Minute, "the tags are known", func() bool {
 			return first.sees(last).Tags["place"] == "3" && last.sees(first).Tags["place"] == "0"
 		})
 		closeAll(all...)
+	})
+}
+
+func TestGossipTakesNoMemberDown(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		a, b, c := three(t, meshtest.NewNetwork(1))
+		began := time.Now()
+		for _, said := range []serf.EventType{serf.EventMemberFailed, serf.EventMemberLeave} {
+			mesh.HearGossip(a.mesh, said, b.mesh)
+			time.Sleep(2 * time.Second)
+			if !a.sees(b).Linked || a.count(mesh.Down, b, began)+a.count(mesh.Left, b, began) > 0 {
+				t.Errorf("after the event %v the member is %v", said, a.sees(b).Status)
+			}
+		}
+		closeAll(a, b, c)
 	})
 }
 

@@ -260,8 +260,7 @@ func (p *peer) isFresh(now time.Time) bool {
 func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	e := evidence{
 		silence: now.Sub(p.lastHeard), rtt: p.rtt, linked: p.link != nil,
-		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && !hasRelay(p.id, m.directPeers(), now),
-		asked:      !p.askedAt.IsZero(),
+		asked: !p.askedAt.IsZero(),
 	}
 	if e.asked {
 		e.waited = now.Sub(p.askedAt)
@@ -378,7 +377,6 @@ type evidence struct {
 	silence      time.Duration // time since the peer's last heartbeat
 	rtt          time.Duration
 	linked       bool
-	gossipDead   bool          // serf declared the peer dead, and no member can relay to it
 	asked        bool          // witnesses were asked
 	waited       time.Duration // time since the witnesses were asked
 	witnesses    int           // number of other peers that are linked and not suspected
@@ -407,7 +405,7 @@ func evaluatePeer(e evidence) (peerState, time.Duration) {
 	switch {
 	case e.silence < window:
 		return peerAlive, window - e.silence
-	case e.witnesses == 0, !e.linked && e.gossipDead:
+	case e.witnesses == 0:
 		return peerDead, 0
 	case !e.asked:
 		return peerSuspected, witnessTimeout

@@ -1,0 +1,9 @@
+package mesh
+
+import "github.com/hashicorp/serf/serf"
+
+// HearGossip gives m an event of serf about another gateway.
+func HearGossip(m *Mesh, kind serf.EventType, about *Mesh) {
+	_, boot := about.currentAddr()
+	m.onGossip(serf.MemberEvent{Type: kind, Members: []serf.Member{{Name: nodeName(about.self.id, boot)}}})
+}
