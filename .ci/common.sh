@@ -60,13 +60,13 @@ labs() (
 )
 
 # race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
-# synctest bubbles of mesh, node and vpn/agent (go.dev/issue/78156), so those packages get one thread.
+# synctest bubbles of mesh, node and node/agenttest (go.dev/issue/78156), so those packages get one thread.
 race() {
 	local p list several=() one=()
 	list=$(go list "$@")
 	for p in $list; do
 		case $p in
-		gatemesh/mesh | gatemesh/node | gatemesh/vpn/agent) one+=("$p") ;;
+		gatemesh/mesh | gatemesh/node | gatemesh/node/agenttest) one+=("$p") ;;
 		*) several+=("$p") ;;
 		esac
 	done

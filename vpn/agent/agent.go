@@ -33,6 +33,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/device"
 	"golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/internal/loop"
@@ -69,6 +70,8 @@ type Options struct {
 
 	// OpenLink opens the login page in a browser when the device is locked. If it is nil, the link is only logged.
 	OpenLink func(link string) error
+	// PeerAdded, if set, is called with every WireGuard peer that may be new. Tests on a fake clock need it.
+	PeerAdded func(*device.Peer)
 }
 
 // Agent keeps one device connected to its cluster.
@@ -142,6 +145,7 @@ func New(store *Store, o Options) (*Agent, error) {
 	if a.tunnel, err = openTunnel(state, a.tap, a.tcp, o.Mark, a.log); err != nil {
 		return nil, err
 	}
+	a.tunnel.peerAdded = o.PeerAdded
 	if err := a.tunnel.setClusterKey(state.WorkingKey); err != nil {
 		a.tunnel.device.Close()
 		return nil, err
@@ -262,7 +266,7 @@ func (a *Agent) setDisconnected(reason string) {
 
 // save updates and writes the state. A disk error does not stop the tunnel; it appears in the status.
 func (a *Agent) save(change func(*State)) {
-	err := a.store.update(change)
+	err := a.store.Update(change)
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if err != nil && a.current.saveErr == nil {

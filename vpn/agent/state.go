@@ -203,7 +203,7 @@ func (s *Store) open(o OpenOptions) error {
 	if o.Preferred != nil {
 		state.Preferred = *o.Preferred
 	}
-	if err := s.update(func(saved *State) { *saved = state }); err != nil {
+	if err := s.Update(func(saved *State) { *saved = state }); err != nil {
 		return unwritable(err)
 	}
 	return nil
@@ -282,9 +282,9 @@ func (s *Store) State() State {
 	return s.state
 }
 
-// update calls the change function on the state, and writes the result if it differs from the file. If writing fails, the change
-// stays in memory and the next update writes it.
-func (s *Store) update(change func(*State)) error {
+// Update calls the change function on the state, and writes the result if it differs from the file. If writing fails, the change
+// stays in memory and the next Update writes it.
+func (s *Store) Update(change func(*State)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if change(&s.state); s.state.newer != nil {

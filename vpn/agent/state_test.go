@@ -128,7 +128,7 @@ func TestStoreImport(t *testing.T) {
 		t.Fatal(err)
 	}
 	refused(t, dir, OpenOptions{Preferred: new("")}, "another client is running")
-	if err := errors.Join(s.update(func(s *State) { s.Last = "learned:1" }), s.Close()); err != nil {
+	if err := errors.Join(s.Update(func(s *State) { s.Last = "learned:1" }), s.Close()); err != nil {
 		t.Fatal(err)
 	}
 	if info, err := os.Stat(filepath.Join(dir, stateFile)); err != nil || (runtime.GOOS != "windows" && info.Mode().Perm() != 0o600) {

@@ -27,9 +27,6 @@ const defaultKeepalive = 25
 // handshakePoll is awaitHandshake's polling interval. Much shorter intervals overload a host that runs 1,000 clients.
 const handshakePoll = 250 * time.Millisecond
 
-// peerAdded is a test hook, called with every peer that may be new. Tests with a fake clock need it.
-var peerAdded = func(*device.Peer) {}
-
 // tunnel is the WireGuard device with its peers: the cluster peer, which has all allowed IPs, and a backup peer for each backup
 // gateway. Its methods may be called concurrently.
 type tunnel struct {
@@ -38,6 +35,7 @@ type tunnel struct {
 	presharedKey key
 	listenPort   uint16
 	keepalive    uint16
+	peerAdded    func(*device.Peer) // see Options.PeerAdded
 
 	mu          sync.Mutex // guards the fields below; also serializes device changes, which can hang wireguard-go if concurrent
 	cluster     key
@@ -87,10 +85,12 @@ func (t *tunnel) set(format string, args ...any) error {
 // setPeer adds or updates a peer. t.mu must be held.
 func (t *tunnel) setPeer(k key, lines string) error {
 	err := t.set("public_key=%x\npreshared_key=%x\n%s", k[:], t.presharedKey[:], lines)
-	if p := t.peer(k); p != nil {
-		peerAdded(p)
-	} else if err == nil {
+	p := t.peer(k)
+	if p == nil && err == nil {
 		return errors.New("configure WireGuard: a peer has the public key of this device")
+	}
+	if p != nil && t.peerAdded != nil {
+		t.peerAdded(p)
 	}
 	return err
 }

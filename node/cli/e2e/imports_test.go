@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -20,13 +19,13 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":            {"node/cli"},
-	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access", "+node/internal/membership"},
-	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "internal/private", "vpn/agent", "vpn/agent/command"},
+	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access"},
+	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
-		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "internal/private", "vpn/agent/control",
+		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "vpn/agent/control",
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/internal/service": {
@@ -42,18 +41,16 @@ var mayImport = map[string][]string{
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
 	"node/internal/monitor/history":        {"node/api", "cluster", "mesh", "vpn"},
 	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
-	"node/internal/membership/datadir":     {"internal/private"},
+	"node/internal/membership/datadir":     {},
 	"node/internal/monitor/metrics":        {"node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
-	"node/internal/session/vip":            {"node/api", "cluster"},
+	"node/internal/session/vip":            {"node/api"},
 	"node/internal/admin/access":           {"node/api", "node/internal/admin/directory", "node/internal/network/outbound", "cluster"},
-	"node/api":                             {"internal/private"},
+	"node/api":                             {},
 	"node/internal/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/web":              {"node/api", "+cluster"},
 	"node/internal/admin/certificate":      {"node/api", "cluster"},
 	"node/cli/importer":                    {"node/api", "node/cli/importer/sqlite"},
 	"node/cli/importer/sqlite":             {},
-	"internal/atomicfile":                  {},
-	"internal/private":                     {},
 	"node/internal/monitor/health":         {},
 	"node/internal/monitor/diagnostics":    {"node/api", "mesh"},
 
@@ -61,10 +58,9 @@ var mayImport = map[string][]string{
 	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
 	"node/internal/network/outbound":     {"node/api", "vpn/filter"},
 
-	"node/cli/installer":  {"node/api", "node/internal/membership/datadir", "internal/private", "internal/winservice", "packaging"},
-	"internal/winservice": {},
-	"docs":                {},
-	"packaging":           {"+node/lab/labtest"},
+	"node/cli/installer": {"node/api", "node/internal/membership/datadir", "packaging"},
+	"docs":               {},
+	"packaging":          {"+node/lab/labtest"},
 
 	"vpn/agent/host":  {},
 	"vpn/agent/proxy": {"vpn/agent/host"},
@@ -75,7 +71,7 @@ var mayImport = map[string][]string{
 	"node/internal/admin/directory/directorytest": {"node/api"},
 
 	"node/internal/membership": {"node/api", "node/internal/admin/access", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
-	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/meshtest", "vpn/vpntest"},
 	"node/api/agefile":         {"node/api"},
 	"node/api/wgquick":         {"node/api"},
 	"node/lab":                 {"+node/lab/labtest", "+node/api", "+node/internal/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
@@ -83,10 +79,6 @@ var mayImport = map[string][]string{
 	"cluster":                  {"cluster/crdt", "cluster/disk"},
 	"cluster/crdt":             {"cluster/disk"},
 	"cluster/disk":             {},
-	"internal/loop":            {},
-	"internal/memory":          {},
-	"internal/gateway":         {},
-	"internal/testenv":         {},
 	"cluster/placement":        {"cluster"},
 	"mesh":                     {"+mesh/meshtest"},
 	"mesh/discovery":           {"mesh", "+mesh/meshtest"},
@@ -104,74 +96,104 @@ var mayImport = map[string][]string{
 	"vpn/poll":                 {},
 	"vpn/wsconn":               {},
 	"vpn/client":               {"+vpn/vpntest"},
-	"vpn/vpntest":              {"vpn", "vpn/client"},
-	"bench":                    {"node/api", "vpn/client", "+node", "+node/internal/service", "+node/internal/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+	"vpn/vpntest":              {"vpn/client"},
+	"bench":                    {"node/api", "vpn/client", "+node", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+
+	"node/agenttest": {"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "internal/private",
-		"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/vpntest",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn",
+		"+vpn/vpntest",
 	},
-	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "internal/winservice"},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
 
-// helpers are the packages that every package may import.
-var helpers = []string{"internal/atomicfile", "internal/gateway", "internal/loop", "internal/memory", "internal/testenv"}
+// layers says which top-level folders the packages of a folder may import besides their own, also in tests. No arrow of mayImport
+// can override this rule.
+var layers = map[string][]string{"internal": {}, "cluster": {"internal"}, "mesh": {"internal"}, "vpn": {"internal"}}
 
-// TestImports holds the arrows between the packages, and fails for a package
-// that has no place in the picture.
-func TestImports(t *testing.T) {
-	seen := map[string]bool{}
+// sourceFile is a Go file of this module.
+type sourceFile struct {
+	path, pkg string
+	imports   []string // other packages of this module
+}
+
+func sourceFiles(t *testing.T) (files []sourceFile) {
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		if err != nil || (d.IsDir() && path != "." && strings.HasPrefix(d.Name(), ".")) || d.Name() == "testdata" {
-			if d != nil && d.IsDir() {
-				return filepath.SkipDir
-			}
+		if err != nil || path == "." {
 			return err
 		}
 		if d.IsDir() {
-			if _, err := os.Stat(filepath.Join(path, "go.mod")); err == nil && path != "." {
-				return filepath.SkipDir // another module
+			_, noModule := os.Stat(filepath.Join(path, "go.mod"))
+			if noModule == nil || strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" {
+				return filepath.SkipDir
 			}
-			return nil
 		}
 		if !strings.HasSuffix(path, ".go") {
 			return nil
 		}
-		pkg := filepath.ToSlash(filepath.Dir(path))
-		allowed, known := mayImport[pkg]
-		if !known {
-			t.Errorf("%s: package %s is not in the picture", path, pkg)
-			return nil
-		}
-		seen[pkg] = true
-		f, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.ImportsOnly)
+		parsed, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.ImportsOnly)
 		if err != nil {
 			return err
 		}
-		test := strings.HasSuffix(path, "_test.go")
-		for _, spec := range f.Imports {
-			name, err := strconv.Unquote(spec.Path.Value)
-			if err != nil {
-				return err
-			}
-			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || (test && ours == pkg) || slices.Contains(helpers, ours) {
-				continue
-			}
-			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {
-				t.Errorf("%s imports %s: not an arrow of the picture", path, ours)
+		f := sourceFile{path: path, pkg: filepath.ToSlash(filepath.Dir(path))}
+		for _, spec := range parsed.Imports {
+			if name, ok := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), "gatemesh/"); ok && name != f.pkg {
+				f.imports = append(f.imports, name)
 			}
 		}
+		files = append(files, f)
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, pkg := range []string{".", "node", "node/cli", "node/api", "cluster", "mesh", "vpn"} {
-		if !seen[pkg] {
-			t.Errorf("package %s of the picture is not there", pkg)
+	return files
+}
+
+func topFolder(pkg string) string {
+	folder, _, _ := strings.Cut(pkg, "/")
+	return folder
+}
+
+// TestImports fails for an import that crosses the layers or is not an arrow of the picture, and for a package or an arrow that
+// exists only in the code or only in the picture. Packages of the top-level folder internal need no arrows.
+func TestImports(t *testing.T) {
+	used := map[string]map[string]bool{} // by package, then by arrow
+	for _, f := range sourceFiles(t) {
+		allowed, known := mayImport[f.pkg]
+		if !known && topFolder(f.pkg) != "internal" {
+			t.Errorf("%s: package %s is not in the picture", f.path, f.pkg)
+			continue
+		}
+		if used[f.pkg] == nil {
+			used[f.pkg] = map[string]bool{}
+		}
+		below, layered := layers[topFolder(f.pkg)]
+		for _, name := range f.imports {
+			arrow := name
+			if strings.HasSuffix(f.path, "_test.go") {
+				arrow = "+" + name
+			}
+			used[f.pkg][arrow] = true
+			switch folder := topFolder(name); {
+			case layered && folder != topFolder(f.pkg) && !slices.Contains(below, folder):
+				t.Errorf("%s imports %s: nothing in %s may import anything in %s", f.path, name, topFolder(f.pkg), folder)
+			case folder != "internal" && !slices.Contains(allowed, name) && !slices.Contains(allowed, arrow):
+				t.Errorf("%s imports %s: not an arrow of the picture", f.path, name)
+			}
+		}
+	}
+	for pkg, arrows := range mayImport {
+		if used[pkg] == nil {
+			t.Errorf("package %s of the picture does not exist", pkg)
+		}
+		for _, arrow := range arrows {
+			if !used[pkg][arrow] {
+				t.Errorf("nothing uses the arrow from %s to %q", pkg, arrow)
+			}
 		}
 	}
 }

@@ -1,4 +1,5 @@
-package agent_test
+// Package agenttest tests the client of vpn/agent against whole gateways, on a fake clock.
+package agenttest
 
 import (
 	"context"
@@ -136,9 +137,10 @@ func (w *world) start() {
 	}
 	w.agent, err = agent.New(w.store, agent.Options{
 		Network: network{w, w.tun}, Bind: filteredBind{w.bind, w}, Lookup: w.lookup, OpenLink: w.openLink,
-		Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
-		Now:    func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
-		Log:    slog.New(slog.NewTextHandler(log, nil)).With("device", "laptop"),
+		PeerAdded: vpntest.KeepFinalizersOut,
+		Dialer:    agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
+		Now:       func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
+		Log:       slog.New(slog.NewTextHandler(log, nil)).With("device", "laptop"),
 	})
 	w.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
