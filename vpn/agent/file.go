@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"errors"
@@ -13,17 +12,12 @@ import (
 	"strings"
 	"unicode"
 
+	"gatemesh/internal/wgconf"
 	"gatemesh/vpn/agent/control"
 )
 
 // MaxFileSize is the largest configuration file that ParseFile accepts, in bytes.
 const MaxFileSize = 1 << 20
-
-// Prefixes of the comment lines in which `gatemesh device add` writes the names of the device and its backup gateways.
-const (
-	titleComment  = "# gatemesh: "
-	backupComment = "# backup gateway "
-)
 
 // File is a device's configuration file in the format of wg-quick(8).
 type File struct {
@@ -55,19 +49,15 @@ func ParseFile(text []byte) (File, error) {
 	f := File{state: State{Format: stateFormat, FileHash: sha256.Sum256(text)}}
 	var peers []*filePeer
 	set := func(string, string) error { return errors.New("expected [Interface]") }
-	peerName, number := "", 0
-	for line := range strings.Lines(string(bytes.TrimPrefix(text, []byte("\ufeff")))) {
-		number++
-		line = strings.TrimSpace(line)
-		if name, ok := strings.CutPrefix(line, titleComment); ok && printable(name) {
+	peerName := ""
+	for line := range wgconf.Lines(wgconf.Normalize(string(text))) {
+		if name, ok := strings.CutPrefix(line.Comment, wgconf.TitleComment); ok && line.Code == "" && printable(name) {
 			f.state.Config.Name = name
 		}
-		if name, ok := strings.CutPrefix(line, backupComment); ok && printable(name) {
+		if name, ok := strings.CutPrefix(line.Comment, wgconf.BackupComment); ok && line.Code == "" && printable(name) {
 			peerName = name
 		}
-		line, _, _ = strings.Cut(line, "#")
-		name, value, _ := strings.Cut(line, "=")
-		switch name = strings.ToLower(strings.TrimSpace(name)); name {
+		switch name, value := line.Setting(); name {
 		case "":
 		case "[interface]":
 			set = f.set
@@ -75,8 +65,8 @@ func ParseFile(text []byte) (File, error) {
 			peer := &filePeer{name: peerName}
 			peers, set, peerName = append(peers, peer), peer.set, ""
 		default:
-			if err := set(name, strings.TrimSpace(value)); err != nil {
-				return File{}, fmt.Errorf("line %d: %w", number, err)
+			if err := set(name, value); err != nil {
+				return File{}, fmt.Errorf("line %d: %w", line.Number, err)
 			}
 		}
 	}
@@ -102,7 +92,7 @@ func (f *File) set(name, value string) (err error) {
 		mtu, err = parseNumber(value)
 		config.MTU = int(mtu)
 	case "dns":
-		for _, item := range splitList(value) {
+		for _, item := range wgconf.List(value) {
 			if addr, err := netip.ParseAddr(item); err == nil {
 				config.DNS = append(config.DNS, addr)
 			} else if isHostName(strings.TrimPrefix(item, "~")) {
@@ -193,10 +183,6 @@ func printable(s string) bool {
 	return !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
 }
 
-func splitList(s string) []string {
-	return strings.FieldsFunc(s, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
-}
-
 func parseNumber(s string) (uint16, error) {
 	n, err := strconv.ParseUint(s, 10, 16)
 	if err != nil {
@@ -207,7 +193,7 @@ func parseNumber(s string) (uint16, error) {
 
 // appendPrefixes parses a list of prefixes. A bare address becomes a single-address prefix.
 func appendPrefixes(prefixes []netip.Prefix, list string) ([]netip.Prefix, error) {
-	for _, item := range splitList(list) {
+	for _, item := range wgconf.List(list) {
 		p, _ := netip.ParsePrefix(item)
 		if addr, err := netip.ParseAddr(item); err == nil {
 			p = netip.PrefixFrom(addr, addr.BitLen())

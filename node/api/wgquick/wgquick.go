@@ -12,14 +12,13 @@ import (
 	"strconv"
 	"strings"
 
+	"gatemesh/internal/wgconf"
 	"gatemesh/node/api"
 )
 
-// Prefixes of the comments that Text generates. Parse drops these comments.
+// Prefixes of the comments that Text generates, besides those of package wgconf. Parse drops all of these comments.
 const (
-	titleComment  = "# gatemesh: "
 	keyComment    = "# PrivateKey = the private key of "
-	backupComment = "# backup gateway "
 	branchComment = "# branch: "
 )
 
@@ -46,17 +45,11 @@ func (f File) HasKeyOf(public string) bool {
 // AsksForKeyOf reports whether a file was written without a private key, for the device with the given public key.
 func AsksForKeyOf(text, public string) bool { return strings.Contains(text, keyComment+public) }
 
-func splitLine(line string) (key, value string) {
-	line, _, _ = strings.Cut(line, "#")
-	key, value, _ = strings.Cut(line, "=")
-	return strings.TrimSpace(key), strings.TrimSpace(value)
-}
-
 // Get returns the values of a key, with commas between them.
 func (s Section) Get(key string) string {
 	var values []string
 	for _, line := range s {
-		if k, v := splitLine(line); strings.EqualFold(k, key) && v != "" {
+		if k, v := wgconf.Split(line).Setting(); k == wgconf.Lower(key) && v != "" {
 			values = append(values, v)
 		}
 	}
@@ -66,8 +59,8 @@ func (s Section) Get(key string) string {
 // With returns a copy of s in which key is set to value on a single line, or is removed if value is "".
 func (s Section) With(key, value string) Section {
 	matches := func(line string) bool {
-		k, _ := splitLine(line)
-		return strings.EqualFold(k, key)
+		k, _ := wgconf.Split(line).Setting()
+		return k == wgconf.Lower(key)
 	}
 	at := slices.IndexFunc(s, matches)
 	if at < 0 {
@@ -94,16 +87,16 @@ func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 func Parse(text string) (f File, err error) {
 	var peers []*Section
 	current := &f.Interface
-	for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
+	for line := range strings.Lines(wgconf.Normalize(text)) {
 		line = strings.TrimSpace(line)
 		begins := func(comment string) bool { return strings.HasPrefix(line, comment) }
-		switch key, _ := splitLine(line); {
+		switch key, _ := wgconf.Split(line).Setting(); {
 		case begins(branchComment):
 			f.branch = true
-		case line == "" || begins(titleComment) || begins(keyComment) || begins(backupComment):
-		case strings.EqualFold(key, "[Interface]"):
+		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(wgconf.BackupComment):
+		case key == "[interface]":
 			current = &f.Interface
-		case strings.EqualFold(key, "[Peer]"):
+		case key == "[peer]":
 			current = &Section{}
 			peers = append(peers, current)
 		default:
@@ -147,11 +140,11 @@ func Text(e api.Enrolment, old File) string {
 	if e.InsideDNS && len(dns) > 0 && old.Interface.Get("DNS") == "" {
 		peer = withRoute(peer, dns[0])
 	}
-	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), branchAdvice(e.Device.Networks), iface, peer)
+	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s\n[Peer]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), branchAdvice(e.Device.Networks), iface, peer)
 	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
 		peer = Section{}.With("PublicKey", b.PublicKey).With("PresharedKey", e.PresharedKey).
 			With("Endpoint", oneLine(b.Endpoint)).With("PersistentKeepalive", keepalive)
-		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, oneLine(b.Name), peer)
+		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", wgconf.BackupComment, oneLine(b.Name), peer)
 	}
 	return text
 }

@@ -6,44 +6,14 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"gatemesh/internal/wgconf"
 )
 
 const (
 	maxAddresses = 256 // per server
 	hintLikeWG   = "wg refuses this file, too; correct the line, or import what `wg showconf INTERFACE` prints"
 )
-
-// confLine is a non-empty line of a .conf file.
-type confLine struct {
-	number  int
-	code    string // text before the comment
-	comment string // from the first #
-	spaced  bool   // preceded by an empty line
-}
-
-func splitLine(number int, text string) confLine {
-	code, _, _ := strings.Cut(text, "#")
-	return confLine{number: number, code: strings.TrimFunc(code, isBlank), comment: strings.TrimSpace(text[len(code):])}
-}
-
-// setting splits the line into key and value as wg does, dropping all white space. The key is in lower case and includes the
-// "=", if any.
-func (l confLine) setting() (key, value string) {
-	text := strings.Join(strings.FieldsFunc(l.code, isBlank), "")
-	end := cmp.Or(strings.IndexByte(text, '=')+1, len(text))
-	return lower(text[:end]), text[end:]
-}
-
-// lower converts only ASCII letters to lower case, as wg does.
-func lower(text string) string {
-	folded := []byte(text)
-	for i, c := range folded {
-		if 'A' <= c && c <= 'Z' {
-			folded[i] += 'a' - 'A'
-		}
-	}
-	return string(folded)
-}
 
 func lineOf(file string, number int) string { return file + ":" + strconv.Itoa(number) }
 
@@ -68,7 +38,7 @@ func (b *builder) addConf(file, text string) error {
 			continue
 		}
 		for _, l := range s.lines {
-			if err := b.interfaceLine(lineOf(file, l.number), s, l); err != nil {
+			if err := b.interfaceLine(lineOf(file, l.Number), s, l); err != nil {
 				return err
 			}
 		}
@@ -80,7 +50,7 @@ func (b *builder) addConf(file, text string) error {
 		if err := b.addSection(file, s); err != nil && !s.disabled {
 			return err
 		} else if err != nil {
-			b.warnf(lineOf(file, s.heading.number), "the commented-out [Peer] is not imported (%v)", err)
+			b.warnf(lineOf(file, s.heading.Number), "the commented-out [Peer] is not imported (%v)", err)
 		}
 	}
 	return nil
@@ -88,14 +58,13 @@ func (b *builder) addConf(file, text string) error {
 
 var quickKeys = []string{"Address", "MTU", "DNS", "Table", "PreUp", "PostUp", "PreDown", "PostDown", "SaveConfig"}
 
-func (b *builder) interfaceLine(where string, s *section, l confLine) (err error) {
-	name, rest, _ := strings.Cut(l.code, "=")
-	name = lower(strings.TrimFunc(name, isBlank))
-	i := slices.IndexFunc(quickKeys, func(key string) bool { return lower(key) == name })
-	if i >= 0 && lower(s.heading.code) == "[interface]" { // unlike wg, wg-quick does not ignore blanks in a heading
-		return b.quickSetting(where, quickKeys[i], strings.TrimFunc(rest, isBlank))
+func (b *builder) interfaceLine(where string, s *section, l wgconf.Line) (err error) {
+	name, rest := l.Setting()
+	i := slices.IndexFunc(quickKeys, func(key string) bool { return wgconf.Lower(key) == name })
+	if i >= 0 && wgconf.Lower(s.heading.Code) == "[interface]" { // unlike wg, wg-quick does not ignore blanks in a heading
+		return b.quickSetting(where, quickKeys[i], rest)
 	}
-	switch key, value := l.setting(); key {
+	switch key, value := l.CompactSetting(); key {
 	case "privatekey=":
 		return b.setPrivateKey(where, value)
 	case "listenport=":
@@ -106,7 +75,7 @@ func (b *builder) interfaceLine(where string, s *section, l confLine) (err error
 		if strings.HasPrefix(value, "0x") {
 			base, digits = 16, value[2:]
 		}
-		if _, err := strconv.ParseUint(digits, base, 32); err != nil && lower(value) != "off" {
+		if _, err := strconv.ParseUint(digits, base, 32); err != nil && wgconf.Lower(value) != "off" {
 			return refusef(where, hintLikeWG, "FwMark is neither off nor a number of 32 bits")
 		}
 		b.hook(where, "FwMark", value)
@@ -119,7 +88,7 @@ func (b *builder) interfaceLine(where string, s *section, l confLine) (err error
 func (b *builder) quickSetting(where, key, value string) error {
 	switch {
 	case key == "Address":
-		for _, text := range splitList(value) {
+		for _, text := range wgconf.List(value) {
 			p, err := parsePrefix(where, withoutNetmask(text))
 			if err != nil {
 				return err
@@ -135,7 +104,7 @@ func (b *builder) quickSetting(where, key, value string) error {
 			return refusef(where, "write a number of bytes, such as 1420", "%s is not an MTU", quote(value))
 		}
 		b.Server.MTU = int(mtu)
-	case key == "SaveConfig" && lower(value) != "true" && lower(value) != "false":
+	case key == "SaveConfig" && wgconf.Lower(value) != "true" && wgconf.Lower(value) != "false":
 		return refusef(where, hintLikeWG, "SaveConfig is neither true nor false")
 	default:
 		b.hook(where, key, value)
@@ -144,11 +113,11 @@ func (b *builder) quickSetting(where, key, value string) error {
 }
 
 func (b *builder) addSection(file string, s *section) error {
-	p := peer{where: lineOf(file, s.heading.number)}
+	p := peer{where: lineOf(file, s.heading.Number)}
 	p.Name, p.Note = nameInComments(s.comments)
 	p.Disabled = s.disabled
 	for _, l := range s.lines {
-		if err := b.peerLine(&p, lineOf(file, l.number), l); err != nil {
+		if err := b.peerLine(&p, lineOf(file, l.Number), l); err != nil {
 			return err
 		}
 	}
@@ -158,8 +127,8 @@ func (b *builder) addSection(file string, s *section) error {
 	return b.add(p)
 }
 
-func (b *builder) peerLine(p *peer, where string, l confLine) (err error) {
-	switch key, value := l.setting(); key {
+func (b *builder) peerLine(p *peer, where string, l wgconf.Line) (err error) {
+	switch key, value := l.CompactSetting(); key {
 	case "publickey=":
 		if differ(p.PublicKey, value) {
 			b.warnf(where, "this PublicKey replaces the one above, since there is no [Peer] line between them")
@@ -180,7 +149,7 @@ func (b *builder) peerLine(p *peer, where string, l confLine) (err error) {
 		return err
 	case "persistentkeepalive=":
 		seconds, err := strconv.ParseUint(value, 10, 16)
-		if err != nil && lower(value) != "off" {
+		if err != nil && wgconf.Lower(value) != "off" {
 			return refusef(where, hintLikeWG, "PersistentKeepalive is neither off nor a number up to 65535")
 		}
 		p.Keepalive, p.keepaliveOff = uint16(seconds), seconds == 0
@@ -197,9 +166,9 @@ var (
 
 // unknownLine returns the error for an unrecognised line. It quotes only the name of the setting or section, since the rest may
 // be secret.
-func unknownLine(where string, l confLine, place string) error {
-	m := firstWord.FindStringSubmatch(l.code)
-	switch key, _ := l.setting(); {
+func unknownLine(where string, l wgconf.Line, place string) error {
+	m := firstWord.FindStringSubmatch(l.Code)
+	switch key, _ := l.CompactSetting(); {
 	case amneziaKey.MatchString(key):
 		return refusef(where, "its clients do not speak WireGuard, and need new configuration files: `gatemesh device add`",
 			"%s is a setting of AmneziaWG", strings.ToUpper(key[:1])+key[1:len(key)-1])
@@ -218,15 +187,15 @@ const (
 
 // section is an [Interface] or a [Peer] of a .conf file.
 type section struct {
-	heading  confLine
+	heading  wgconf.Line
 	isPeer   bool
-	disabled bool       // commented out
-	lines    []confLine // its settings
-	comments []string   // comments on this section, ordered by how likely they are to hold the peer's name
+	disabled bool          // commented out
+	lines    []wgconf.Line // its settings
+	comments []string      // comments on this section, ordered by how likely they are to hold the peer's name
 	// The section's comment lines, grouped by position.
-	above  []confLine // between the previous section's last setting and the heading
-	below  []string   // between the heading and the first setting
-	beside []string   // on the same line as a setting, or between settings
+	above  []wgconf.Line // between the previous section's last setting and the heading
+	below  []string      // between the heading and the first setting
+	beside []string      // on the same line as a setting, or between settings
 }
 
 // checkText returns an error unless text is plain text.
@@ -243,20 +212,14 @@ func checkText(file, text string) error {
 	return nil
 }
 
-func splitLines(file, text string) (lines []confLine, err error) {
+func splitLines(file, text string) (lines []wgconf.Line, err error) {
 	if err := checkText(file, text); err != nil {
 		return nil, err
 	}
-	lines = make([]confLine, 0, min(maxLines, 1+strings.Count(text, "\n")))
-	number, spaced := 0, true
-	for raw := range strings.Lines(text) {
-		number++
-		l := splitLine(number, raw)
-		if l.spaced, spaced = spaced, l.code == "" && l.comment == ""; spaced {
-			continue
-		}
-		if len(lines) == maxLines || len(raw) > maxLine {
-			return nil, refusef(lineOf(file, number), hintServerFile, "too many or too long lines for a server's configuration")
+	lines = make([]wgconf.Line, 0, min(maxLines, 1+strings.Count(text, "\n")))
+	for l := range wgconf.Lines(text) {
+		if len(lines) == maxLines || len(l.Code)+len(l.Comment) > maxLine {
+			return nil, refusef(lineOf(file, l.Number), hintServerFile, "too many or too long lines for a server's configuration")
 		}
 		lines = append(lines, l)
 	}
@@ -265,13 +228,13 @@ func splitLines(file, text string) (lines []confLine, err error) {
 
 // uncommented returns a commented-out line with its comment marker removed. It handles both a plain "#" and PiVPN's
 // "#[disabled]".
-func (l confLine) uncommented() confLine {
-	text, ok := strings.CutPrefix(l.comment, "#[disabled]")
+func uncommented(l wgconf.Line) wgconf.Line {
+	text, ok := strings.CutPrefix(l.Comment, "#[disabled]")
 	if !ok {
-		text = strings.TrimLeft(l.comment, "# \t")
+		text = strings.TrimLeft(l.Comment, "# \t")
 	}
-	was := splitLine(l.number, text)
-	was.spaced = l.spaced
+	was := wgconf.Split(text)
+	was.Number, was.Spaced = l.Number, l.Spaced
 	return was
 }
 
@@ -283,28 +246,28 @@ func splitSections(file, text string) (sections []*section, err error) {
 	if err != nil {
 		return nil, err
 	}
-	var live, last *section // live is the latest active section; last is the latest section, even if commented out
-	var comments []confLine // comments since the last setting
+	var live, last *section    // live is the latest active section; last is the latest section, even if commented out
+	var comments []wgconf.Line // comments since the last setting
 	for _, l := range lines {
-		disabled := l.code == ""
+		disabled := l.Code == ""
 		written := l
 		if disabled {
-			l = l.uncommented()
+			l = uncommented(l)
 		}
-		switch key, _ := l.setting(); {
+		switch key, _ := l.CompactSetting(); {
 		case key == "[peer]" || (key == "[interface]" && !disabled):
 			last = &section{heading: l, isPeer: key == "[peer]", disabled: disabled, above: comments}
 			if sections = append(sections, last); !disabled {
 				live = last
 			}
 		case !disabled && live == nil:
-			return nil, refusef(lineOf(file, l.number), hintServerFile, "a WireGuard configuration begins with [Interface], not with this line")
+			return nil, refusef(lineOf(file, l.Number), hintServerFile, "a WireGuard configuration begins with [Interface], not with this line")
 		case !disabled:
 			live.add(l, comments)
 		case last != nil && last.disabled && slices.Contains(peerKeys, key):
 			last.add(l, comments)
 		default:
-			written.comment = strings.TrimPrefix(written.comment, "#[disabled] ")
+			written.Comment = strings.TrimPrefix(written.Comment, "#[disabled] ")
 			comments = append(comments, written)
 			continue
 		}
@@ -317,20 +280,20 @@ func splitSections(file, text string) (sections []*section, err error) {
 	return sections, nil
 }
 
-func (s *section) add(l confLine, above []confLine) {
+func (s *section) add(l wgconf.Line, above []wgconf.Line) {
 	if len(s.lines) == 0 {
 		s.below = commentsOf(above)
 	} else {
 		s.beside = append(s.beside, commentsOf(above)...)
 	}
-	if s.lines = append(s.lines, l); l.comment != "" {
-		s.beside = append(s.beside, l.comment)
+	if s.lines = append(s.lines, l); l.Comment != "" {
+		s.beside = append(s.beside, l.Comment)
 	}
 }
 
-func commentsOf(lines []confLine) (comments []string) {
+func commentsOf(lines []wgconf.Line) (comments []string) {
 	for _, l := range lines {
-		comments = append(comments, l.comment)
+		comments = append(comments, l.Comment)
 	}
 	return comments
 }
@@ -343,31 +306,31 @@ var (
 // assignComments assigns each comment between two sections to the adjacent section. Comments that touch both sections, with no empty
 // line in between, normally go to the next section. The exception is a file that puts each name below its peer: there they go to the
 // previous section. Such a file is recognized by a first peer without a name above it, and a last peer with a name below it.
-func assignComments(sections []*section, end []confLine) {
+func assignComments(sections []*section, end []wgconf.Line) {
 	named := func(comments []string) bool { name, _ := nameInComments(comments); return name != "" }
 	first := slices.IndexFunc(sections, func(s *section) bool { return s.isPeer })
 	end = firstParagraph(end)
 	namesTrail := first >= 0 && named(commentsOf(end)) && !named(commentsOf(sections[first].above))
 	for _, s := range slices.Backward(sections) {
 		previous := firstParagraph(s.above)
-		if len(previous) == len(s.above) && !s.heading.spaced && !namesTrail {
+		if len(previous) == len(s.above) && !s.heading.Spaced && !namesTrail {
 			previous = nil
 		}
-		if i := slices.IndexFunc(previous, func(l confLine) bool { return opensPeer.MatchString(l.comment) }); i >= 0 {
+		if i := slices.IndexFunc(previous, func(l wgconf.Line) bool { return opensPeer.MatchString(l.Comment) }); i >= 0 {
 			previous = previous[:i]
 		}
 		above := commentsOf(lastParagraph(s.above[len(previous):]))
-		if s.heading.spaced && named(s.below) { // the comment above is a heading for several peers, not this peer's name
+		if s.heading.Spaced && named(s.below) { // the comment above is a heading for several peers, not this peer's name
 			above = nil
 		}
-		s.comments = slices.Concat([]string{s.heading.comment}, s.below, above, s.beside, commentsOf(end))
+		s.comments = slices.Concat([]string{s.heading.Comment}, s.below, above, s.beside, commentsOf(end))
 		end = previous
 	}
 }
 
 // firstParagraph returns the lines before the first empty line. The result may be empty.
-func firstParagraph(lines []confLine) []confLine {
-	if i := slices.IndexFunc(lines, func(l confLine) bool { return l.spaced }); i >= 0 {
+func firstParagraph(lines []wgconf.Line) []wgconf.Line {
+	if i := slices.IndexFunc(lines, func(l wgconf.Line) bool { return l.Spaced }); i >= 0 {
 		return lines[:i]
 	}
 	return lines
@@ -375,12 +338,12 @@ func firstParagraph(lines []confLine) []confLine {
 
 // lastParagraph returns the last block of lines. A block starts after an empty line, after an installer's end-of-peer marker, or at
 // an installer's start-of-peer marker. The lines before that block are assumed to be left over from a deleted peer.
-func lastParagraph(lines []confLine) []confLine {
+func lastParagraph(lines []wgconf.Line) []wgconf.Line {
 	for i, l := range slices.Backward(lines) {
-		if endsPeer.MatchString(l.comment) {
+		if endsPeer.MatchString(l.Comment) {
 			return lines[i+1:]
 		}
-		if l.spaced || opensPeer.MatchString(l.comment) {
+		if l.Spaced || opensPeer.MatchString(l.Comment) {
 			return lines[i:]
 		}
 	}

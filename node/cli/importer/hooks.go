@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"mvdan.cc/sh/v3/syntax"
+
+	"gatemesh/internal/wgconf"
 )
 
 // Hook is a command that the server ran when it started or stopped, or a setting that changed its host.
@@ -43,7 +45,7 @@ func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknow
 // FwMark, DNS and SaveConfig add a single Hook.
 func (b *builder) hook(where, key, value string) {
 	h := Hook{Where: printable(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
-	switch setting := key + "=" + lower(value); {
+	switch setting := key + "=" + wgconf.Lower(value); {
 	case value == "" || len(b.Hooks) > maxHooks || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
 		return
 	case key == "Table":

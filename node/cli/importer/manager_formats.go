@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 
+	"gatemesh/internal/wgconf"
 	"gatemesh/node/cli/importer/sqlite"
 )
 
@@ -500,7 +501,7 @@ func (m *manager) accessClients(r *record, config yamlNode) {
 	search := accessSetting(config, "clientConfig.dnsSearchDomain", "WG_CLIENTCONFIG_DNS_SEARCH_DOMAIN")
 	routes := accessSetting(config, "vpn.allowedIPs", "WG_VPN_ALLOWED_IPS")
 	m.Server.Defaults = r.client([]string{dns, search}, accessSetting(config, "clientConfig.mtu", "WG_CLIENTCONFIG_MTU"), routes)
-	if list := splitList(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || (hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0"))) {
+	if list := wgconf.List(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || (hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0"))) {
 		r.restriction("vpn.allowedIPs", routes)
 	}
 }

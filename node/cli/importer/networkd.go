@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"gatemesh/internal/wgconf"
 )
 
 var networkdDirs = []string{
@@ -226,12 +228,12 @@ type iniSection struct {
 // iniSetting is a line of an [iniSection].
 type iniSetting struct{ where, key, value string }
 
-func (s iniSection) where() string { return lineOf(s.file, s.heading.number) }
+func (s iniSection) where() string { return lineOf(s.file, s.heading.Number) }
 
 func (s iniSection) settings(yield func(iniSetting) bool) {
 	for _, l := range s.lines {
-		key, value, _ := strings.Cut(l.code, "=")
-		if !yield(iniSetting{lineOf(s.file, l.number), strings.TrimSpace(key), strings.TrimSpace(value)}) {
+		key, value, _ := strings.Cut(l.Code, "=")
+		if !yield(iniSetting{lineOf(s.file, l.Number), strings.TrimSpace(key), strings.TrimSpace(value)}) {
 			return
 		}
 	}
@@ -279,25 +281,25 @@ func (b *builder) readINI(path string) (f ini, err error) {
 	lines, err := b.readINILines(path)
 	var sections []*section
 	var live, last *section // as in splitSections
-	var comments []confLine
+	var comments []wgconf.Line
 	for _, l := range lines {
-		written, disabled := l, l.code == ""
+		written, disabled := l, l.Code == ""
 		if disabled {
-			l.code, l.comment = strings.TrimLeft(l.comment, "#; \t"), ""
+			l.Code, l.Comment = strings.TrimLeft(l.Comment, "#; \t"), ""
 		}
-		switch isPeer := l.code == "[WireGuardPeer]"; {
-		case isPeer || (!disabled && l.code[0] == '[' && strings.HasSuffix(l.code, "]")):
-			name := l.code[1 : len(l.code)-1]
+		switch isPeer := l.Code == "[WireGuardPeer]"; {
+		case isPeer || (!disabled && l.Code[0] == '[' && strings.HasSuffix(l.Code, "]")):
+			name := l.Code[1 : len(l.Code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
-			last = &section{heading: confLine{number: l.number, spaced: l.spaced}, isPeer: isPeer, disabled: disabled, above: comments}
+			last = &section{heading: wgconf.Line{Number: l.Number, Spaced: l.Spaced}, isPeer: isPeer, disabled: disabled, above: comments}
 			if sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name}); !disabled {
 				live = last
 			}
-		case !disabled && (live == nil || l.code[0] == '[' || !strings.Contains(l.code, "=")):
-			return nil, refusef(lineOf(fileName(path), l.number), "correct it, or "+hintShowconf, "unknown line: neither a [section] nor a setting in one")
+		case !disabled && (live == nil || l.Code[0] == '[' || !strings.Contains(l.Code, "=")):
+			return nil, refusef(lineOf(fileName(path), l.Number), "correct it, or "+hintShowconf, "unknown line: neither a [section] nor a setting in one")
 		case !disabled:
 			live.add(l, comments)
-		case last != nil && last.disabled && networkdPeerSetting.MatchString(l.code):
+		case last != nil && last.disabled && networkdPeerSetting.MatchString(l.Code):
 			last.add(l, comments)
 		default:
 			comments = append(comments, written)
@@ -310,7 +312,7 @@ func (b *builder) readINI(path string) (f ini, err error) {
 }
 
 // readINILines returns the lines of a file, each either code or a comment. A trailing backslash continues a line of code.
-func (b *builder) readINILines(path string) (lines []confLine, err error) {
+func (b *builder) readINILines(path string) (lines []wgconf.Line, err error) {
 	data, err := b.readFile(path)
 	if err != nil {
 		return nil, err
@@ -318,16 +320,16 @@ func (b *builder) readINILines(path string) (lines []confLine, err error) {
 	split, err := splitLines(fileName(path), string(data))
 	var begun []string
 	for i, l := range split {
-		text := strings.TrimSpace(l.code + " " + l.comment)
+		text := strings.TrimSpace(l.Code + " " + l.Comment)
 		isComment := text == "" || text[0] == '#' || text[0] == ';'
 		continues := isComment || (strings.HasSuffix(text, `\`) && !strings.HasSuffix(text, `\\`))
 		if isComment {
-			lines = append(lines, confLine{number: l.number, comment: text, spaced: l.spaced})
+			lines = append(lines, wgconf.Line{Number: l.Number, Comment: text, Spaced: l.Spaced})
 		} else {
 			begun = append(begun, strings.TrimSuffix(text, `\`))
 		}
-		if begun != nil && (!continues || i+1 == len(split) || split[i+1].spaced) {
-			lines, begun = append(lines, confLine{number: l.number, code: strings.Join(begun, " "), spaced: l.spaced}), nil
+		if begun != nil && (!continues || i+1 == len(split) || split[i+1].Spaced) {
+			lines, begun = append(lines, wgconf.Line{Number: l.Number, Code: strings.Join(begun, " "), Spaced: l.Spaced}), nil
 		}
 	}
 	return lines, err

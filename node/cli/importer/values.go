@@ -16,6 +16,7 @@ import (
 	"golang.org/x/crypto/curve25519"
 	"golang.org/x/text/unicode/norm"
 
+	"gatemesh/internal/wgconf"
 	"gatemesh/node/api"
 )
 
@@ -71,7 +72,7 @@ func withoutNetmask(text string) string {
 
 // allowedIPs parses lists of addresses and networks, and warns about host bits.
 func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
-	texts := splitList(strings.Join(lists, ","))
+	texts := wgconf.List(strings.Join(lists, ","))
 	if b.nAllowed += len(texts); b.nAllowed > maxAllowed {
 		return nil, refusef(where, "import a copy without the long lists", "there are more than %d allowed IPs", maxAllowed)
 	}
@@ -87,14 +88,6 @@ func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Pre
 	}
 	return allowed, nil
 }
-
-// splitList splits at commas and blanks.
-func splitList(text string) []string {
-	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' || isBlank(r) })
-}
-
-// isBlank is like isspace(3): a no-break space is not blank.
-func isBlank(r rune) bool { return r == ' ' || ('\t' <= r && r <= '\r') }
 
 func parsePort(where, text string) (uint16, error) {
 	port, err := strconv.ParseUint(strings.TrimPrefix(text, "+"), 10, 16)
@@ -336,7 +329,7 @@ func (r *record) jsonList(text string) (list []string) {
 
 // prefixes parses lists of addresses and networks, keeping host bits.
 func (r *record) prefixes(lists ...string) (prefixes []netip.Prefix) {
-	for _, text := range splitList(strings.Join(lists, ",")) {
+	for _, text := range wgconf.List(strings.Join(lists, ",")) {
 		p, err := parsePrefix(r.where, text)
 		if r.check(err); err != nil {
 			return nil
@@ -377,7 +370,7 @@ func (b *builder) setPublicAddress(text string) {
 // not an error, because the server works without these settings.
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
 	lines, defaults := r.b.record(r.where), r.b.Server.Defaults
-	if dns = splitList(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
+	if dns = wgconf.List(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
 		c.DNS = dns
 	}
 	if n := lines.mtu(mtu); lines.err == nil && n != defaults.MTU {

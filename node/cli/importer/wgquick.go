@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"gatemesh/internal/wgconf"
 )
 
 // readWGQuick reads a server's .conf file, and any files that its installer has left next to it.
@@ -231,5 +233,5 @@ func (b *builder) setDefaults(dns, routes string) {
 	if err != nil {
 		b.warnf(b.path, "the allowed IPs for new clients are left out (%v)", err)
 	}
-	b.Server.Defaults.DNS, b.Server.Defaults.AllowedIPs = slices.Compact(splitList(printable(dns))), allowed
+	b.Server.Defaults.DNS, b.Server.Defaults.AllowedIPs = slices.Compact(wgconf.List(printable(dns))), allowed
 }
