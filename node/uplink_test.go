@@ -134,7 +134,7 @@ func (u *uplinks) wantProblem(g *nodetest.Gateway, text string) {
 	}
 }
 
-// TestUplink is Must show 4 of the issue on monitoring.
+// TestUplink cuts gateways from their uplink, and checks when they leave their devices to other gateways.
 func TestUplink(t *testing.T) {
 	t.Parallel()
 	withUplinks(t, "one is cut, with devices that answer only to it", func(u *uplinks) {

@@ -1,8 +1,7 @@
 // Package disk opens a Badger database, after checking that its files are intact and that the volume has free space.
 //
-// Badger panics on some kinds of corruption, and silently drops everything after a damaged log entry. It also writes through
-// memory maps of sparse files, so a full volume kills the process. Open checks for all of this first. A Volume then reports when
-// to stop writing, early enough to leave space for Badger's background writes.
+// Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the volume
+// first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
 package disk
 
 import (
@@ -20,7 +19,7 @@ import (
 	badgeroptions "github.com/dgraph-io/badger/v4/options"
 )
 
-// closeTimeout limits the wait for Badger's Close, which never returns if the directory was removed.
+// closeTimeout limits the wait for Badger's Close, which has no timeout of its own.
 const closeTimeout = 10 * time.Second
 
 // Open opens the database in dir, and creates the directory if it is missing. If dir is empty, everything is kept in memory. The
@@ -80,7 +79,7 @@ func listedNewTables(dir string) (n int) {
 	return n
 }
 
-// openBadger calls badger.Open, and converts its panics on damaged files to errors.
+// openBadger calls badger.Open, and converts a panic to an error.
 func openBadger(o badger.Options) (db *badger.DB, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -136,8 +135,7 @@ func (v *Volume) close(db *badger.DB, dir string) error {
 func options(dir string, log *slog.Logger) badger.Options {
 	o := badger.DefaultOptions(dir)
 	if strconv.IntSize == 32 {
-		// With the default table size, Badger 4.9.6 has written damaged tables on 32-bit systems, and panicked when reading
-		// them. To find out whether a later version still needs this workaround, run this package's tests with GOARCH=386.
+		// Badger 4.9.6 has written damaged tables on 32-bit systems. This is a workaround.
 		o = o.WithBaseTableSize(32 << 20)
 	}
 	return o.
@@ -183,9 +181,8 @@ func (badgerLog) Debugf(string, ...any) {}
 
 // removeEmptyLogs removes Badger's zero-length log files. The caller must hold the directory lock.
 //
-// Badger truncates a log file before removing it, and sets the size of a new log file only after creating it. A crash between
-// the two steps leaves an empty file, and the next Open fails with "Create a new file" (dgraph-io/badger#2207). An empty log
-// holds no acknowledged write.
+// A crash can leave such a file, and Badger then refuses to open the database (dgraph-io/badger#2207). An empty log holds no
+// acknowledged write.
 func removeEmptyLogs(dir string) {
 	files, err := os.ReadDir(dir)
 	if err != nil {

@@ -16,9 +16,8 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 )
 
-// verify checks Badger's files before Badger opens them, since Badger panics in a background goroutine on a damaged table, and
-// silently drops everything after a damaged log entry. It changes nothing. The error is a *DamageError. The caller must hold the
-// directory lock.
+// verify checks Badger's files before Badger opens them, since Badger does not report all damage as an error. It changes
+// nothing. The error is a *DamageError. The caller must hold the directory lock.
 func verify(dir string) error {
 	if err := verifyFiles(dir); err != nil {
 		return err
@@ -42,8 +41,7 @@ func verify(dir string) error {
 	return nil
 }
 
-// verifyFiles returns an error if a file cannot be opened for writing. This is checked first because Badger exits the process if
-// it cannot open certain files.
+// verifyFiles returns an error if a file cannot be opened for writing.
 func verifyFiles(dir string) error {
 	files, err := os.ReadDir(dir)
 	if err != nil {
@@ -159,7 +157,7 @@ func verifyTable(path string, c badgeroptions.CompressionType) error {
 	return withTable(path, c, (*badgertable.Table).VerifyChecksum)
 }
 
-// withTable opens a table and calls fn with it. It converts Badger's panics on damaged tables to errors.
+// withTable opens a table and calls fn with it. It converts a panic to an error.
 func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertable.Table) error) (err error) {
 	f, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	if err != nil {

@@ -29,7 +29,7 @@ type routedRun struct {
 	ports   uint16 // used so far
 }
 
-// TestLabRouted kills the serving gateway during a download: Must show 2 of the issue on networks.
+// TestLabRouted kills the serving gateway during a download.
 func TestLabRouted(t *testing.T) {
 	patient(t)
 	r := startRoutedRun(t)

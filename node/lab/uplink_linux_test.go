@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabUplink cuts gateways from the host that stock clients ping behind them: Must show 4 of the issue on monitoring.
+// TestLabUplink cuts gateways from the host that stock clients ping behind them.
 func TestLabUplink(t *testing.T) {
 	patient(t)
 	lab := newLab(t)

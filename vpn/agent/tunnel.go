@@ -37,7 +37,7 @@ type tunnel struct {
 	keepalive    uint16
 	peerAdded    func(*device.Peer) // see Options.PeerAdded
 
-	mu          sync.Mutex // guards the fields below; also serializes device changes, which can hang wireguard-go if concurrent
+	mu          sync.Mutex // guards the fields below; also serializes changes of the device
 	cluster     key
 	allowed     []netip.Prefix
 	backupPeers map[key]netip.AddrPort
