@@ -29,6 +29,7 @@ import (
 	"gatemesh/node/internal/admin/certificate"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/problem"
 )
 
 // serveAdmin answers requests on the admin port until ctx ends.
@@ -203,10 +204,8 @@ func (p *adminPort) setClosed(err error) {
 	for errors.Unwrap(err) != nil {
 		err = errors.Unwrap(err)
 	}
-	c := &api.Check{
-		Name: "admin", Result: api.Warn, Text: fmt.Sprintf("the web page is not served: TCP port %s: %v", p.cfg.Admin, err),
-		Hint: "the gateway keeps retrying; choose another port with --admin, or disable it with --admin off",
-	}
+	c := new(problem.AdminPort.New(fmt.Sprintf("the web page is not served: TCP port %s: %v", p.cfg.Admin, err),
+		"the gateway keeps retrying; choose another port with --admin, or disable it with --admin off"))
 	if p.closed.Swap(c) == nil {
 		p.log.Warn("admin port is not open; devices are still served", "admin", p.cfg.Admin, "err", err, "hint", c.Hint)
 	}
@@ -325,7 +324,7 @@ func (p *adminPort) authority(ctx context.Context) (api.Authority, error) {
 	return p.certificates.Authority()
 }
 
-// check implements service.Running.CheckAdmin.
+// check checks the admin port and its certificates.
 func (p *adminPort) check() []api.Check {
 	if c := p.closed.Load(); c != nil {
 		return []api.Check{*c}
@@ -335,5 +334,5 @@ func (p *adminPort) check() []api.Check {
 		return nil
 	}
 	text := fmt.Sprintf("the web page is at %s; its certificate is valid until %s", is.URL, is.Expires.Format(time.DateOnly))
-	return append([]api.Check{{Name: "admin", Result: api.OK, Text: text}}, p.certificates.Problems()...)
+	return append([]api.Check{problem.Passed("admin", "%s", text)}, p.certificates.Problems()...)
 }

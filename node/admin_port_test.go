@@ -106,7 +106,7 @@ func TestAdminPortTaken(t *testing.T) {
 		}
 		g.Start(take, defaultAdminPort)
 		w.WaitReady(15*time.Second, g)
-		if st, _ := g.Status(t.Context()); st.Admin != nil || len(st.Problems) != 1 || st.Problems[0].Name != "admin" {
+		if st, _ := g.Status(t.Context()); st.Admin != nil || len(st.Problems) != 1 || st.Problems[0].Name != "admin-port" {
 			t.Errorf("with the default port: %+v", st)
 		}
 		_ = other.Close()

@@ -78,6 +78,7 @@ func (a *alerted) start(some ...*nodetest.Gateway) {
 	for _, g := range some {
 		a.with(func() { a.cut[g.Name] = false })
 		g.Start(func(c *node.Config) {
+			c.Health, c.HealthMetrics = ":8080", true
 			c.DialAlerts = func(_ context.Context, _, address string) (net.Conn, error) { return a.dial(g.Name, address) }
 		})
 	}
@@ -355,7 +356,7 @@ func TestFailingReceivers(t *testing.T) {
 		a.kill(victim)
 		a.want(3*time.Second, down(victim.Name))
 		m := a.want(2*time.Minute, about(notify.Firing, "receiver-failing", at.Name, at.Name))[0]
-		shown := fmt.Sprint(m, a.overview(at).Alarms)
+		shown := fmt.Sprint(m, a.overview(at).Problems)
 		for _, want := range []string{`"broken" gets no alerts: broken: the server answers 500`, `"deaf" gets no alerts: deaf: no answer within 10s`} {
 			if strings.Count(shown, want) != 2 {
 				a.t.Errorf("%q is not in the message and the overview: %s", want, shown)

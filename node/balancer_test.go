@@ -308,7 +308,7 @@ func TestBalancerWithoutHealthCheck(t *testing.T) {
 	})
 	withBalancer(t, "forgotten flows", "unchecked", 2, 1, func(f *fleet, b *balancer) {
 		warned := func() bool {
-			return slices.ContainsFunc(succeeds(f.gateways[0].Doctor(f.t.Context())), func(c api.Check) bool { return c.Name == "balancer flows" })
+			return slices.ContainsFunc(succeeds(f.gateways[0].Doctor(f.t.Context())), func(c api.Check) bool { return c.Name == "balancer-flows" })
 		}
 		if warned() {
 			f.t.Error("doctor warns while the balancer keeps its flows")
@@ -326,7 +326,7 @@ func TestBalancerIsNotAssumed(t *testing.T) {
 		a := f.gateways[0]
 		want := func(when string, warning bool) {
 			warned := slices.ContainsFunc(succeeds(a.Doctor(f.t.Context())), func(c api.Check) bool {
-				return c.Name == "balancer" && c.Result == api.Warn && strings.Contains(c.Hint, "unchecked")
+				return c.Name == "balancer-unchecked" && c.Result == api.Warn && strings.Contains(c.Hint, "unchecked")
 			})
 			if at := f.shown(a, f.devices[0]).Reach.Balancer; warned != warning || at != "" {
 				f.t.Errorf("%s: doctor warns: %v; the device's balancer is %q", when, warned, at)

@@ -276,7 +276,8 @@ func TestNATAddress(t *testing.T) {
 		o.conn = o.open()
 		o.wantWorks("with a full table at a peer")
 		o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
-		if alarms := o.overview(o.exit).Alarms; !slices.ContainsFunc(alarms, func(a api.Alarm) bool { return a.Name == "nat" && a.Gateway == o.other.Name }) {
+		time.Sleep(100 * time.Millisecond) // for the problem to replicate
+		if alarms := o.overview(o.exit).Problems; !slices.ContainsFunc(alarms, func(a api.GatewayProblem) bool { return a.Name == "nat-not-copied" && a.Gateway == o.other.Name }) {
 			o.t.Errorf("alarms: %+v", alarms)
 		}
 	})

@@ -18,6 +18,8 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/monitor/doctor"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 )
 
@@ -168,15 +170,14 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	all := []api.Check{service.CheckDirectory(cfg.Data)}
+	all := []api.Check{doctor.CheckDirectory(cfg.Data)}
 	if e, ok := errors.AsType[*api.Error](checkData(cfg.Data)); ok && all[0].Result == api.OK {
 		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
 	}
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
 		c := api.Check{Name: "disk", Result: api.OK, Text: fmt.Sprintf("%d MB free", free/1e6)}
 		if needed := cluster.MinFreeDisk(total); free < needed {
-			c.Result, c.Hint = api.Fail, "free space on the volume of "+cfg.Data
-			c.Text += fmt.Sprintf(", %d MB needed", needed/1e6)
+			c = problem.DiskFull.New(fmt.Sprintf("%s, %d MB needed", c.Text, needed/1e6), "free space on the volume of "+cfg.Data)
 		}
 		all = append(all, c)
 	}
@@ -191,7 +192,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 			c.Hint = known.Hint
 		}
 	}
-	return append(append(all, c), service.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
+	return append(append(all, c), doctor.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
 }
 
 // existingParent returns dir if it exists, and otherwise its nearest existing ancestor.

@@ -21,8 +21,8 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/network"
-	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
@@ -339,11 +339,11 @@ func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	}
 	switch changed := sessions.SetFault(session.HostBroken, why); {
 	case changed && h.Fault != nil:
-		log.Error("cannot configure the host for forwarding; devices move to other gateways", "err", h.Fault, "hint", service.CheckForwarding(h).Hint)
+		log.Error("cannot configure the host for forwarding; devices move to other gateways", "err", h.Fault, "hint", doctor.CheckForwarding(h).Hint)
 	case changed:
 		log.Info("host is configured again; serving devices")
 	}
-	switch c := service.CheckFirewall(h); {
+	switch c := doctor.CheckFirewall(h); {
 	case (len(h.Blocking) > 0) == (len(was.Blocking) > 0):
 	case len(h.Blocking) > 0:
 		log.Warn("firewall blocks devices", "problem", c.Text, "hint", c.Hint)

@@ -51,7 +51,7 @@ func TestDoctor(t *testing.T) {
 		b.Skew(-90 * time.Second)
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)
-		want("clock", api.Fail, "up to 1m30s; behind: b")
+		want("clock-wrong", api.Fail, "up to 1m30s; behind: b")
 
 		// Another cluster with this key is created out of reach.
 		a.Disconnect()
@@ -60,14 +60,14 @@ func TestDoctor(t *testing.T) {
 		x.Start()
 		w.WaitReady(10*time.Second, x)
 		w.Enrol(x, "phone") // or it would join the older one
-		want("gateways", api.Warn, "1 of 2 are not connected: b")
+		want("gateway-down", api.Fail, "a cannot see b")
 		a.Reconnect()
 		time.Sleep(5 * time.Second)
-		want("cluster key", api.Fail, "has the same key: "+x.Addr.String())
+		want("duplicate-cluster", api.Fail, "has the same key: "+x.Addr.String())
 		if _, err := a.Drain(context.Background(), api.Drain{}); err != nil {
 			t.Error(err)
 		}
-		want("ports", api.Warn, "is drained")
+		want("gateway-drained", api.Warn, "is drained")
 		b.Reconnect()
 	})
 }

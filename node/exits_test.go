@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -78,7 +79,7 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 				t.Fatalf("%s: the standing flow leaves at %s, a new one at %s; want %s and %s", when, got.Name, gotFresh.Name, old.Name, fresh.Name)
 			}
 			status, err := a.Status(t.Context())
-			if got := slices.DeleteFunc(status.Problems, func(c api.Check) bool { return c.Name != "networks" }); len(got) != problems {
+			if got := slices.DeleteFunc(status.Problems, func(c api.Check) bool { return !strings.HasPrefix(c.Name, "network-") }); len(got) != problems {
 				t.Errorf("%s: problems %v, %v", when, got, err)
 			}
 		}

@@ -84,7 +84,7 @@ func (f *fleet) killAsForetold(victim *nodetest.Gateway) map[string]int {
 
 func failoverWarning(t *testing.T, g *nodetest.Gateway) string {
 	for _, c := range status(t, g).Problems {
-		if c.Name == "failover" {
+		if c.Name == "devices-dependent" {
 			return c.Text
 		}
 	}
@@ -159,7 +159,7 @@ func TestDoctorOnProxies(t *testing.T) {
 			f.Wait(fmt.Sprint("doctor warns: ", blocked), time.Minute, func() bool {
 				time.Sleep(time.Second)
 				checks, _ := f.last().Doctor(f.t.Context())
-				return blocked == slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "proxies" })
+				return blocked == slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "proxy-blocked" })
 			})
 		}
 	})

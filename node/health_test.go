@@ -19,8 +19,8 @@ import (
 
 func withHealthPort(c *node.Config) { c.Health = ":8080" }
 
-// wantHealth asks the health port of a gateway. want is the beginning of status and body.
-func (f *fleet) wantHealth(g *nodetest.Gateway, path, want string) {
+// askHealth asks the health port of a gateway, and returns status and body.
+func (f *fleet) askHealth(g *nodetest.Gateway, path string) string {
 	f.t.Helper()
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return f.Net.Host(meshtest.Addr(99)).Dial(ctx, netip.AddrPortFrom(g.Addr, 8080))
@@ -32,7 +32,13 @@ func (f *fleet) wantHealth(g *nodetest.Gateway, path, want string) {
 	}
 	defer resp.Body.Close()
 	body, _ := io.ReadAll(resp.Body)
-	if got := fmt.Sprint(resp.StatusCode, " ", string(body)); !strings.HasPrefix(got, want) {
+	return fmt.Sprint(resp.StatusCode, " ", string(body))
+}
+
+// wantHealth checks the beginning of what askHealth returns.
+func (f *fleet) wantHealth(g *nodetest.Gateway, path, want string) {
+	f.t.Helper()
+	if got := f.askHealth(g, path); !strings.HasPrefix(got, want) {
 		f.t.Errorf("%s of %s: %q, want %q", path, g.Name, got, want)
 	}
 }
@@ -59,6 +65,6 @@ func TestHealthPort(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		f.wantHealth(g, "/livez", "200 ok\n")
 		f.wantHealth(g, "/readyz", "503 starting: waiting for its network or its cluster\n")
-		f.wantHealth(g, "/healthz", "503 [+]loops ok\n[-]start failed")
+		f.wantHealth(g, "/healthz", "503 [+]loops ok\n[-]gateway-starting failed")
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/vpn/kernel"
 	"gatemesh/vpn/tun"
@@ -149,11 +150,9 @@ func (n *Node) checkRestart(running setup) []api.Check {
 	if err != nil || wanted == running {
 		return nil
 	}
-	return []api.Check{{
-		Name: api.RestartCheck, Result: api.Warn, Hint: fmt.Sprintf("make sure that port %d is free, and restart this gateway", wanted.port),
-		Text: fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
-			running.port, running.mtu, wanted.port, wanted.mtu),
-	}}
+	return []api.Check{problem.RestartNeeded.New(fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
+		running.port, running.mtu, wanted.port, wanted.mtu),
+		fmt.Sprintf("make sure that port %d is free, and restart this gateway", wanted.port))}
 }
 
 // watchImports returns a channel that is signalled when an import begins or ends on any gateway.

@@ -14,7 +14,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
-	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 )
 
@@ -149,7 +149,7 @@ func TestDeafGateway(t *testing.T) {
 				f.deafen(f.last())
 				time.Sleep(length)
 				s, _ := f.last().Status(context.Background())
-				if !slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "network" }) {
+				if !slices.ContainsFunc(s.Problems, problem.GatewayIsolated.Is) {
 					f.t.Errorf("status does not say it: %+v", s.Problems)
 				}
 				if s.Ready {

@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -25,6 +26,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn"
@@ -220,17 +222,14 @@ func (h gatewayHealth) State() (role, reason string) {
 	return string(state), reason
 }
 
-func (h gatewayHealth) Components() []health.Component {
-	has := h.n.sessions.Has
-	return []health.Component{
-		health.Check("start", has(session.Starting), "it has not synced with its cluster yet"),
-		health.Check("membership", h.n.membership.Silenced() || has(session.Surplus), "the cluster does not let it serve devices"),
-		health.Check("mesh", has(session.Isolated), "it cannot reach other gateways and receives nothing from devices"),
-		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
-		health.Check("host", has(session.HostBroken) || (h.n.connected.Load() && h.n.paths.Fails()), "it does not forward the packets of devices"),
-		health.Check("probe", h.n.uplink.Fails(), "its probe target does not answer"),
-		health.Check("disk", h.n.store.Room().ReadOnly, "it is nearly full; changes are refused"),
+func (h gatewayHealth) Components(ctx context.Context) (all []health.Component) {
+	found := h.n.problems.Recent(ctx)
+	for _, k := range problem.Kinds() {
+		if k.Effect&problem.Unhealthy != 0 {
+			all = append(all, health.Check(k.Code, slices.ContainsFunc(found, k.Is), k.Summary))
+		}
 	}
+	return all
 }
 
 // servePlainMetrics serves metrics without authentication, and therefore without per-device series.
@@ -414,17 +413,14 @@ func (p *devicePort) secrets() (secrets [][32]byte, err error) {
 	return secrets, err
 }
 
-// check implements service.Running.CheckDevicePort. It returns nil while the port is not needed.
+// check checks the TCP port for devices. It returns nil while the port is not needed.
 func (p *devicePort) check() []api.Check {
 	switch s := p.State(); {
 	case s.Err != nil:
-		return []api.Check{{
-			Name: api.DevicePortCheck, Result: api.Warn,
-			Text: fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
-			Hint: "the gateway keeps retrying; choose another port with --tcp, or disable it with --tcp off",
-		}}
+		return []api.Check{problem.TCPPort.New(fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
+			"the gateway keeps retrying; choose another port with --tcp, or disable it with --tcp off")}
 	case s.Open:
-		return []api.Check{{Name: api.DevicePortCheck, Result: api.OK, Text: "listening for clients at TCP " + p.address}}
+		return []api.Check{problem.Passed("tcp", "listening for clients at TCP %s", p.address)}
 	}
 	return nil
 }

@@ -47,9 +47,11 @@ import (
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/monitor/diagnostics"
+	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/follow"
@@ -88,6 +90,8 @@ type Node struct {
 	uplink     *network.Uplink
 	paths      *network.Paths
 	alerts     *alert.Manager
+	problems   *problem.Table
+	doctor     *doctor.Doctor
 	clients    *follow.Server
 	liveness   *health.Liveness
 	changes    *reconciler
@@ -161,12 +165,13 @@ func New(cfg Config) (*Node, error) {
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
 		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenMaker: membership.TokenMaker,
 	})
+	n.openProblems()
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
-		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
+		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
-		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container,
+		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container,
 	})
 	n.clients = follow.New(follow.Config{
 		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },
@@ -242,6 +247,7 @@ func (n *Node) Run(ctx context.Context) error {
 
 // run wires up the components and starts them.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
+	g.Go(func() error { return n.problems.Run(ctx) })
 	if err := n.openHealth(ctx, g); err != nil {
 		return err
 	}
@@ -296,7 +302,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Key: n.key, Name: n.membership.Self().Name, Cluster: joined.ID, GossipKey: gossip[0],
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
-		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table()},
+		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		ExclusionCause: n.membership.ExclusionCause,
 		Adoption:       n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
@@ -377,14 +383,22 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	n.alerts = n.newAlerts(joined, peers)
-	n.service.Start(service.Running{
-		Cluster: joined, Dataplane: plane.kind, Host: plane.host, CheckEcho: plane.checkEcho,
-		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
-		CheckPool: n.checkPool, PoolState: n.pool.lastCheck, Exits: n.exits.Describe, CheckRoutes: n.host.Check, CheckNAT: n.natSync.Check, MTU: setup.mtu,
-		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
-		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
-		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check, Paths: n.paths,
+	n.doctor.Attach(engine, peers, doctor.Parts{
+		Dataplane: plane.kind, MTU: setup.mtu, Host: plane.host, CheckEcho: plane.checkEcho, Replication: replicas, Paths: n.paths,
+		ProbeDNS: names.Probe, Threshold: n.alerts.Threshold, FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
 	})
+	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck, n.uplink.Check, n.paths.Check,
+		n.host.Check, n.natSync.Check, names.Check, web.check, tcp.check, n.access.CheckDirectories, n.alerts.Checks, n.history.Check,
+		func() []api.Check { return n.checkRestart(setup) })
+	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers)
+	n.service.Start(service.Running{
+		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,
+		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
+		CheckPool: n.checkPool, Exits: n.exits.Describe,
+		CheckImport: func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
+		Admin:       web.describe, Authority: web.authority,
+	})
+	n.problems.Refresh() // before the first link
 	imports := n.watchImports()
 	n.startHistory(engine, peers)
 	n.connected.Store(true)
@@ -465,6 +479,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	n.membership.WarnUnconfirmedTokens()
 	n.changes.countInstances()
 	n.sessions.Set(session.Starting, false)
+	n.problems.Refresh()
 	n.log.Info("gateway ready", "name", n.membership.Self().Name, "cluster", membership.ClusterName(joined.ID))
 	if n.cfg.Ready != nil {
 		n.cfg.Ready()
@@ -481,6 +496,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	switch e.Kind {
 	case mesh.Up:
 		n.log.Info("gateway up", "gateway", e.Member.Name, "id", id, "addr", e.Member.Addr)
+		n.problems.Wake() // a gateway without links does not keep its problems current
 	case mesh.Down:
 		n.log.Warn("gateway down", "gateway", e.Member.Name, "id", id)
 	case mesh.Left:
@@ -514,6 +530,18 @@ func (n *Node) onReplied(id vpn.PartnerID, says vpn.Liveness, age time.Duration)
 	n.peers.Apply(peers.Replied{ID: id, Says: says, Age: age})
 }
 
+// openProblems creates the table of problems, with the checks that work from the start.
+func (n *Node) openProblems() {
+	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Departed: func(id gateway.ID) bool {
+		gone, err := n.store.Departed(id)
+		return gone && err == nil
+	}})
+	n.doctor = doctor.New(doctor.Config{
+		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership, Sessions: n.sessions, Virtual: n.virtual,
+		Data: n.cfg.Data, Now: n.cfg.Now, Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,
+	})
+}
+
 // alertsFile is in the store's directory, so that it is removed with the store when the gateway leaves its cluster.
 const alertsFile = "alerts"
 
@@ -523,7 +551,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
-		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
+		Checks: n.problems.Checks, Silenced: n.membership.Silenced,
 		Moves: func(names map[gateway.ID]string) []api.Move {
 			return n.sessions.Moves(func(id gateway.ID) string { return names[id] })
 		},

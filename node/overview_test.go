@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -71,8 +72,8 @@ func TestAssessmentComesTrue(t *testing.T) {
 			if m := o.Moves[0]; m.Cause != api.MoveFailover || m.From != dead.Name || m.Devices != loss.Devices || m.Gap == nil || *m.Gap > 700 {
 				f.t.Errorf("%+v after %+v", m, loss)
 			}
-			if len(o.Alarms) == 0 || o.Alarms[0].Gateway != dead.Name || o.Alarms[0].Result != api.Fail {
-				f.t.Errorf("alarms: %+v", o.Alarms)
+			if len(o.Problems) == 0 || o.Problems[0].Subject != dead.Name || o.Problems[0].Result != api.Fail {
+				f.t.Errorf("problems: %+v", o.Problems)
 			}
 		})
 	}
@@ -151,14 +152,14 @@ func TestMovesOutliveRestarts(t *testing.T) {
 	})
 }
 
-func TestAlarmsAndLoadOfOtherGateways(t *testing.T) {
+func TestProblemsAndLoadOfOtherGateways(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "clock and traffic", 2, 4, func(f *fleet) {
 		a := f.gateways[0]
 		o := f.overview(a)
-		clock := func(a api.Alarm) bool { return a.Name == "clock" && a.Gateway == "b" }
-		if !slices.ContainsFunc(o.Alarms, clock) {
-			f.t.Errorf("alarms: %+v", o.Alarms)
+		clock := func(a api.GatewayProblem) bool { return problem.ClockDiffers.Is(a.Check) && a.Gateway == "b" }
+		if !slices.ContainsFunc(o.Problems, clock) {
+			f.t.Errorf("problems: %+v", o.Problems)
 		}
 		stop := steadily(f.devices)
 		for range 3 {

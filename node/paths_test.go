@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -24,7 +25,7 @@ func (f *fleet) wantMTUCheck(g *nodetest.Gateway, result, text string) {
 	f.t.Helper()
 	checks, err := g.Doctor(f.t.Context())
 	if err != nil || !slices.ContainsFunc(checks, func(c api.Check) bool {
-		return c.Name == "MTU" && c.Result == result && strings.Contains(c.Text, text)
+		return (c.Name == "MTU" || problem.PathMTU.Is(c)) && c.Result == result && strings.Contains(c.Text, text)
 	}) {
 		f.t.Errorf("doctor: %v, %v; want %s: %s", checks, err, result, text)
 	}

@@ -18,6 +18,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
 	"gatemesh/vpn/netstack"
 )
@@ -399,22 +400,22 @@ func nameUses(uses []kernel.Use) string {
 }
 
 // lastCheck returns the result of the last update. The update method must have been called at least once.
-func (r *poolRouter) lastCheck() api.Check { return *r.problem.Load() }
+func (r *poolRouter) lastCheck() []api.Check { return []api.Check{*r.problem.Load()} }
 
 // diagnose returns the most serious problem of the pool at this gateway. failure is the error of the last update, or nil.
 func (r *poolRouter) diagnose(failure error) api.Check {
-	problem := func(hint, format string, args ...any) api.Check {
-		return api.Check{Name: "pool", Result: api.Fail, Text: fmt.Sprintf(format, args...), Hint: hint}
+	collides := func(hint, format string, args ...any) api.Check {
+		return problem.PoolCollides.New(fmt.Sprintf(format, args...), hint)
 	}
 	if failure != nil {
-		return problem("the gateway retries automatically", "%v", failure)
+		return collides("the gateway retries automatically", "%v", failure)
 	}
 	if len(r.plan.collisions) > 0 {
 		c, effect := r.plan.collisions[0], "devices in that prefix reach nothing through this gateway"
 		if slices.Contains(r.plan.routed, c.prefix) {
 			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
 		}
-		return problem("move the pool with `gatemesh cluster set pool OTHER`, then remove and re-add the devices in that prefix, or run with --dataplane userspace",
+		return collides("move the pool with `gatemesh cluster set pool OTHER`, then remove and re-add the devices in that prefix, or run with --dataplane userspace",
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)
@@ -429,11 +430,11 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 	}
 	for _, u := range taken {
 		if name, err := r.store.DeviceIn(u.Prefix); err == nil {
-			return problem("remove the device and add it again to give it another address",
+			return collides("remove the device and add it again to give it another address",
 				"device %q has no IPv4 through this gateway: its address collides with this host's %s", name, u)
 		}
 	}
-	c := api.Check{Name: "pool", Result: api.OK, Text: "does not overlap any address that this host uses"}
+	c := problem.Passed("pool", "does not overlap any address that this host uses")
 	if len(r.plan.outside) > 0 {
 		c.Text = "excluded from the tunnel and not assigned to devices: " + nameUses(r.plan.outside)
 	}

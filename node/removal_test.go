@@ -21,7 +21,8 @@ func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
 		}
 		for _, c := range all {
 			switch c.Name {
-			case "gateways", "refused", "reachable", "clock", "versions", "replication", "cluster key":
+			case "gateway-down", "gateway-absent", "gateway-unknown", "gateways-suspended", "mesh-refused", "mesh-unreachable", "mesh-blocked",
+				"clock-differs", "clock-wrong", "versions", "replication", "revocation-pending", "duplicate-cluster", "check-failed":
 				if c.Result != api.OK {
 					t.Errorf("%s: %+v", g.Name, c)
 				}
@@ -39,7 +40,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 		c.Kill()
 		w.Enrol(a, "phone")
 		time.Sleep(35 * time.Second)
-		if got := checked(t, b, "replication"); got.Result != api.Fail {
+		if got := checked(t, b, "gateway-down"); got.Result != api.Fail {
 			t.Fatalf("before the eviction: %+v", got)
 		}
 		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
@@ -171,7 +172,7 @@ func TestAdmittedUnseenByRemoved(t *testing.T) {
 		b.Reconnect()
 		w.Wait("it is refused", 30*time.Second, func() bool { return status(t, late).State == "silenced" })
 		id := status(t, late).ID
-		if c := checked(t, b, "refused"); !strings.Contains(c.Hint, "gateway admit "+id) {
+		if c := checked(t, b, "mesh-refused"); !strings.Contains(c.Hint, "gateway admit "+id) {
 			t.Errorf("%+v", c)
 		}
 		if _, err := b.ReadmitGateway(t.Context(), id); err != nil {

@@ -78,7 +78,7 @@ func (f *fleet) wantTrunk(to *nodetest.Gateway, state string) api.Trunk {
 	if err1 != nil || err2 != nil || i < 0 {
 		f.t.Fatal(all, err1, err2)
 	}
-	warns := slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "trunks" })
+	warns := slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "trunk-fallback" })
 	if all[i].Trunk.State != state || warns != (state == api.TrunkMesh) {
 		f.t.Errorf("trunk to %s: %+v, doctor warns: %v; want %s", to.Name, all[i].Trunk, warns, state)
 	}

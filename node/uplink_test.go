@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -129,7 +130,9 @@ func (u *uplinks) wantEvents(beginnings ...string) {
 func (u *uplinks) wantProblem(g *nodetest.Gateway, text string) {
 	u.t.Helper()
 	s, err := g.Status(u.t.Context())
-	if !slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "probe" && strings.Contains(c.Text, text) }) {
+	if !slices.ContainsFunc(s.Problems, func(c api.Check) bool {
+		return (problem.ProbeFails.Is(c) || problem.GatewayRecovering.Is(c)) && strings.Contains(c.Text, text)
+	}) {
 		u.t.Errorf("problems of %s: %v, %v; want %q", g.Name, s.Problems, err, text)
 	}
 }

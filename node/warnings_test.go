@@ -50,7 +50,7 @@ func TestUnresolvablePublicName(t *testing.T) {
 		want := func(device string, named bool) {
 			f.t.Helper()
 			_, e := f.Enrol(c, device)
-			if warning := f.problemNamed(c, "endpoints"); strings.Contains(e.Text, "example.org") != named || (warning == "") != named {
+			if warning := f.problemNamed(c, "name-unresolved"); strings.Contains(e.Text, "example.org") != named || (warning == "") != named {
 				f.t.Errorf("warning %q, file:\n%s", warning, e.Text)
 			}
 		}
@@ -87,8 +87,8 @@ func TestStrandedDevices(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		a.Kill()
 		time.Sleep(30 * time.Second)
-		if got := f.search(b, api.DeviceQuery{State: "stranded"}); got != "anna bob carl dora" || f.problemNamed(b, "files") != "" {
-			f.t.Errorf("stranded before the removal: %q; problem %q", got, f.problemNamed(b, "files"))
+		if got := f.search(b, api.DeviceQuery{State: "stranded"}); got != "anna bob carl dora" || f.problemNamed(b, "devices-stranded") != "" {
+			f.t.Errorf("stranded before the removal: %q; problem %q", got, f.problemNamed(b, "devices-stranded"))
 		}
 		f.wantMark("before the removal", "anna", api.FileStranded, true)
 		succeeds(b.RemoveGateway(ctx, "a"))
@@ -102,7 +102,7 @@ func TestStrandedDevices(t *testing.T) {
 		}
 		f.Wait("an alert", 2*time.Minute, func() bool { return f.Logged("devices-stranded") > 0 })
 		succeeds(b.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
-		if got := f.problemNamed(b, "files"); !strings.HasPrefix(got, "3 devices cannot connect") {
+		if got := f.problemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "3 devices cannot connect") {
 			f.t.Errorf("problem: %q", got)
 		}
 	})

@@ -117,7 +117,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		}
 		warns := func() bool {
 			s, _ := b.Status(t.Context())
-			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "keys" })
+			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "old-keys" })
 		}
 		before := warns()
 		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {

@@ -111,3 +111,7 @@ func Until(period time.Duration) time.Duration {
 // Waking a Go program costs about five context switches, even if it then does little work: the poller, a second thread that
 // looks for work, and the runtime's monitor all wake up. Timers that fire at the same instant share this cost.
 func After(period time.Duration) <-chan time.Time { return time.After(Until(period)) }
+
+// CacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that continuous
+// requests cost 1 % of a core.
+func CacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }

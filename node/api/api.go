@@ -106,7 +106,7 @@ type Status struct {
 	AuthFailures uint64             `json:"auth_failures"`
 	Disk         Disk               `json:"disk"`
 	Duplicates   []DuplicateCluster `json:"duplicates,omitempty"`
-	// Problems lists the current problems that the gateway detects without probing. Doctor reports them too.
+	// Problems lists the problems of this gateway and of the cluster. Overview has those of the other gateways too.
 	Problems []Check `json:"problems"`
 
 	Admin *AdminPort `json:"admin"` // nil: the admin port is off

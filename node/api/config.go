@@ -66,7 +66,7 @@ type ConfigApply struct {
 // ConfigApplied lists what was changed, or with DryRun what would be.
 type ConfigApplied struct {
 	Changes  []ConfigChange `json:"changes"`
-	Warnings []string       `json:"warnings,omitempty"` // parts of the document that have no effect
+	Warnings []string       `json:"warnings,omitempty"` // parts of the document that have no effect, or that lock devices out
 }
 
 // Kinds of a [ConfigChange].
@@ -248,9 +248,6 @@ type ImportPlan struct {
 	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
 	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused now
 }
-
-// RestartCheck names the [Check] of a gateway whose port or MTU differs from the cluster's setting.
-const RestartCheck = "restart"
 
 // WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
 type WireGuardServer struct {

@@ -9,7 +9,7 @@ import (
 
 // These operations report the cluster's health, and whether it would survive the failure of one gateway.
 var (
-	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' alarms may be a few seconds
+	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' problems may be a few seconds
 	// old.
 	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Show whether the cluster survives the failure of any one gateway")
 	// ListLoad returns the cluster's load over the last day, or since this gateway started, oldest first.
@@ -22,18 +22,21 @@ type Overview struct {
 	Gateways []Gateway `json:"gateways"`
 	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every connected
 	// device would keep its tunnel, its access to networks, and name resolution.
-	CanLoseOne bool   `json:"can_lose_one"`
-	Because    string `json:"because"` // completes "You can(not) lose any one gateway, because …"
-	Hint       string `json:"hint"`    // how to make CanLoseOne true
-	Losses     []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
+	CanLoseOne bool `json:"can_lose_one"`
+	// Unknown means that nothing is known to speak against CanLoseOne, but the problems of a live gateway are not known.
+	// CanLoseOne is false then.
+	Unknown bool   `json:"unknown"`
+	Because string `json:"because"` // completes "You can(not) lose any one gateway, because …"
+	Hint    string `json:"hint"`    // how to make CanLoseOne true
+	Losses  []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
 	// Connections says what that failure would do to the connections inside the tunnels.
 	Connections ConnectionVerdict `json:"connections"`
 	Moves       []Move            `json:"moves"` // recent migrations that this gateway has seen, newest first
-	// Alarms lists three things: the Problems of each live gateway, the gateways that have failed, and the open replication alerts.
-	Alarms    []Alarm    `json:"alarms"`
-	Conflicts int        `json:"conflicts"`
-	Now       LoadSample `json:"now"`
-	Traffic   []Traffic  `json:"traffic"` // each live gateway's share of Now
+	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
+	Problems  []GatewayProblem `json:"problems"`
+	Conflicts int              `json:"conflicts"`
+	Now       LoadSample       `json:"now"`
+	Traffic   []Traffic        `json:"traffic"` // each live gateway's share of Now
 }
 
 // ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices always do.
@@ -77,8 +80,8 @@ type Move struct {
 	Gap     *float64  `json:"gap_ms"` // for a failover: the longest outage of any device; nil: unknown
 }
 
-// Alarm is a problem, and the gateway that has it.
-type Alarm struct {
+// GatewayProblem is a Check that has not passed, and the gateway that has the problem.
+type GatewayProblem struct {
 	Check
 	Gateway string `json:"gateway"` // "": the whole cluster
 }
@@ -145,7 +148,7 @@ type VirtualAddress struct {
 	Next    []string `json:"next"`   // the gateways that would take over the address, in order
 }
 
-// Doctor runs all checks. It takes a few seconds.
+// Doctor sends probes, and returns the results of all checks of this gateway and of the cluster. It takes a few seconds.
 var Doctor = op[None, []Check]("GET /v1/doctor", viewers, "Run all checks")
 
 // Results of a check.
@@ -155,33 +158,15 @@ const (
 	Fail = "fail"
 )
 
-// Check is the result of one check.
+// Check is the result of one check. A result other than OK is a problem.
 type Check struct {
-	Name   string `json:"name"`
-	Result string `json:"result"` // OK, Warn or Fail
-	Text   string `json:"text"`   // one line
-	Hint   string `json:"hint"`   // what to do; "" for nothing
+	// Name says what was checked. For a problem of a running gateway, Name is the problem's code; see docs/problems.md.
+	Name    string `json:"name"`
+	Subject string `json:"subject,omitempty"` // what has the problem, such as a network or a device, if there can be several
+	Result  string `json:"result"`            // OK, Warn or Fail
+	Text    string `json:"text"`              // one line
+	Hint    string `json:"hint"`              // what to do; "" for nothing
 }
-
-// PrivateEndpointCheck returns the Check for Status.PrivateEndpoint. It is a warning only in a container, where a private
-// endpoint is probably wrong.
-func PrivateEndpointCheck(endpoint string, container bool) Check {
-	c := Check{
-		Name: "endpoint", Result: OK,
-		Text: "the endpoint " + endpoint + " is a private address; devices outside that network need `gatemesh up --public HOST:PORT`",
-	}
-	if container {
-		c.Result, c.Text = Warn, "the endpoint "+endpoint+" is a private address, and the gateway runs in a container"
-		c.Hint = "set GATEMESH_PUBLIC to the HOST:PORT at which devices reach the published UDP port"
-	}
-	return c
-}
-
-// AddressCheck is the name of the Check that warns while a gateway has no good address to advertise.
-const AddressCheck = "address"
-
-// DevicePortCheck is the name of the check of the TCP port for devices.
-const DevicePortCheck = "tcp"
 
 // Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
 var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,

@@ -24,6 +24,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/cli/importer"
+	"gatemesh/node/internal/problem"
 )
 
 const importName = "import"
@@ -183,7 +184,7 @@ func awaitRestart(ctx context.Context, s *api.Client) error {
 	defer cancel()
 	for {
 		st, err := api.ShowStatus.Call(ctx, s, "", nil)
-		if err == nil && st.State != "starting" && !slices.ContainsFunc(st.Problems, func(c api.Check) bool { return c.Name == api.RestartCheck }) {
+		if err == nil && st.State != "starting" && !slices.ContainsFunc(st.Problems, problem.RestartNeeded.Is) {
 			return nil
 		}
 		if loop.Sleep(ctx, 50*time.Millisecond) != nil {

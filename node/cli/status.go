@@ -20,6 +20,7 @@ import (
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 func statusCommand() *cli.Command {
@@ -71,9 +72,13 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
-	if o.CanLoseOne {
+	switch {
+	case o.CanLoseOne:
 		row("failover", "you can lose any one gateway, because %s", o.Because)
-	} else if o.Because != "" {
+	case o.Unknown:
+		row("failover", "it is unknown whether you can lose a gateway, because %s", o.Because)
+		row("", "hint: %s", o.Hint)
+	case o.Because != "":
 		row("failover", "a single gateway failure can cause an outage, because %s", o.Because)
 		row("", "hint: %s", o.Hint)
 	}
@@ -103,18 +108,16 @@ func statusText(st api.Status, o api.Overview) string {
 		}
 	}
 	row("version", "%s", versionText(st))
-	if st.Disk.ReadOnly {
-		row("disk", "nearly full: %s free, %s needed; changes are refused", bytesText(st.Disk.Free), bytesText(st.Disk.Needed))
-	}
-	for _, d := range st.Duplicates {
-		age := "younger"
-		if d.Older {
-			age = "older"
+	if o.Because == "" { // without the overview, only the problems of this gateway and of the cluster are known
+		for _, c := range st.Problems {
+			o.Problems = append(o.Problems, api.GatewayProblem{Check: c})
 		}
-		row("warning", "another cluster with the same key is on the LAN: %s, %s, seen at %s", d.Cluster, age, d.Gateway)
 	}
-	for _, p := range st.Problems {
-		row("warning", "%s", p.Text)
+	for _, p := range o.Problems {
+		if p.Gateway != "" && p.Gateway != st.Gateway {
+			p.Text = "at " + p.Gateway + ": " + p.Text
+		}
+		row(problem.Severity(p.Result == api.Fail), "%s [%s]", p.Text, p.Name)
 		if p.Hint != "" {
 			row("", "hint: %s", p.Hint)
 		}
@@ -150,14 +153,14 @@ func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
 	}
 	for _, p := range st.Problems {
-		if p.Name == api.AddressCheck {
+		if problem.GatewayAddress.Is(p) {
 			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n", p.Text, p.Hint)
 		}
 	}
 }
 
 func privateEndpointText(endpoint string, container bool) string {
-	c := api.PrivateEndpointCheck(endpoint, container)
+	c := problem.PrivateEndpoint(endpoint, container)
 	if c.Result == api.OK {
 		return "note: " + c.Text + "\n"
 	}
@@ -168,7 +171,7 @@ func doctorCommand() *cli.Command {
 	return &cli.Command{
 		Name: "doctor", Usage: "find problems and say how to fix them",
 		Description: "It checks ports, reachability, clocks, multicast, forwarding, firewall and disk of the running gateway, or of this\n" +
-			"machine if none runs. The exit status is 1 if a check fails.",
+			"machine if none runs. A problem is listed under its code; see docs/problems.md. The exit status is 1 if a check fails.",
 		Flags: []cli.Flag{
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that is not running", EnvVars: env("DATA")},
 			jsonFlag,

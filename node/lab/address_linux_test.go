@@ -72,6 +72,11 @@ func waitFollowed(lab *labtest.Lab, after string, gws ...*labtest.Gateway) {
 	waitOneCluster(lab, gws)
 }
 
+// listsProblem reports whether the output of `gatemesh status` has a problem.
+func listsProblem(status string) bool {
+	return strings.Contains(status, "warning") || strings.Contains(status, "critical")
+}
+
 // checksByName returns what doctor says, also if a check fails.
 func checksByName(t *testing.T, g *labtest.Gateway) map[string]api.Check {
 	t.Helper()
@@ -118,7 +123,7 @@ func TestLabBootBeforeNetwork(t *testing.T) {
 	}
 	connect(t, lab, addClients(t, lab, b, 1))
 	lab.Eventually(recoverLimit, "status warns of nothing", func() bool {
-		return !strings.Contains(a.CLI("status")+b.CLI("status"), "warning")
+		return !listsProblem(a.CLI("status") + b.CLI("status"))
 	})
 
 	b.Kill()
@@ -222,11 +227,12 @@ func TestLabNewAddresses(t *testing.T) {
 
 	gws[1].BlockPorts(7946)
 	lab.Eventually(recoverLimit, "doctor says that b runs", func() bool {
-		c := checksByName(t, gws[0])["gateways"]
+		checks := checksByName(t, gws[0])
+		c := checks["gateway-down"]
 		if strings.Contains(c.Hint, "evict") {
 			t.Errorf("%s: %s", c.Text, c.Hint)
 		}
-		return t.Failed() || strings.Contains(c.Hint, "b at 192.0.2.2:7946")
+		return t.Failed() || strings.Contains(checks["mesh-blocked"].Text, "b at 192.0.2.2:7946")
 	})
 	gws[1].BlockPorts()
 

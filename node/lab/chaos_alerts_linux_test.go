@@ -35,8 +35,9 @@ type effect struct {
 var explanations = map[string][]effectKind{
 	"gateway-down":        {killed, frozen, disconnected},
 	"gateway-cut-off":     {disconnected},
-	"not-serving":         {disconnected},
+	"gateway-isolated":    {disconnected},
 	"probe-fails":         {disconnected},
+	"path-fails":          {disconnected},
 	"disk-full":           {diskFull},
 	"network-degraded":    {killed, stopped, frozen, disconnected, evicted}, // of one exit
 	"network-unreachable": {killed, stopped, frozen, disconnected, evicted}, // of all exits

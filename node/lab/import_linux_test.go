@@ -227,7 +227,7 @@ func TestLabImportOddServer(t *testing.T) {
 	if _, err := g.PingOnce(netip.MustParseAddr("10.9.0.7"), 5*time.Second); err != nil {
 		t.Errorf("from the gateway's host: %v", err)
 	}
-	if status := g.CLI("status"); strings.Contains(status, "warning") {
+	if status := g.CLI("status"); listsProblem(status) {
 		t.Errorf("status:\n%s", status)
 	}
 	g.CLI("device", "remove", "peer-10.9.0.7")

@@ -4,7 +4,6 @@ package lab_test
 
 import (
 	"net/netip"
-	"strings"
 	"testing"
 	"time"
 
@@ -39,7 +38,7 @@ func TestLabImportRoutedServer(t *testing.T) {
 	for _, a := range addresses {
 		lab.Eventually(recoverLimit, "the LAN reaches "+a.String(), func() bool { return answersPing(nas, a.String()) })
 	}
-	lab.Must(!strings.Contains(g.CLI("status"), "warning"), "status has no warning")
+	lab.Must(!listsProblem(g.CLI("status")), "status has no problem")
 	g.Stop()
 	g.Start()
 	g.WaitReady()

@@ -131,10 +131,10 @@ groups:
           summary: Many logins are refused
           description: Somebody may be guessing passwords. The logs of the gateways have the addresses.
 
-      - alert: GatemeshCheckFails
-        expr: gatemesh_problems{result="fail", check!~"clock|disk"} > 0
+      - alert: GatemeshCriticalProblem
+        expr: gatemesh_problems{severity="critical", code!~"clock-wrong|disk-full|gateway-down|gateway-cut-off"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The check {{ $labels.check }} fails at {{ $labels.instance }}"
-          description: "`gatemesh doctor` there says what to do."
+          summary: "{{ $labels.instance }} reports the problem {{ $labels.code }}"
+          description: "`gatemesh status` there says what to do."

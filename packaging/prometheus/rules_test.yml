@@ -122,7 +122,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'gatemesh_peer_clock_offset_seconds{job="gatemesh", instance="a", peer="b"}', values: -90+0x15}
-      - {series: 'gatemesh_problems{job="gatemesh", instance="a", check="clock", result="fail"}', values: 1x15}
+      - {series: 'gatemesh_problems{job="gatemesh", instance="a", code="clock-wrong", severity="critical"}', values: 1x15}
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 5m, exp_samples: []}
       - expr: 'ALERTS{alertstate="firing"}'
@@ -182,14 +182,14 @@ tests:
         exp_samples:
           - {value: 1, labels: 'ALERTS{alertname="GatemeshLoginsRefused", alertstate="firing", severity="warning", job="gatemesh"}'}
 
-  - name: a check warns, another fails
+  - name: one problem is a warning, another is critical
     interval: 1m
     input_series:
-      - {series: 'gatemesh_problems{job="gatemesh", instance="a", check="relay", result="warn"}', values: 1x8}
-      - {series: 'gatemesh_problems{job="gatemesh", instance="a", check="relay", result="fail"}', values: 0x8}
-      - {series: 'gatemesh_problems{job="gatemesh", instance="a", check="firewall", result="fail"}', values: 1x8}
+      - {series: 'gatemesh_problems{job="gatemesh", instance="a", code="gateway-relayed", severity="warning"}', values: 1x8}
+      - {series: 'gatemesh_problems{job="gatemesh", instance="a", code="dns-fails", severity="critical"}', values: 0x8}
+      - {series: 'gatemesh_problems{job="gatemesh", instance="a", code="path-fails", severity="critical"}', values: 1x8}
     promql_expr_test:
       - expr: 'ALERTS{alertstate="firing"}'
         eval_time: 6m
         exp_samples:
-          - {value: 1, labels: 'ALERTS{alertname="GatemeshCheckFails", alertstate="firing", severity="warning", job="gatemesh", instance="a", check="firewall", result="fail"}'}
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshCriticalProblem", alertstate="firing", severity="warning", job="gatemesh", instance="a", code="path-fails"}'}

@@ -12,6 +12,7 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/problem"
 )
 
 // joinOrCreate returns this gateway's cluster and the addresses of the members that it has reached. If the gateway is in no
@@ -366,10 +367,8 @@ func (m *Manager) CheckReverted() []api.Check {
 	if r.Reason == "" || m.cfg.Now().Sub(r.At) > day {
 		return nil
 	}
-	return []api.Check{{
-		Name: "join", Result: api.Warn, Text: "this gateway could not join another cluster, and is back in its old cluster: " + r.Reason,
-		Hint: "try again; if `gatemesh gateway list` in the other cluster shows this gateway, remove it there",
-	}}
+	return []api.Check{problem.JoinReverted.New("this gateway could not join another cluster, and is back in its old cluster: "+r.Reason,
+		"try again; if `gatemesh gateway list` in the other cluster shows this gateway, remove it there")}
 }
 
 // checkFlagsOrWarn is like checkFlags, but only logs a warning if the gateway was adopted, because the flags may then refer to

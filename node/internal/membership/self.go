@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/problem"
 )
 
 const roomCheckInterval = 5 * time.Second // time between attempts to write this gateway's entry while the disk is full
@@ -232,13 +233,13 @@ func (m *Manager) OnAddrsChanged() {
 // watchOwnAddress rewrites this gateway's store entry when its addresses change, so that other gateways and new devices find it.
 // It logs when an address problem starts and ends.
 func (m *Manager) watchOwnAddress(ctx context.Context) error {
-	for problem := ""; ; {
-		switch c := m.CheckAddress(); {
-		case c.Result != api.OK && c.Text != problem:
-			problem = c.Text
+	for logged := ""; ; {
+		switch c := m.CheckAddress()[0]; {
+		case c.Result != api.OK && c.Text != logged:
+			logged = c.Text
 			m.log.Warn("this gateway may be unreachable from other hosts", "reason", c.Text, "hint", c.Hint)
-		case c.Result == api.OK && problem != "":
-			problem = ""
+		case c.Result == api.OK && logged != "":
+			logged = ""
 			m.log.Info("this gateway has a usable address now")
 		}
 		var retry <-chan time.Time
@@ -306,10 +307,10 @@ func (m *Manager) PrivateEndpoint() string {
 	return public
 }
 
-// CheckAddress checks whether the gateway has a usable address to advertise. It does no I/O.
-func (m *Manager) CheckAddress() api.Check {
+// CheckAddress checks whether the gateway has a usable address to advertise. It returns one result, and does no I/O.
+func (m *Manager) CheckAddress() []api.Check {
 	own := m.mesh.Addrs()
-	c := api.Check{Name: api.AddressCheck, Result: api.Warn, Hint: "bring the host's network up; the gateway detects the new address automatically"}
+	c := problem.GatewayAddress.New("", "bring the host's network up; the gateway detects the new address automatically")
 	switch at := own.Local.Addr(); {
 	case own.Missing && own.Fixed:
 		c.Text = fmt.Sprintf("this host no longer has %s, the address of --mesh", at)
@@ -322,9 +323,9 @@ func (m *Manager) CheckAddress() api.Check {
 	case at.IsLinkLocalUnicast() && !own.Fixed:
 		c.Text = fmt.Sprintf("this host has only the link-local address %s, which nobody beyond its LAN can reach", at)
 	default:
-		c.Result, c.Text, c.Hint = api.OK, "this host has "+at.String(), ""
+		c = problem.Passed("address", "this host has %s", at)
 	}
-	return c
+	return []api.Check{c}
 }
 
 // lookup is the result of resolving Config.MeshPublic.

@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
 )
 
@@ -225,7 +226,7 @@ func (p *hostPlan) keep(c clash) {
 // check returns the first problem, or nil. failure is the error of the last update, or nil.
 func (p hostPlan) check(failure error) *api.Check {
 	if failure != nil {
-		return &api.Check{Name: "routes", Result: api.Fail, Text: failure.Error(), Hint: "the gateway retries automatically"}
+		return new(problem.RoutesFail.New(failure.Error(), "the gateway retries automatically"))
 	}
 	if len(p.clashes) == 0 {
 		return nil
@@ -236,8 +237,6 @@ func (p hostPlan) check(failure error) *api.Check {
 	if len(p.clashes) > 1 {
 		text += fmt.Sprintf(" (and %d more)", len(p.clashes)-1)
 	}
-	return &api.Check{
-		Name: "routes", Result: api.Warn, Text: text,
-		Hint: "give the branch another range with `gatemesh device set --networks`, or change the host's network",
-	}
+	return new(problem.HostRoutes.New(text,
+		"give the branch another range with `gatemesh device set --networks`, or change the host's network"))
 }

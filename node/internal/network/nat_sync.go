@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/conntrack"
 )
 
@@ -285,9 +286,6 @@ func (s *NATSync) noteFailure(step int, err error) {
 
 func (f natFailure) isRecent() bool { return f.err != nil && time.Since(f.at) < 2*natRefresh }
 
-// CheckNAT is the name of the check that [NATSync.Check] returns.
-const CheckNAT = "nat"
-
 // Check reports why this gateway cannot send or store copies. It does not block.
 func (s *NATSync) Check() []api.Check {
 	s.mu.Lock()
@@ -302,7 +300,7 @@ func (s *NATSync) Check() []api.Check {
 		} else if step == stepSend {
 			hint = "check that gateway's log and its connection to this gateway"
 		}
-		return []api.Check{{Name: CheckNAT, Result: api.Warn, Text: "open connections may not survive a failover: " + f.err.Error(), Hint: hint}}
+		return []api.Check{problem.NATNotCopied.New("open connections may not survive a failover: "+f.err.Error(), hint)}
 	}
 	return nil
 }

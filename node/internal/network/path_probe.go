@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
@@ -224,12 +225,6 @@ func inherit(paths, was []path) []path {
 	return paths
 }
 
-// Names of checks.
-const (
-	pathCheck = "path"
-	mtuCheck  = "MTU"
-)
-
 // explained returns a failed path with its cause filled in, if the host's configuration reveals one. It skips addresses that
 // have never answered any ping.
 func (p path) explained(explain func(kernel.Path) string, host kernel.Status) path {
@@ -374,39 +369,32 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 		}
 	}
 	switch {
-	case evacuation.away && !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == api.Fail }):
-		checks = append(checks, api.Check{
-			Name: pathCheck, Result: api.Warn, Hint: "wait; the delay doubles each time the probes fail again soon after a recovery",
-			Text: fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
-		})
+	case evacuation.away && !slices.ContainsFunc(checks, problem.PathFails.Is):
+		checks = append(checks, problem.GatewayRecovering.New(fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
+			"wait; the delay doubles each time the probes fail again soon after a recovery"))
 	case len(checks) == 0 && len(passed) > 0:
-		checks = append(checks, api.Check{
-			Name: pathCheck, Result: api.OK,
-			Text: fmt.Sprintf("a device's ping of %d bytes is answered by %s", mtu, strings.Join(passed, ", ")),
-		})
+		checks = append(checks, problem.Passed("path", "a device's ping of %d bytes is answered by %s", mtu, strings.Join(passed, ", ")))
 	}
 	return append(checks, checkLinks(all, mtu)...)
 }
 
 // checkPath returns the problem of a path through the host, if it has one.
 func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok bool) {
-	c = api.Check{Name: pathCheck, Result: api.Warn}
 	switch {
 	case p.isLink():
 		return c, false
 	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != kernel.ToRouter && p.Kind != kernel.ToHost)): // some hosts ignore large pings
-		c.Name, c.Text = mtuCheck, fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu)
-		c.Hint = "give all interfaces and switches of that link the same MTU"
-		return c, true
+		return problem.PathMTU.New(fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu),
+			"give all interfaces and switches of that link the same MTU"), true
 	case !p.isDown() || f == harmless:
 		return c, false
 	}
-	c.Text = p.problem()
+	c = problem.PathDegraded.New(p.problem(), "")
 	switch f {
 	case broken:
 		c.Hint = "undo the last change to the host's firewall or routes (`nft list ruleset`, `ip rule`, `ip route`); if the change is intended, restart the gateway"
 		if outage {
-			c.Result = api.Fail
+			c = problem.PathFails.New(c.Text, c.Hint)
 		}
 		if away {
 			c.Text += "; this gateway leaves its devices to other gateways"
@@ -419,7 +407,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	return c, true
 }
 
-// checkLinks reports the packet size that passes to other gateways. Links that are down are left to the check "proxies".
+// checkLinks reports the packet size that passes to other gateways. Links that are down are left to the problem proxy-blocked.
 func checkLinks(all []path, mtu int) []api.Check {
 	var fit, narrow []string
 	least := mtu
@@ -436,15 +424,11 @@ func checkLinks(all []path, mtu int) []api.Check {
 	slices.Sort(narrow)
 	switch {
 	case len(narrow) > 0:
-		return []api.Check{{
-			Name: mtuCheck, Result: api.Warn,
-			Text: fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, but packets of %d bytes pass; trunks carry smaller TCP "+
-				"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
-			Hint: fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least),
-		}}
+		return []api.Check{problem.PathMTU.New(fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, but packets of %d bytes pass; trunks carry smaller TCP "+
+			"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
+			fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least))}
 	case len(fit) > 0:
-		text := fmt.Sprintf("packets of %d bytes pass to and from %s", mtu, strings.Join(fit, ", "))
-		return []api.Check{{Name: mtuCheck, Result: api.OK, Text: text}}
+		return []api.Check{problem.Passed("MTU", "packets of %d bytes pass to and from %s", mtu, strings.Join(fit, ", "))}
 	}
 	return nil
 }
@@ -467,17 +451,13 @@ func checkUnprobed(all []path, subnets []kernel.Path, explain func(kernel.Path) 
 		}
 		names = append(names, name)
 		if why := explain(s); why != "" {
-			checks = append(checks, api.Check{
-				Name: pathCheck, Result: api.Warn, Text: fmt.Sprintf("devices cannot reach the network on %s: %s", s.Interface, why),
-				Hint: "fix this, unless devices are not meant to reach that network",
-			})
+			checks = append(checks, problem.PathDoubtful.New(fmt.Sprintf("devices cannot reach the network on %s: %s", s.Interface, why),
+				"fix this, unless devices are not meant to reach that network"))
 		}
 	}
 	if len(checks) > 0 || len(names) == 0 {
 		return checks
 	}
-	return []api.Check{{
-		Name: pathCheck, Result: api.OK,
-		Text: "not probed: " + strings.Join(names, ", ") + ", where no address is known to answer pings; set a probe target with `gatemesh gateway set NAME --probe`",
-	}}
+	return []api.Check{problem.Passed("path",
+		"not probed: %s, where no address is known to answer pings; set a probe target with `gatemesh gateway set NAME --probe`", strings.Join(names, ", "))}
 }

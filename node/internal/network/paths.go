@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
@@ -133,10 +134,8 @@ func (p *Paths) Probe(ctx context.Context) []api.Check {
 	p.mu.Unlock()
 	var all []api.Check
 	if !settled {
-		all = append(all, api.Check{
-			Name: pathCheck, Result: api.Warn, Text: "probes are lost intermittently, or while this gateway is overloaded",
-			Hint: "run this again; check the host's load, and `ip -s link` for drops",
-		})
+		all = append(all, problem.PathDoubtful.New("probes are lost intermittently, or while this gateway is overloaded",
+			"run this again; check the host's load, and `ip -s link` for drops"))
 	}
 	if kernel, _ := p.cfg.Kernel(); kernel != nil {
 		all = append(all, checkUnprobed(paths, subnets, kernel.Explain)...)
@@ -387,13 +386,6 @@ func (p *Paths) Report(r *peers.Probes) {
 	if s.vouches {
 		r.Forwarding, r.Passing = s.history.report(time.Now()), s.passing[:min(len(s.passing), peers.MaxPassing)]
 	}
-}
-
-// Fails reports whether the host is known to drop the packets of devices.
-func (p *Paths) Fails() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.history.state == peers.ProbeFailing && isOutage(p.paths, p.cfg.Evacuation.state(byPaths).away)
 }
 
 // Check returns the probe results so far. It does not block.

@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
@@ -252,8 +253,8 @@ func TestPaths(t *testing.T) {
 			time.Sleep(settled)
 			a.down.Store(new("eth1"))
 			time.Sleep(settled)
-			if a.want(t, result, "eth1 is down", result == api.Fail); a.Fails() != (result == api.Fail) {
-				t.Errorf("fails: %v", a.Fails())
+			if a.want(t, result, "eth1 is down", result == api.Fail); slices.ContainsFunc(a.Check(), problem.PathFails.Is) != (result == api.Fail) {
+				t.Errorf("fails: %v", slices.ContainsFunc(a.Check(), problem.PathFails.Is))
 			}
 		})
 	}
@@ -322,7 +323,7 @@ func TestPaths(t *testing.T) {
 			time.Sleep(settled)
 			a.filtered.Store(&to)
 			time.Sleep(time.Minute)
-			if a.want(t, api.Warn, "firewall", false); a.Fails() {
+			if a.want(t, api.Warn, "firewall", false); slices.ContainsFunc(a.Check(), problem.PathFails.Is) {
 				t.Error("the health check fails")
 			}
 		})

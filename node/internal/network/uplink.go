@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 )
 
 const (
@@ -133,13 +134,6 @@ func (u *Uplink) Report() peers.Probe {
 	return r
 }
 
-// Fails reports whether this gateway's probe fails.
-func (u *Uplink) Fails() bool {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.history.state == peers.ProbeFailing
-}
-
 // State returns the state of a gateway's probe, for [api.Gateway.ProbeState].
 func (u *Uplink) State(g cluster.Gateway) string {
 	u.mu.Lock()
@@ -163,10 +157,8 @@ func (u *Uplink) Check() []api.Check {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	to, evacuation := cluster.ProbeText(u.to), u.cfg.Evacuation.state(byUplink)
-	c := api.Check{
-		Name: "probe", Result: api.Fail, Text: fmt.Sprintf("the probe of %s fails (%v); ", to, u.err),
-		Hint: "check that host and the route to it, or correct the address with `gatemesh gateway set NAME --probe`",
-	}
+	c := problem.ProbeFails.New(fmt.Sprintf("the probe of %s fails (%v); ", to, u.err),
+		"check that host and the route to it, or correct the address with `gatemesh gateway set NAME --probe`")
 	switch fails, away := u.history.state == peers.ProbeFailing, evacuation.away; {
 	case u.history.state <= peers.ProbeUnknown:
 		return nil
@@ -175,10 +167,11 @@ func (u *Uplink) Check() []api.Check {
 	case fails:
 		c.Text += staysBecause
 	case away:
-		c.Result, c.Hint = api.Warn, "wait; the delay doubles each time the probe fails again soon after a recovery"
-		c.Text = fmt.Sprintf("%s answers again; this gateway takes devices once the probe has succeeded for %v", to, evacuation.hold)
+		c = problem.GatewayRecovering.New(
+			fmt.Sprintf("%s answers again; this gateway takes devices once the probe has succeeded for %v", to, evacuation.hold),
+			"wait; the delay doubles each time the probe fails again soon after a recovery")
 	default:
-		c.Result, c.Text, c.Hint = api.OK, to+" answers", ""
+		c = problem.Passed("probe", "%s answers", to)
 		if !u.cfg.Peers.View().Any(func(g peers.Gateway) bool { return g.Report.Uplink.State != peers.NoProbe }) {
 			c.Text += "; if the probe fails, devices will stay here, because no other running gateway has a probe"
 		}

@@ -30,9 +30,10 @@ type host struct {
 	gateways []string
 	devices  int // number of devices served
 
-	accepting      []string  // the gateways that accept devices
-	capacity, load int       // total capacity and load of the accepting gateways, in devices
-	defect         api.Alarm // a defect of one accepting gateway (see defectOf); zero if there is none
+	accepting      []string           // the gateways that accept devices
+	capacity, load int                // total capacity and load of the accepting gateways, in devices
+	defect         api.GatewayProblem // a problem of one accepting gateway that harms devices; zero if there is none
+	unknown        api.Check          // says that the problems of one gateway are unknown; zero if all are known
 }
 
 // A need is something that works as long as at least one of the gateways that provide it is alive. It is either a part of the
@@ -56,18 +57,20 @@ func (n need) failsWithout(h host) bool {
 type absentGateway struct {
 	name    string
 	stopped bool // the gateway is known to be stopped. If false, it may still be serving on the other side of a partition.
+	crashed bool // it is stopped, but did not say goodbye
 }
 
 // assessment answers the question "can the cluster lose any one gateway?".
 type assessment struct {
-	yes           bool
+	yes, unknown  bool // see api.Overview
 	because, hint string
 	losses        []api.Loss
 }
 
 // Outcomes of a host failure, in increasing severity.
 const (
-	fits = iota
+	fits        = iota
+	unconfirmed // would fit, but the problems of a remaining gateway are unknown
 	overloads
 	mayCutOff
 	cutsOff
@@ -100,7 +103,7 @@ func assess(m model) assessment {
 		}
 	}
 	slices.SortFunc(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
-	v.yes, v.because, v.hint = worst.outcome == fits, worst.because, worst.hint
+	v.yes, v.unknown, v.because, v.hint = worst.outcome == fits, worst.outcome == unconfirmed, worst.because, worst.hint
 	var unseen, stopped []string
 	for _, g := range m.absent {
 		if g.stopped {
@@ -110,11 +113,12 @@ func assess(m model) assessment {
 		}
 	}
 	if i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 }); i >= 0 && worst.outcome < endsService {
-		v.yes, v.because, v.hint = false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
+		v.yes, v.unknown, v.because, v.hint = false, false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
 	}
 	switch {
 	case len(unseen) > 0:
-		v.yes, v.because = false, fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split", m.self, listed(unseen))
+		v.yes, v.unknown = false, false
+		v.because = fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split", m.self, listed(unseen))
 		v.hint = "check the hosts and the network between them; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
 	case len(stopped) > 0:
 		v.because += fmt.Sprintf("; %s %s down already", listed(stopped), byNumber(len(stopped), "is", "are"))
@@ -131,6 +135,7 @@ func (m model) without(index int) hostFailure {
 	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
 		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)
 		rest.capacity, rest.load, rest.defect = rest.capacity+o.capacity, rest.load+o.load, cmp.Or(rest.defect, o.defect)
+		rest.unknown = cmp.Or(rest.unknown, o.unknown)
 	}
 	slices.Sort(rest.accepting)
 	dead, accepting, load := listed(h.gateways), listed(rest.accepting), rest.load+h.devices
@@ -152,6 +157,8 @@ func (m model) without(index int) hostFailure {
 		d.outcome = overloads
 		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed", accepting, countDevices(load), rest.capacity, dead)
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
+	case rest.unknown.Text != "":
+		d.outcome, d.because, d.hint = unconfirmed, rest.unknown.Text, rest.unknown.Hint
 	case h.devices == 0 && load == 0:
 		d.because = fmt.Sprintf("%s would have room for %s if %s failed", accepting, countDevices(rest.capacity), dead)
 	default:
@@ -417,14 +424,4 @@ func (in infrastructure) relayNeeds() (all []need) {
 		}
 	}
 	return all
-}
-
-// defectOf returns the first problem that harms a gateway's devices without stopping it from accepting devices.
-func defectOf(problems []api.Check) api.Check {
-	for _, c := range problems {
-		if c.Name == "firewall" || c.Name == "routes" || c.Name == "path" || (c.Name == "dns" && c.Result == api.Fail) {
-			return c
-		}
-	}
-	return api.Check{}
 }

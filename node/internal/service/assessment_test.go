@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -36,10 +37,10 @@ func TestAssess(t *testing.T) {
 		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
 		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "no gateway would accept devices if a failed: b is drained or not ready"},
-		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only running gateway; b is down already"},
+		{[]host{on("a", 1, 10)}, []absentGateway{{name: "b", stopped: true}}, "a", "a is the only running gateway; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
-			[]absentGateway{{"c", true}, {"d", false}},
+			[]absentGateway{{name: "c", stopped: true}, {name: "d"}},
 			"-", "a cannot see d, which may have failed or may be serving devices across a network split",
 		},
 	} {
@@ -84,22 +85,14 @@ func TestAssessNeeds(t *testing.T) {
 		{nil, "d", "a failure of the host of a and b might move devices to d, where it is broken"},
 	} {
 		name := func(n gateway.ID) string { return string(n[:1]) }
-		hosts := hostsOf(living, name, func(n gateway.ID) api.Check {
+		hosts := hostsOf(living, name, func(n gateway.ID) []api.Check {
 			if name(n) != c.defective {
-				return defectOf([]api.Check{{Name: "clock", Text: "it is late"}})
+				return []api.Check{problem.ClockWrong.New("it is late", "")}
 			}
-			return defectOf([]api.Check{{Name: "firewall", Text: "it is broken"}})
+			return []api.Check{problem.PathMTU.New("it is narrow", ""), problem.PathDegraded.New("it is broken", "")}
 		})
 		if v := assess(model{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
 			t.Errorf("%+v\nwant because %s", v, c.because)
 		}
-	}
-}
-
-// A probe that the host drops is only a warning, because that may be intended. The assessment must not rely on such a gateway.
-func TestDroppedProbeIsADefect(t *testing.T) {
-	dropped := api.Check{Name: "path", Result: api.Warn, Text: "a device's ping gets no reply"}
-	if got := defectOf([]api.Check{{Name: "MTU", Result: api.Warn}, dropped}); got.Text != dropped.Text {
-		t.Errorf("defectOf() = %+v, want %+v", got, dropped)
 	}
 }

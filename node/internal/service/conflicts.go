@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 // ListConflicts implements [api.ListConflicts].
@@ -29,14 +30,14 @@ func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
 	return out, err
 }
 
-// conflictIndex holds the number of conflicts and their IDs by device.
+// conflictIndex holds the conflicts, the oldest first, and their IDs by device.
 type conflictIndex struct {
-	count    int
+	all      []cluster.Conflict
 	byDevice map[cluster.Key][]string
 }
 
 func newConflictIndex(all []cluster.Conflict) conflictIndex {
-	x := conflictIndex{len(all), map[cluster.Key][]string{}}
+	x := conflictIndex{all, map[cluster.Key][]string{}}
 	for _, c := range all {
 		for _, id := range c.Devices() {
 			if k, err := cluster.ParseKey(id); err == nil {
@@ -53,6 +54,22 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 		all, err := s.store.Conflicts()
 		return newConflictIndex(all), err
 	})
+}
+
+// checkConflicts reports each conflict until an administrator has resolved it. Every `device add` changes the devices and requests
+// the status, so a change of devices alone does not end the time for which the result is cached.
+func (s *Service) checkConflicts() []api.Check {
+	ctx := context.Background()
+	x, err := s.reportedConflicts.get(ctx, s.changes.read().other, 0, func() (conflictIndex, error) { return s.indexConflicts(ctx) })
+	if err != nil {
+		return problem.Failed("conflicts", err)
+	}
+	var all []api.Check
+	for _, c := range x.all {
+		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
+		all = append(all, problem.Conflict.About(c.ID, text, "`gatemesh conflicts` shows both changes, and lets you choose"))
+	}
+	return all
 }
 
 // ResolveConflict implements [api.ResolveConflict].

@@ -18,6 +18,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 )
 
 // kindConnections is the mesh call that counts the connections of a peer's devices that leave at one gateway.
@@ -214,7 +215,7 @@ func (in infrastructure) stepToProtect(n exitNetwork, hosts []host, problemsOf f
 				return "start " + g.Name + " as root with --dataplane tun"
 			}
 			for _, c := range problemsOf(id) {
-				if c.Name == network.CheckNAT {
+				if problem.NATNotCopied.Is(c) || problem.GatewayUnknown.Is(c) {
 					return "at " + g.Name + ": " + c.Hint
 				}
 			}

@@ -8,7 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session/vip"
 )
 
@@ -68,7 +68,7 @@ func TestAssessConnections(t *testing.T) {
 		"one exit":       {func(c *connectionCase) { c.networks[0].exits[1] = api.Exit{} }, unprotected, `network "lan" needs working gateways on two hosts`},
 		"one host":       {func(c *connectionCase) { c.hosts = []host{{nodes: c.networks[0].Via}} }, unprotected, ""},
 		"userspace":      {func(c *connectionCase) { c.gateways[1].Dataplane = "userspace" }, userspace, "start b as root with --dataplane tun"},
-		"a full table":   {func(c *connectionCase) { c.problems = []api.Check{{Name: network.CheckNAT, Hint: "raise"}} }, unprotected, "at b: raise"},
+		"a full table":   {func(c *connectionCase) { c.problems = []api.Check{problem.NATNotCopied.New("", "raise")} }, unprotected, "at b: raise"},
 		"the next hop is at one gateway only": {
 			func(c *connectionCase) { routed(c); c.gateways[1].Virtual = nil },
 			unprotected, `start the gateways of network "lan" with the same --virtual-address`,

@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -417,7 +418,7 @@ func (s *Service) watchName(ctx context.Context, name string) {
 // checkHostNames warns of the names that do not exist.
 func (s *Service) checkHostNames() (all []api.Check) {
 	warn := func(endpoint, of, hint string) {
-		all = append(all, warnIf(s.hostNames.isUnknown(endpoint), "endpoints", hint,
+		all = append(all, problem.NameUnresolved.If(s.hostNames.isUnknown(endpoint), hint,
 			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
 	}
 	gateways, _ := s.store.Gateways() // other checks report store errors

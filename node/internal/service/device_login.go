@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -153,7 +154,7 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 		return nil // checkRules reports the error
 	}
 	warn := func(text, hint string) {
-		all = append(all, api.Check{Name: "login", Result: api.Warn, Text: text, Hint: hint})
+		all = append(all, problem.LoginPolicy.New(text, hint))
 	}
 	for _, r := range c.LoginPolicy.Requirements {
 		d, hint := describeRequirement(c, r), "check the name, or remove the requirement"

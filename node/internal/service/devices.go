@@ -296,22 +296,3 @@ func addBranch(d *api.Device, b cluster.Branch) {
 		d.Problems = append(d.Problems, api.NetworkUnrouted)
 	}
 }
-
-// checkBranches reports the networks behind devices that are not routed.
-func (s *Service) checkBranches() (all []api.Check) {
-	for _, b := range s.store.Branches() {
-		if len(b.Unusable) == 0 {
-			continue
-		}
-		c := api.Check{
-			Name: "branches", Result: api.Warn, Text: b.Unusable[0].Error() + ", and is not routed",
-			Hint: fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name),
-		}
-		if len(all) == maxDeviceChecks {
-			c.Text, c.Hint = "further devices have networks that are not routed", "`gatemesh device list` marks them"
-			return append(all, c)
-		}
-		all = append(all, c)
-	}
-	return all
-}

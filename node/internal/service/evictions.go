@@ -185,22 +185,6 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 	}
 }
 
-// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
-func (s *Service) checkSuspended() []api.Check {
-	all, err := s.store.Suspended()
-	if err != nil || len(all) == 0 { // other checks report store errors
-		return nil
-	}
-	var names []string
-	for _, a := range all {
-		names = append(names, cmp.Or(a.Name, gateway.IDOf(a.Key).String()))
-	}
-	return []api.Check{{
-		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + api.NameFew(names),
-		Hint: "run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest",
-	}}
-}
-
 // ReadmitGateway implements [api.ReadmitGateway].
 func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitted, error) {
 	suspended, err := s.membership.Pending()

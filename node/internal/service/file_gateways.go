@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -16,6 +15,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/problem"
 )
 
 // fileGateways lists the cluster members. Its methods choose the gateways for a device's configuration file.
@@ -208,7 +208,7 @@ type strandedCount struct {
 	some atomic.Bool // the last count was nonzero, so device changes may lower it
 }
 
-// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down has its own alarm.
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another problem.
 // Counting reads every device, so the count is cached until the gateways change.
 func (s *Service) checkStranded() []api.Check {
 	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
@@ -217,7 +217,7 @@ func (s *Service) checkStranded() []api.Check {
 	}
 	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
 	s.stranded.some.Store(n > 0)
-	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
+	return problem.DevicesStranded.If(n > 0, "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
 		"%s cannot connect any more: %s a former gateway but no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
 }
 
@@ -261,25 +261,6 @@ func (s *Service) heldBy(n gateway.ID) []string {
 		}
 	}
 	return held
-}
-
-// checkVirtual reports whether each virtual address works and would survive its holder's failure.
-func (s *Service) checkVirtual() (all []api.Check) {
-	for _, v := range s.cfg.Virtual.All() {
-		c := api.Check{Name: "virtual", Result: api.OK, Text: fmt.Sprintf("%s is held, and another gateway can take it", v.Addr)}
-		switch p := s.cfg.Virtual.Problem(v.Addr); {
-		case p != nil:
-			c.Result, c.Text, c.Hint = api.Fail, p.Message, p.Hint
-		case v.Holder.IsZero():
-			c.Result, c.Text = api.Warn, fmt.Sprintf("no connected gateway holds virtual address %s", v.Addr)
-			c.Hint = "run `gatemesh doctor` at the gateways that were started with it"
-		case len(v.Next) == 0:
-			c.Result, c.Text = api.Warn, fmt.Sprintf("no second gateway can take virtual address %s", v.Addr)
-			c.Hint = "start another gateway on that network with the same --virtual-address"
-		}
-		all = append(all, c)
-	}
-	return all
 }
 
 // defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the public

@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
 )
 
@@ -154,14 +155,12 @@ func (s *Service) checkImported() []api.Check {
 	last, err := s.store.ImportState()
 	switch {
 	case err != nil:
-		return []api.Check{{Name: "import", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("import", err)
 	case last.Done || last == cluster.ImportState{}:
 		return nil
 	}
-	return []api.Check{{
-		Name: "import", Result: api.Fail, Text: "the import of a server has not finished, so its clients cannot reach anything",
-		Hint: "if it was interrupted, run `gatemesh import` with the same server again",
-	}}
+	return []api.Check{problem.Import.New("the import of a server has not finished, so its clients cannot reach anything",
+		"if it was interrupted, run `gatemesh import` with the same server again")}
 }
 
 // maxPeers bounds the peers of an imported server.
@@ -383,16 +382,16 @@ func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around
 }
 
 // checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach it.
-func (s *Service) checkNoNAT(r *Running) []api.Check {
+func (s *Service) checkNoNAT() []api.Check {
 	own, err := s.store.Gateway(s.self)
 	if errors.Is(err, cluster.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {
 		return nil
 	}
 	pool, err2 := s.store.PoolInUse()
 	if err = cmp.Or(err, err2); err != nil {
-		return []api.Check{{Name: "routes", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("routes", err)
 	}
-	_, plane := r.Host()
+	_, plane := s.running.Load().Host()
 	return evaluateNoNAT(own, pool.All(), plane, kernel.LinkAround)
 }
 
@@ -400,21 +399,16 @@ func (s *Service) checkNoNAT(r *Running) []api.Check {
 func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
 	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
 	if !kernel {
-		return []api.Check{{
-			Name: "routes", Result: api.Warn, Text: "this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
-			Hint: "run it as root, or " + masquerade,
-		}}
+		return []api.Check{problem.HostRoutes.New("this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
+			"run it as root, or "+masquerade)}
 	}
 	for _, p := range pool {
 		if !p.Addr().Is4() || !slices.ContainsFunc(g.NoNAT, p.Overlaps) {
 			continue
 		}
 		if link, _ := around(p); link.Name != "" && !link.ProxyARP {
-			return []api.Check{{
-				Name: "routes", Result: api.Warn,
-				Text: fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
-				Hint: fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade),
-			}}
+			return []api.Check{problem.HostRoutes.New(fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
+				fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade))}
 		}
 	}
 	return nil

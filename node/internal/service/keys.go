@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 // KeyRing implements [api.ShowKeyRing].
@@ -264,19 +265,15 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 
 // checkWireGuardKeys reports an unfinished key rotation.
 func (s *Service) checkWireGuardKeys() []api.Check {
-	keys, err := s.wireGuardKeys()
-	c := api.Check{Name: "keys", Result: api.Warn}
-	switch {
+	switch keys, err := s.wireGuardKeys(); {
 	case err != nil:
-		c.Result, c.Text = api.Fail, err.Error()
+		return problem.Failed("keys", err)
 	case len(keys) == 0:
-		c.Result, c.Text, c.Hint = api.Fail, errNoWireGuardKey.Message, errNoWireGuardKey.Hint
+		return []api.Check{problem.NoWireGuardKey.New(errNoWireGuardKey.Message, errNoWireGuardKey.Hint)}
 	case len(keys) > 1:
-		c.Text, c.Hint = describeOldKeys(keys[1:])
-	default:
-		return nil
+		return []api.Check{problem.OldKeys.New(describeOldKeys(keys[1:]))}
 	}
-	return []api.Check{c}
+	return nil
 }
 
 func describeOldKeys(old []api.Key) (text, hint string) {

@@ -14,6 +14,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/metrics"
+	"gatemesh/node/internal/problem"
 )
 
 // Metrics implements [api.Metrics].
@@ -54,13 +55,13 @@ func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 	return metrics.Encode(m, q.Format)
 }
 
-// snapshot collects the metrics without reading devices from the store or querying other gateways.
+// snapshot collects the metrics. It reads all devices or queries other gateways only as often as [problem.Background] allows.
 func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	own := s.membership.Self()
 	m := &metrics.Snapshot{
 		Name: own.Name, ID: s.self.String(), Cluster: membership.ClusterName(r.Cluster.ID), Site: own.Site,
 		Dataplane: r.Dataplane, Version: s.cfg.Version, Connected: r.Engine.Count(), Capacity: own.Capacity,
-		Checks: slices.Concat(s.ownProblems(r), s.lightClusterChecks(), []api.Check{s.checkVersions()}),
+		Checks: s.cfg.Problems.Checks(problem.Background),
 		Logins: s.logins.byOutcome(), Virtual: map[string]bool{},
 		Engine: r.Engine.Stats(), Sessions: s.sessions.Counters(), DNS: r.DNS.Counters(),
 	}

@@ -11,8 +11,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
-	"gatemesh/vpn/kernel"
 )
 
 // ListNetworks implements [api.ListNetworks].
@@ -203,40 +203,40 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 // checks. The ipv6Default argument says whether any network contains ::/0.
 func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
-	add := func(result, hint, format string, args ...any) {
+	add := func(k *problem.Kind, hint, format string, args ...any) {
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
-		all = append(all, api.Check{Name: "networks", Result: result, Text: text, Hint: hint})
+		all = append(all, k.About(n.Name, text, hint))
 	}
 	set := "`gatemesh network set " + n.Name
 	for _, o := range n.Shadowed {
-		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
+		add(problem.NetworkUnreachable, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
 	}
 	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
-		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
+		add(problem.NetworkDegraded, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
 			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
 	}
 	if len(exits) == 0 {
-		add(api.Fail, "choose other gateways with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+		add(problem.NetworkUnreachable, "choose other gateways with "+set+" --via`", "is unreachable: its gateways have left the cluster")
 	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
-		add(api.Fail, "start one of them, or choose others with "+set+" --via`", "is unreachable: none of its gateways forwards traffic")
+		add(problem.NetworkUnreachable, "start one of them, or choose others with "+set+" --via`", "is unreachable: none of its gateways forwards traffic")
 	}
 	for _, e := range exits {
 		switch {
 		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the failing probe is the gateway's uplink probe, which has its own check
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
-			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
+			add(problem.NetworkDegraded, "check the probed host, or choose another with "+set+" --probe`",
 				"does not answer any gateway's probe, so no gateway is excluded: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
 			return all
 		case e.Health == api.ExitProbeFails:
-			add(api.Warn, "check the path from that gateway to "+n.Probe.Addr().String(),
+			add(problem.NetworkDegraded, "check the path from that gateway to "+n.Probe.Addr().String(),
 				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
 		case e.Health == api.ExitMasquerades:
 			mode := "has a NAT address"
 			if n.Routed {
 				mode = "is routed"
 			}
-			add(api.Warn, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
+			add(problem.NetworkDegraded, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
 				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
 		}
 	}
@@ -247,57 +247,27 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 func natProblems(n cluster.Network, gateways []cluster.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-			all = append(all, api.Check{
-				Name: "networks", Result: api.Warn,
-				Text: fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, listed(lacking)),
-				Hint: fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", listed(lacking), n.Name),
-			})
+			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, listed(lacking)),
+				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", listed(lacking), n.Name)))
 		}
 	}
 	return all
 }
 
-// checkNetworks reports the state of the networks as this gateway sees it, and routing problems on its host.
-func (s *Service) checkNetworks(r *Running) []api.Check {
-	networks, err := s.describeNetworks(r)
+// checkNetworks reports the state of the networks as this gateway sees it.
+func (s *Service) checkNetworks() []api.Check {
+	networks, err := s.describeNetworks(s.running.Load())
 	if err != nil {
-		return []api.Check{{Name: "networks", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("networks", err)
 	}
 	var all []api.Check
 	for _, n := range networks {
 		all = append(all, n.Problems...)
 	}
 	if len(all) == 0 && len(networks) > 0 {
-		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "every network has a working gateway"})
-	}
-	host, _ := r.Host()
-	return slices.Concat(all, r.CheckRoutes(), r.CheckNAT(), checkStateful(host), checkBypass(host))
-}
-
-// checkNetworkConflicts reports networks that were changed on both sides of a partition. It scans all device names.
-func (s *Service) checkNetworkConflicts() (all []api.Check) {
-	conflicts, _ := s.store.Conflicts() // checkNetworks reports store errors
-	for _, c := range conflicts {
-		if c.Ref.Kind == cluster.KindNetwork {
-			all = append(all, api.Check{
-				Name: "networks", Result: api.Warn, Hint: "see `gatemesh conflicts`",
-				Text: fmt.Sprintf("network %q was changed at two gateways while they were disconnected; one change is lost", c.Ref.ID),
-			})
-		}
+		all = append(all, problem.Passed("networks", "every network has a working gateway"))
 	}
 	return all
-}
-
-// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
-func checkStateful(h kernel.Status) []api.Check {
-	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
-		return nil
-	}
-	return []api.Check{{
-		Name: "firewall", Result: api.Warn,
-		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + api.NameFew(h.Stateful),
-		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
-	}}
 }
 
 func trunkOf(s vpn.TrunkStats) api.Trunk {
@@ -311,10 +281,11 @@ func trunkOf(s vpn.TrunkStats) api.Trunk {
 }
 
 // checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
-func (s *Service) checkTrunks(r *Running) []api.Check {
+func (s *Service) checkTrunks() []api.Check {
+	r := s.running.Load()
 	gateways, err := s.store.Gateways()
 	if err != nil {
-		return []api.Check{{Name: "trunks", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("trunks", err)
 	}
 	var names []string
 	for _, g := range gateways {
@@ -325,9 +296,6 @@ func (s *Service) checkTrunks(r *Running) []api.Check {
 	if len(names) == 0 {
 		return nil
 	}
-	return []api.Check{{
-		Name: "trunks", Result: api.Warn,
-		Text: fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
-		Hint: "allow UDP to the --listen port, at the mesh address or the --public address of either gateway",
-	}}
+	return []api.Check{problem.TrunkFallback.New(fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
+		"allow UDP to the --listen port, at the mesh address or the --public address of either gateway")}
 }

@@ -13,6 +13,8 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -24,12 +26,12 @@ const overviewAge = time.Second
 func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
 	r := s.running.Load()
 	living := s.sessions.Gateways()
-	state := [...]any{s.gatewayVersion(living), s.changes.read().other}
-	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) { return s.newOverview(ctx, r, living) })
+	others := s.cfg.Problems.Peers()
+	state := [...]any{s.gatewayVersion(living), s.changes.read().other, len(others)}
+	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) { return s.newOverview(ctx, r, living, others) })
 }
 
-func (s *Service) newOverview(ctx context.Context, r *Running, living []session.Gateway) (o api.Overview, err error) {
-	problems := s.askProblems(ctx, r) // start first, so that the replies arrive in the meantime
+func (s *Service) newOverview(ctx context.Context, r *Running, living []session.Gateway, others map[gateway.ID][]api.Check) (o api.Overview, err error) {
 	if o.Status, err = s.Status(ctx); err != nil {
 		return o, err
 	}
@@ -46,20 +48,23 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	}
 	name := func(n gateway.ID) string { return gatewayName(n, names) }
 	problemsOf := func(n gateway.ID) []api.Check {
-		if answer := problems[n.String()]; answer != nil {
-			return answer()
+		if n == s.self {
+			return o.Status.Problems
 		}
-		return nil
+		if theirs, known := others[n]; known {
+			return theirs
+		}
+		return []api.Check{unknownProblems(name(n))}
 	}
-	hosts := hostsOf(living, name, func(n gateway.ID) api.Check { return defectOf(problemsOf(n)) })
+	hosts := hostsOf(living, name, problemsOf)
 	v := assess(model{o.Status.Gateway, hosts, absent, slices.Concat(devices.needs, in.needs())})
 	o.Connections = in.assessConnections(hosts, problemsOf)
 	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
 		v.because += "; devices return when the load balancer's health check has failed"
 	}
-	o.CanLoseOne, o.Because, o.Hint, o.Losses = v.yes, v.because, v.hint, v.losses
-	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
-	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)
+	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
+	o.Moves, o.Conflicts = s.sessions.Moves(name), len(conflicts.all)
+	o.Problems = allProblems(o.Status, others, name)
 	rates := s.load.update(s.cfg.Now(), living, false)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
 	for _, g := range living {
@@ -73,7 +78,7 @@ func (s *Service) absentGateways(living []session.Gateway) (absent []absentGatew
 	missing, err := s.missingMembers(s.peers.View())
 	for _, g := range missing {
 		if !slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID }) {
-			absent = append(absent, absentGateway{g.Name, g.Exited()})
+			absent = append(absent, absentGateway{g.Name, g.Exited(), g.Presence == peers.Refused})
 		}
 	}
 	slices.SortFunc(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })
@@ -122,15 +127,20 @@ func (s *Service) fewNames(devices []cluster.Key) (names []string) {
 }
 
 // hostsOf groups gateways by their machine. The hosts are sorted by name.
-func hostsOf(living []session.Gateway, name func(gateway.ID) string, defect func(gateway.ID) api.Check) []host {
+func hostsOf(living []session.Gateway, name func(gateway.ID) string, problemsOf func(gateway.ID) []api.Check) []host {
 	byID := map[uint64]host{}
 	for _, g := range living {
 		h := byID[g.Host]
 		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
 		if g.Takes {
 			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
-			if c := defect(g.Node); c.Text != "" {
-				h.defect = api.Alarm{Gateway: name(g.Node), Check: c}
+		}
+		for _, c := range problemsOf(g.Node) {
+			switch {
+			case g.Takes && problem.KindOf(c).Effect&problem.HarmsDevices != 0:
+				h.defect = cmp.Or(h.defect, api.GatewayProblem{Gateway: name(g.Node), Check: c})
+			case problem.GatewayUnknown.Is(c) && c.Subject == name(g.Node):
+				h.unknown = c
 			}
 		}
 		slices.Sort(h.gateways)

@@ -4,17 +4,14 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -60,25 +57,13 @@ func TestFrozenPeerDelaysOnce(t *testing.T) {
 	})
 }
 
-func TestMergeAlarms(t *testing.T) {
-	warn, fail := api.Check{Text: "both", Result: api.Warn}, api.Check{Text: "one", Result: api.Fail}
-	got := mergeAlarms([]api.Alarm{{Check: warn, Gateway: "a"}, {Check: warn, Gateway: "b"}, {Check: fail, Gateway: "b"}}, 2)
-	if want := []api.Alarm{{Check: fail, Gateway: "b"}, {Check: warn}}; !slices.Equal(got, want) {
+func TestAllProblems(t *testing.T) {
+	both, one, shared := problem.CPU.New("both", ""), problem.DiskFull.New("one", ""), problem.OldKeys.New("shared", "")
+	own := api.Status{Gateway: "a", Problems: []api.Check{both, shared}}
+	got := allProblems(own, map[gateway.ID][]api.Check{{2}: {both, one}}, func(gateway.ID) string { return "b" })
+	if want := []api.GatewayProblem{{Check: one, Gateway: "b"}, {Check: both}, {Check: shared}}; !slices.Equal(got, want) {
 		t.Errorf("%+v", got)
 	}
-}
-
-func FuzzDecodeProblems(f *testing.F) {
-	seed, _ := cbor.Marshal(slices.Repeat([]api.Check{{Result: api.OK, Text: "a\n\x1b" + strings.Repeat("b", 700)}}, 40))
-	f.Add(seed)
-	f.Fuzz(func(t *testing.T, b []byte) {
-		all, _ := mesh.Decode[[]api.Check](b)
-		for i, c := range sanitizeProblems(all) {
-			if i >= maxProblems || c.Result == api.OK || strings.ContainsAny(c.Name+c.Text+c.Hint, "\n\x1b") || len([]rune(c.Text)) > maxProblemText {
-				t.Fatalf("%d: %+v", i, c)
-			}
-		}
-	})
 }
 
 func TestLoadByGateway(t *testing.T) {

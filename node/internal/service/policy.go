@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 // ShowPolicy implements [api.ShowPolicy].
@@ -192,13 +193,16 @@ func (s *Service) editPreferences(ctx context.Context, edit func(cluster.Prefere
 }
 
 // checkPolicy warns of preferences that have no effect.
-func (s *Service) checkPolicy(ctx context.Context) (all []api.Check) {
-	policy, err := s.ShowPolicy(ctx)
+func (s *Service) checkPolicy() (all []api.Check) {
+	if preferences, err := s.store.Preferences(); err == nil && len(preferences) == 0 {
+		return nil
+	}
+	policy, err := s.ShowPolicy(context.Background())
 	if err != nil {
-		return []api.Check{{Name: "policy", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("policy", err)
 	}
 	warn := func(text, hint string) {
-		all = append(all, api.Check{Name: "policy", Result: api.Warn, Text: text, Hint: hint})
+		all = append(all, problem.PlacementPolicy.New(text, hint))
 	}
 	for _, p := range policy.Preferences {
 		text := fmt.Sprintf("devices with the tag %s prefer %s, but %s", p.Tag, p.Prefer, p.Problem)

@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/filter"
 )
 
@@ -261,25 +262,24 @@ func (p *rulePlan) simulate(s network.RuleState) network.RuleState {
 func (s *Service) checkRules() []api.Check {
 	c, err := s.rules()
 	if err != nil {
-		return []api.Check{{Name: "rules", Result: api.Fail, Text: err.Error()}}
+		return problem.Failed("rules", err)
 	}
 	var all []api.Check
-	report := func(result, text, hint string) {
-		all = append(all, api.Check{Name: "rules", Result: result, Text: text, Hint: hint})
-	}
 	if n := len(c.Unreadable); n > 0 {
-		report(api.Warn, fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n), "update this gateway, or see `gatemesh rule list`")
+		all = append(all, problem.AccessRules.New(fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n),
+			"update this gateway, or see `gatemesh rule list`"))
 	}
 	if broken := c.Broken(); len(broken) > 0 {
-		report(api.Fail, breachText(c, "is broken", broken), "`gatemesh rule list` marks it; change the rules, or remove the expectation")
+		all = append(all, problem.ExpectationBroken.New(breachText(c, "is broken", broken),
+			"`gatemesh rule list` marks it; change the rules, or remove the expectation"))
 	}
 	switch {
 	case len(all) > 0:
 	case c.Unset():
-		report(api.OK, "no defaults are set: devices reach each other and all networks; "+hintSetDefault, "")
+		all = append(all, problem.Passed("rules", "no defaults are set: devices reach each other and all networks; %s", hintSetDefault))
 	default:
-		report(api.OK, fmt.Sprintf("between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
-			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)), "")
+		all = append(all, problem.Passed("rules", "between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
+			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)))
 	}
 	return all
 }

@@ -29,13 +29,14 @@ import (
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
 
-// Config holds the dependencies that a Service has from the start. All fields but Network are required.
+// Config holds the dependencies that a Service has from the start. All fields are required.
 type Config struct {
 	Self       gateway.ID
 	Store      *cluster.Store
@@ -46,6 +47,7 @@ type Config struct {
 	Virtual    *vip.Keeper
 	Access     *access.Manager
 	History    *history.History
+	Problems   *problem.Table
 	Outbound   outbound.Dialer // validates server addresses before they are stored
 
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
@@ -59,8 +61,7 @@ type Config struct {
 	Started   time.Time
 	Now       func() time.Time
 	Log       *slog.Logger
-	Stop      func()       // stops this gateway
-	Network   mesh.Network // nil: the host's network
+	Stop      func() // stops this gateway
 
 	Diagnostics OwnDiagnostics
 
@@ -68,9 +69,6 @@ type Config struct {
 	KnowsPublic bool
 	// Container is true if the gateway runs in a container.
 	Container bool
-
-	// NoUDP is true if devices do not reach this gateway over the host's network, as in tests.
-	NoUDP bool
 }
 
 // Running holds the components that exist only after the gateway has joined a cluster.
@@ -78,32 +76,24 @@ type Running struct {
 	Cluster     membership.Cluster
 	Dataplane   string                       // the data plane in use
 	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
-	CheckEcho   func() error                 // returns an error if the userspace data plane cannot carry ping
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
 	Rules       *network.Rules
 	Uplink      *network.Uplink
-	Paths       *network.Paths
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 
 	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
-	PoolState func() api.Check         // reports conflicts between the pool and this host
 
-	Exits       func(cluster.Network) []api.Exit // the state of a network's exits
-	CheckNAT    func() []api.Check               // reports why NAT mappings are not copied
-	CheckRoutes func() []api.Check               // reports networks that this host does not route
+	Exits func(cluster.Network) []api.Exit // the state of a network's exits
 
-	MTU          int                                        // MTU of the data plane, in bytes
-	CheckImport  func(port uint16, pool cluster.Pool) error // returns an error if this host cannot use a server's port or networks
-	CheckRestart func() []api.Check                         // warns if the port or MTU differs from the cluster's
+	CheckImport func(port uint16, pool cluster.Pool) error // returns an error if this host cannot use a server's port or networks
 
-	Admin      func() *api.AdminPort // returns nil if the port is off or in use
-	CheckAdmin func() []api.Check    // checks the admin port and its certificate
-	Authority  func(context.Context) (api.Authority, error)
+	Admin     func() *api.AdminPort // returns nil if the port is off or in use
+	Authority func(context.Context) (api.Authority, error)
 
-	CheckDevicePort func() []api.Check // checks the TCP port for devices
+	Probe func(context.Context) []api.Check // sends the probes of Doctor
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
@@ -128,24 +118,21 @@ type Service struct {
 	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
 	removed       removedDevices
-	gauges        gauges
 	logins        loginCounts
 	collector     *diagnostics.Collector
 
-	dependents atomic.Pointer[dependents] // the last count; nil: none yet
-
-	hostNames hostNames
-	stranded  strandedCount
-	changes   storeChanges
-	load      loadHistory
-	overview  cached[api.Overview]
-	exposure  cached[deviceNeeds]
-	metrics   cached[[]byte]
-	conflicts cached[conflictIndex]
-	stats     polled[session.Stats]
-	problems  sync.Map // gateway.ID to *polled[[]api.Check]
-	progress  sync.Map // api.Caller.Login to *progress
-	links     sync.Map // gateway.ID to *polled[linkReport]
+	hostNames         hostNames
+	stranded          strandedCount
+	changes           storeChanges
+	load              loadHistory
+	overview          cached[api.Overview]
+	exposure          cached[deviceNeeds]
+	metrics           cached[[]byte]
+	conflicts         cached[conflictIndex]
+	reportedConflicts cached[conflictIndex]
+	stats             polled[session.Stats]
+	progress          sync.Map // api.Caller.Login to *progress
+	links             sync.Map // gateway.ID to *polled[linkReport]
 }
 
 var _ api.Starter = (*Service)(nil)
@@ -159,23 +146,21 @@ func New(cfg Config) *Service {
 		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
-	s.exposure.expensive, s.metrics.expensive = true, true
+	s.exposure.expensive, s.metrics.expensive, s.reportedConflicts.expensive = true, true, true
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
 	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
 	return s
 }
 
-// Start enables all API requests and registers the mesh handlers. The mesh must not be running yet.
+// Start enables all API requests and registers the checks and the mesh handlers. The mesh must not be running yet.
 func (s *Service) Start(r Running) {
 	s.running.Store(&r)
-	kindReach.Handle(r.Mesh, s.onReach)
-	kindMalformed.Handle(r.Mesh, s.onMalformed)
+	s.watch()
 	diagnostics.Kind.Handle(r.Mesh, s.collector.Handle)
 	kindPool.Handle(r.Mesh, s.onPool)
 	kindDrain.Handle(r.Mesh, s.onDrain)
 	kindConnections.Handle(r.Mesh, s.onConnections)
-	kindProblems.Handle(r.Mesh, s.onProblems)
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 
@@ -217,13 +202,9 @@ func (s *Service) started() (*Running, error) {
 	return r, nil
 }
 
-// cacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that continuous
-// requests cost 1 % of a core.
-func cacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
-
 // cached holds a computed result that all callers share. The zero value is an empty cache.
 type cached[T any] struct {
-	expensive bool // if true, a result is kept for at least cacheTTL
+	expensive bool // if true, a result is kept for at least loop.CacheTTL
 
 	once sync.Once
 	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
@@ -249,7 +230,7 @@ func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, co
 	}
 	if value, err = compute(); err == nil {
 		if c.expensive {
-			maxAge = max(maxAge, cacheTTL(time.Since(begin)))
+			maxAge = max(maxAge, loop.CacheTTL(time.Since(begin)))
 		}
 		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
 	}

@@ -2,7 +2,6 @@ package service
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"gatemesh/cluster"
@@ -12,6 +11,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -29,7 +29,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
-		Problems: slices.DeleteFunc(append(s.passiveChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
+		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
 	}
 	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
 	state, reason := s.sessions.State()

@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/problem"
 )
 
 // directorySettings maps each directory login method to the name of its setting.
@@ -161,15 +162,11 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
 		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
-			checks = append(checks, api.Check{
-				Name: method, Result: api.Warn, Text: "the directory's settings are ignored, because somebody with access to an evicted gateway may have written them",
-				Hint: "use `gatemesh directory` to enter the settings again or to remove them",
-			})
+			checks = append(checks, problem.Directory.About(method, "the directory's settings are ignored, because somebody with access to an evicted gateway may have written them",
+				"use `gatemesh directory` to enter the settings again or to remove them"))
 		} else if fault != nil {
-			checks = append(checks, api.Check{
-				Name: method, Result: api.Warn, Text: fault.Summary + "; directory users cannot log in at this gateway, and their accounts are not rechecked",
-				Hint: "local users can log in; `gatemesh directory test` shows details",
-			})
+			checks = append(checks, problem.Directory.About(method, fault.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
+				"local users can log in; `gatemesh directory test` shows details"))
 		}
 	}
 	return append(checks, m.checkLDAPNeedsNoCode()...)
@@ -181,10 +178,8 @@ func (m *Manager) checkLDAPNeedsNoCode() []api.Check {
 	_, roles := m.serverOf(m.usableDirectory(), api.ByLDAP)
 	for _, role := range slices.Sorted(maps.Values(roles)) {
 		if required, _ := m.store.RequiresTOTP(role); required { // other checks report store errors
-			return []api.Check{{
-				Name: api.ByLDAP, Result: api.Warn, Hint: "give that role only to local users, or to users of an OpenID provider that requires a second factor",
-				Text: "the role " + role + " requires one-time codes, but LDAP accounts get that role with a password alone",
-			}}
+			return []api.Check{problem.Directory.About(api.ByLDAP, "the role "+role+" requires one-time codes, but LDAP accounts get that role with a password alone",
+				"give that role only to local users, or to users of an OpenID provider that requires a second factor")}
 		}
 	}
 	return nil

@@ -21,6 +21,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/problem"
 )
 
 // Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice as
@@ -529,10 +530,8 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	owners, resources, err := m.ownersOf(r.method)
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })
 	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
-		checks = append(checks, api.Check{
-			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or remove them with `gatemesh gateway remove NAME`",
-			Text: "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
-		})
+		checks = append(checks, problem.Directory.About(r.method, "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
+			"bring the other gateways back, or remove them with `gatemesh gateway remove NAME`"))
 	}
 	left := map[string]int{} // remaining rounds, by name
 	for _, o := range owners {
@@ -544,11 +543,9 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 		return checks, err
 	}
 	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
-	return append(checks, api.Check{
-		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: " + someNames(names),
-		Hint: fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
-			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1),
-	}), err
+	return append(checks, problem.Directory.About(r.method, "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: "+someNames(names),
+		fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
+			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1))), err
 }
 
 // someNames lists the first 20 names, for a warning.

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/problem"
 )
 
 const maxAPITokens = 1000
@@ -104,11 +105,8 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 	if len(names) == 0 {
 		return nil
 	}
-	return []api.Check{{
-		Name: "token makers", Result: api.Warn,
-		Text: "these API tokens are suspended, because their creators are demoted, disabled or removed: " + someNames(names),
-		Hint: "revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
-	}}
+	return []api.Check{problem.APITokensSuspended.New("these API tokens are suspended, because their creators are demoted, disabled or removed: "+someNames(names),
+		"revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed")}
 }
 
 // grantNamed stores a grant, unless there are too many of its kind or a usable grant has the same name. An unusable grant with

@@ -26,6 +26,7 @@ import (
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 const maxFile = 1 << 20 // bytes
@@ -126,8 +127,7 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 	var c api.Check
 	switch left := leaf.NotAfter.Sub(now); {
 	case left < 0:
-		c = warning(hint, "the certificate of the web page expired on %s", dateOf(leaf.NotAfter))
-		c.Result = api.Fail
+		c = problem.CertificateExpired.New("the certificate of the web page expired on "+dateOf(leaf.NotAfter), hint)
 	case now.Before(leaf.NotBefore):
 		c = warning("check this host's clock", "the certificate of the web page is not valid before %s", dateOf(leaf.NotBefore))
 	case left < min(30*day, lifetime(leaf)/4): // ACME clients renew when a third of the lifetime is left

@@ -30,6 +30,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 // Config is what a Keeper needs. At most one of Files and Domain is set.
@@ -227,5 +228,5 @@ func (k *Keeper) Problems() (all []api.Check) {
 }
 
 func warning(hint, format string, args ...any) api.Check {
-	return api.Check{Name: "certificate", Result: api.Warn, Text: fmt.Sprintf(format, args...), Hint: hint}
+	return problem.Certificate.New(fmt.Sprintf(format, args...), hint)
 }

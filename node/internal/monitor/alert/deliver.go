@@ -15,6 +15,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/problem"
 )
 
 const (
@@ -236,23 +237,22 @@ func asFailure(err error) *api.Error {
 	return &api.Error{Message: err.Error()}
 }
 
-// Checks reports the receivers to which this gateway cannot deliver.
+// Checks reports the receivers to which this gateway cannot deliver, and whether this gateway is cut off.
 func (m *Manager) Checks() (all []api.Check) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if names, _ := m.unreached(); m.cutOff {
+		all = append(all, m.cutOffProblem(names))
+	}
 	for _, r := range m.settings.receivers {
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
-			all = append(all, api.Check{
-				Name: checkReceivers, Result: api.Warn, Text: fmt.Sprintf("receiver %q gets no alerts: %v", r.Name, o.failure),
-				Hint: fmt.Sprintf("%s; then run `gatemesh alert test %s`", o.failure.Hint, r.Name),
-			})
+			all = append(all, problem.ReceiverFailing.About(r.Name, fmt.Sprintf("receiver %q gets no alerts: %v", r.Name, o.failure),
+				fmt.Sprintf("%s; then run `gatemesh alert test %s`", o.failure.Hint, r.Name)))
 		}
 	}
 	for _, name := range m.settings.suspended {
-		all = append(all, api.Check{
-			Name: checkReceivers, Result: api.Warn, Hint: "add the receiver again, or remove it with `gatemesh alert receiver remove " + name + "`",
-			Text: fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
-		})
+		all = append(all, problem.ReceiverFailing.About(name, fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
+			"add the receiver again, or remove it with `gatemesh alert receiver remove "+name+"`"))
 	}
 	return all
 }

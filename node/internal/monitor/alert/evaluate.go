@@ -3,8 +3,6 @@ package alert
 import (
 	"cmp"
 	"fmt"
-	"maps"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -12,6 +10,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/problem"
 )
 
 const (
@@ -27,8 +26,8 @@ const (
 	goodbyeWindow = 3 * time.Second
 )
 
-// problem is a current fault, which may not have an alert yet.
-type problem struct {
+// fault is a current problem, which may not have an alert yet.
+type fault struct {
 	text, hint string
 	run        uint64    // run ID of the gateway that is gone
 	first      time.Time // when this gateway first noticed the problem, by the monotonic clock
@@ -59,10 +58,14 @@ func (m *Manager) pollIfDue() {
 	if !due {
 		return
 	}
-	own, others := m.cfg.Look(Query{Shared: shared, Threshold: all.threshold})
-	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // covered by ruleCutOff
-	found := problemsOf(all, m.cfg.Self, own)
-	maps.Copy(found, problemsOf(all, gateway.ID{}, others))
+	depth := problem.Own
+	if shared {
+		depth = problem.Background
+	}
+	found := faultsOf(all, m.cfg.Self, m.cfg.Checks(depth))
+	if doubt {
+		delete(found, key{Rule: problem.GatewayIsolated.Code, Gateway: m.cfg.Self}) // covered by ruleCutOff
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.polled, m.shared = found, shared
@@ -76,34 +79,30 @@ func (m *Manager) pollWithin(d time.Duration) {
 	}
 }
 
-// thing extracts the subject from a check's text: a quoted name, or a device and its kind of trouble.
-var thing = regexp.MustCompile(`"([^"]+)"|^device (\S+ is \S+)`)
-
-// problemsOf turns checks into problems, merging checks with the same key.
-func problemsOf(all rules, gateway gateway.ID, checks []api.Check) map[key]problem {
-	found := map[key]problem{}
+// faultsOf returns the problems that the checks of gateway self have found and whose rules are on. It merges problems with the same
+// key. It omits missing gateways, which evaluate judges from events.
+func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]fault {
+	found := map[key]fault{}
 	for _, c := range checks {
-		r := all.of(c)
-		if !r.Enabled {
+		kind := problem.KindOf(c)
+		k := key{Rule: kind.Code, Thing: notify.Line(c.Subject, maxText)}
+		if !all.named(k.Rule).Enabled || k.isGone() {
 			continue
 		}
-		k := key{Rule: r.Name, Gateway: gateway}
-		if name := thing.FindStringSubmatch(c.Text); r.perThing && name != nil {
-			k.Thing = notify.Line(name[1]+name[2], maxText)
-		} else if r.checks == nil {
-			k.Thing = notify.Line(c.Name, maxText)
+		if kind.Scope == problem.Gateway {
+			k.Gateway = self
 		}
 		if p, ok := found[k]; ok {
 			c.Text, c.Hint = p.text+"; "+c.Text, cmp.Or(p.hint, c.Hint)
 		}
-		found[k] = problem{text: notify.Line(c.Text, maxText), hint: notify.Line(c.Hint, maxText)}
+		found[k] = fault{text: notify.Line(c.Text, maxText), hint: notify.Line(c.Hint, maxText)}
 	}
 	return found
 }
 
 // problems returns the problems for which this gateway may raise an alert or keep one firing.
-func (m *Manager) problems() map[key]problem {
-	found := map[key]problem{}
+func (m *Manager) problems() map[key]fault {
+	found := map[key]fault{}
 	for k, p := range m.polled {
 		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(gateway.ID{}) == 0) {
 			found[k] = p
@@ -118,16 +117,16 @@ func (m *Manager) problems() map[key]problem {
 		case m.notificationLog.firing(down) != nil:
 			delete(m.deaths, id) // the alert exists; a leftover record would raise it again if another gateway resolves it first
 			if p == nil || !p.answered {
-				found[down] = problem{}
+				found[down] = fault{}
 			}
 		case p != nil && p.answered:
 			delete(m.deaths, id)
 		case died && m.settings.rules.named(ruleDown).Enabled:
-			found[down] = problem{
+			found[down] = fault{
 				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove, d.run, d.at,
 			}
 		default:
-			found[absent] = problem{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
+			found[absent] = fault{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
 		}
 	}
 	return found
@@ -135,7 +134,7 @@ func (m *Manager) problems() map[key]problem {
 
 // evaluate raises alerts for problems that have persisted, and resolves alerts whose problem is gone.
 func (m *Manager) evaluate(next *alarmClock) {
-	found, waiting := m.problems(), map[key]problem{}
+	found, waiting := m.problems(), map[key]fault{}
 	doubt := m.evaluateCutOff(found, next)
 	for k, p := range found {
 		r := m.settings.rules.named(k.Rule)
@@ -221,7 +220,7 @@ func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 	return d
 }
 
-func (m *Manager) raise(k key, r rule, p problem) {
+func (m *Manager) raise(k key, r rule, p fault) {
 	e := m.notificationLog.raise(k, raised{
 		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
@@ -329,9 +328,6 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 // that count as down.
 const rejoinTime = 6 * time.Second
 
-// checkIsolated is the name of the check that says that this gateway is isolated.
-const checkIsolated = "network"
-
 // unreached returns the names of the gateways that became unreachable while this gateway was outnumbered, and still are.
 func (m *Manager) unreached() (names []string, since time.Time) {
 	for id, d := range m.deaths {
@@ -348,22 +344,28 @@ func (m *Manager) unreached() (names []string, since time.Time) {
 
 // evaluateCutOff adds a problem to found if this gateway is cut off. It reports whether this gateway's view of the cluster is
 // unreliable.
-func (m *Manager) evaluateCutOff(found map[key]problem, next *alarmClock) (doubt bool) {
+func (m *Manager) evaluateCutOff(found map[key]fault, next *alarmClock) (doubt bool) {
 	k, living := key{Rule: ruleCutOff, Gateway: m.cfg.Self}, len(m.living())
 	names, since := m.unreached()
 	was := m.cutOff
 	switch m.cutOff = len(names) > living; {
 	case m.cutOff:
-		text := fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed", m.ownName(), strings.Join(names, ", "))
-		found[k] = problem{text: notify.Line(text, maxText), hint: "run `gatemesh status` at one of those gateways; check the network, and firewalls for the mesh port", first: since}
+		c := m.cutOffProblem(names)
+		found[k] = fault{text: notify.Line(c.Text, maxText), hint: c.Hint, first: since}
 	case was:
 		m.doubtEnds = next.now.Add(rejoinTime)
 		m.pollWithin(rejoinTime - gatherTime)
 		next.reached(m.nextPoll)
 	case m.notificationLog.firing(k) != nil && living == 1 && len(m.settings.members) > 2 && len(names) == 0:
-		found[k] = problem{} // keep the alert firing after a restart of this gateway
+		found[k] = fault{} // keep the alert firing after a restart of this gateway
 	}
 	return m.cutOff || !next.reached(m.doubtEnds)
+}
+
+func (m *Manager) cutOffProblem(unreached []string) api.Check {
+	return problem.GatewayCutOff.New(
+		fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed", m.ownName(), strings.Join(unreached, ", ")),
+		"run `gatemesh status` at one of those gateways; check the network, and firewalls for the mesh port")
 }
 
 // onRefused handles a refusal by a peer, which proves that the peer is not down.

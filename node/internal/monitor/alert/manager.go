@@ -22,6 +22,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/problem"
 )
 
 // Config configures a Manager. All fields are required.
@@ -39,17 +40,10 @@ type Config struct {
 
 	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only resolutions.
 	Silenced func() bool
-	// Look returns the checks of this gateway, and those of the cluster. It may call the Manager.
-	Look func(Query) (own, shared []api.Check)
+	// Checks is [problem.Table.Checks]. It may call the Manager.
+	Checks func(problem.Depth) []api.Check
 	// Moves returns the recent device migrations.
 	Moves func(names map[gateway.ID]string) []api.Move
-}
-
-// Query selects the checks that Config.Look returns.
-type Query struct {
-	Shared bool // include cluster-wide checks
-	// Threshold returns the threshold of a check's rule, and whether the rule is enabled.
-	Threshold func(check string) (int, bool)
 }
 
 // Manager runs alerting on one gateway. It is safe for concurrent use.
@@ -72,9 +66,9 @@ type Manager struct {
 	cutOff          bool                   // as of the last pass, see evaluateCutOff
 	doubtEnds       time.Time              // when this gateway trusts its view of the cluster again after being outnumbered
 	nextPoll        time.Time
-	polled          map[key]problem      // as of the last poll
+	polled          map[key]fault        // as of the last poll
 	shared          bool                 // the last poll included cluster-wide checks
-	waiting         map[key]problem      // problems without an alert
+	waiting         map[key]fault        // problems without an alert
 	gone            map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
 	outboxes        map[string]*outbox   // by receiver
 	counts          Stats

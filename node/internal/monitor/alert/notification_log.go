@@ -42,7 +42,7 @@ const (
 type key struct {
 	Rule    string     `cbor:"1,keyasint"`
 	Gateway gateway.ID `cbor:"2,keyasint"`           // zero: the whole cluster
-	Thing   string     `cbor:"3,keyasint,omitempty"` // the subject, such as a network, a receiver or an unknown check
+	Thing   string     `cbor:"3,keyasint,omitempty"` // the subject, such as a network or a receiver
 }
 
 func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }

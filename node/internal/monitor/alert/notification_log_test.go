@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 func raisedAt(at time.Time, by byte) raised {
@@ -57,24 +58,22 @@ func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
 }
 
 func TestEveryProblemHasARule(t *testing.T) {
-	found := problemsOf(catalogue, gateway.ID{}, []api.Check{
-		{Name: "disk", Result: api.OK},
-		{Name: "new", Result: api.Warn, Text: "one\n"},
-		{Name: "new", Result: api.Warn, Text: "two"},
-		{Name: "forwarding", Result: api.Fail, Text: "broken"},
-		{Name: "networks", Result: api.Fail, Text: `network "a" is unreachable`},
-		{Name: "networks", Result: api.Warn, Text: `network "b" is slow`},
-		{Name: "devices", Result: api.Warn, Text: "device x is locked out"},
-		{Name: "devices", Result: api.Warn, Text: "device x is used twice"},
-		{Name: CheckDependents, Result: api.Warn, Text: "its rule is off"},
+	self := gateway.ID{1}
+	found := faultsOf(catalogue, self, []api.Check{
+		problem.Passed("cpu", "idle"),
+		problem.Directory.New("one\n", ""),
+		problem.Directory.New("two", ""),
+		problem.NetworkUnreachable.About("a", "unreachable", ""),
+		problem.NetworkUnreachable.About("b", "unreachable too", ""),
+		problem.DeviceLockedOut.About("x", "locked out", ""),
+		problem.DevicesDependent.New("its rule is off", ""),
+		problem.GatewayDown.About("b", "events raise this alert", ""),
 	})
-	want := map[key]problem{
-		{Rule: "other-warning", Thing: "new"}:          {text: "one; two"},
-		{Rule: "device-trouble", Thing: "x is locked"}: {text: "device x is locked out"},
-		{Rule: "device-trouble", Thing: "x is used"}:   {text: "device x is used twice"},
-		{Rule: "not-serving"}:                          {text: "broken"},
-		{Rule: "network-unreachable", Thing: "a"}:      {text: `network "a" is unreachable`},
-		{Rule: "network-degraded", Thing: "b"}:         {text: `network "b" is slow`},
+	want := map[key]fault{
+		{Rule: "directory", Gateway: self}:                       {text: "one; two"},
+		{Rule: "network-unreachable", Gateway: self, Thing: "a"}: {text: "unreachable"},
+		{Rule: "network-unreachable", Gateway: self, Thing: "b"}: {text: "unreachable too"},
+		{Rule: "device-locked-out", Thing: "x"}:                  {text: "locked out"},
 	}
 	if !reflect.DeepEqual(found, want) {
 		t.Errorf("%+v", found)

@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/problem"
 )
 
 // Each receiver, changed rule and silence is one setting of the store, in JSON.
@@ -178,6 +179,16 @@ func (m *Manager) Rules() (all []api.AlertRule, err error) {
 		all = append(all, r.AlertRule)
 	}
 	return all, nil
+}
+
+// Threshold returns the threshold of a kind of problem. It returns false if the rule is off, or if the settings cannot be read.
+func (m *Manager) Threshold(k *problem.Kind) (int, bool) {
+	s, err := m.current()
+	if err != nil {
+		return 0, false
+	}
+	r := s.rules.named(k.Code)
+	return r.Threshold, r.Enabled
 }
 
 // ChangeRule implements [api.ChangeAlertRule]. Only the fields that differ from the defaults are stored, so the other fields

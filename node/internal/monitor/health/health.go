@@ -26,7 +26,7 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Gateway is the source of the health state. Only Live may block.
+// Gateway is the source of the health state. State does not block.
 type Gateway interface {
 	// Live is [Liveness.Live].
 	Live(context.Context) bool
@@ -34,7 +34,7 @@ type Gateway interface {
 	// the gateway accepts devices.
 	State() (role, reason string)
 	// Components returns a slice that belongs to the caller.
-	Components() []Component
+	Components(context.Context) []Component
 }
 
 // Roles are the states of a gateway.
@@ -118,7 +118,7 @@ func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 	excluded := strings.Split(strings.Join(query["exclude"], ","), ",")
 	loops := Check("loops", !h.Live(r.Context()), stuck)
 	a, lines := answer{OK: true}, ""
-	for _, c := range append([]Component{loops}, h.Components()...) {
+	for _, c := range append([]Component{loops}, h.Components(r.Context())...) {
 		switch {
 		case slices.Contains(excluded, c.Name):
 			lines += fmt.Sprintf("[+]%s excluded: ok\n", c.Name)

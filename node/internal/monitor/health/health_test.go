@@ -22,7 +22,9 @@ type gateway struct {
 
 func (g gateway) Live(context.Context) bool    { return !g.stuck }
 func (g gateway) State() (role, reason string) { return cmp.Or(g.role, "active"), g.reason }
-func (g gateway) Components() []Component      { return []Component{Check("disk", g.diskFull, "full")} }
+func (g gateway) Components(context.Context) []Component {
+	return []Component{Check("disk", g.diskFull, "full")}
+}
 
 func TestRoutes(t *testing.T) {
 	well, standby, full := gateway{}, gateway{role: "standby"}, gateway{diskFull: true}

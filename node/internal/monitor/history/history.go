@@ -33,6 +33,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
 
@@ -303,7 +304,7 @@ func (h *History) Size() int64 {
 
 // Check returns a warning while this gateway cannot keep its full history.
 func (h *History) Check() []api.Check {
-	c := api.Check{Name: "history", Result: api.Warn, Hint: "free space on the volume of " + h.cfg.Dir}
+	c := problem.History.New("", "free space on the volume of "+h.cfg.Dir)
 	switch failure := h.failure.Load(); {
 	case h.diskFull.Load():
 		c.Text = "the disk is nearly full, so this gateway keeps only the history of the last day, in memory"

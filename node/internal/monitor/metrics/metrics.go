@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -207,19 +208,16 @@ func (out sink) gateway(s *Snapshot) {
 		map[string]uint64{"sent": s.Alerts.Sent, "failed": s.Alerts.Failed})
 }
 
-// problems emits the number of warnings and failures for each check name. A check's text would be a bad label, because it
-// contains device names and changing numbers.
+// problems emits the number of problems of each kind. A problem's text would be a bad label, because it contains device names and
+// changing numbers.
 func (out sink) problems(checks []api.Check) {
-	type problem struct{ check, result string }
-	counts := map[problem]float64{}
+	counts := map[*problem.Kind]float64{}
 	for _, c := range checks {
-		for _, result := range []string{api.Warn, api.Fail} {
-			counts[problem{c.Name, result}] += bit(c.Result == result)
-		}
+		counts[problem.KindOf(c)]++
 	}
-	add := out.gauge("problems", "Number of warnings and failures; run gatemesh doctor for details. Checks without problems may be omitted.", "check", "result")
-	for p, n := range counts {
-		add(n, p.check, p.result)
+	add := out.gauge("problems", "Number of problems of this gateway and of the cluster; run gatemesh status for details.", "code", "severity")
+	for _, k := range problem.Kinds() {
+		add(counts[k], k.Code, problem.Severity(k.Critical))
 	}
 }
 

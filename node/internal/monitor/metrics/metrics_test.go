@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -25,7 +26,7 @@ const packaging = "../../../../packaging/"
 func sample() *Snapshot {
 	return &Snapshot{
 		Name: "a", State: session.StateActive, Certificate: time.Unix(1, 0), Store: Store{DiskSize: 1},
-		Checks: []api.Check{{Name: "dns", Result: api.Warn}, {Name: "dns", Result: api.Warn}, {Name: "dns", Result: api.OK}},
+		Checks: []api.Check{problem.DNSPublicName.New("", ""), problem.DNSPublicName.New("", ""), problem.Passed("dns", "")},
 		Logins: map[string]uint64{"refused": 0}, Virtual: map[string]bool{"192.0.2.9": true},
 		Peers: []Peer{
 			{Name: "b", Up: true, RTT: time.Millisecond, ClockKnown: true, ClockOffset: -time.Second / 2, Trunk: vpn.TrunkStats{Up: true}},
@@ -48,16 +49,16 @@ func encode(t *testing.T, s *Snapshot, format expfmt.Format) string {
 func TestEncode(t *testing.T) {
 	text := encode(t, sample(), "")
 	for line, want := range map[string]bool{
-		`gatemesh_state{state="active"} 1`:                   true,
-		`gatemesh_state{state="draining"} 0`:                 true,
-		`gatemesh_problems{check="dns",result="warn"} 2`:     true,
-		`gatemesh_problems{check="dns",result="fail"} 0`:     true,
-		`gatemesh_peer_clock_offset_seconds{peer="b"} -0.5`:  true,
-		`gatemesh_peer_up{peer="c?\"\n"} 0`:                  true,
-		`gatemesh_peer_round_trip_seconds{peer="c`:           false, // it is down
-		`gatemesh_network_reachable{network="lan"} 1`:        true,
-		`gatemesh_network_healthy_gateways{network="lan"} 0`: true,
-		`gatemesh_taken_devices_total{cause="failover"} 0`:   true, // or increase() would miss the first one
+		`gatemesh_state{state="active"} 1`:                               true,
+		`gatemesh_state{state="draining"} 0`:                             true,
+		`gatemesh_problems{code="dns-public-name",severity="warning"} 2`: true,
+		`gatemesh_problems{code="dns-fails",severity="critical"} 0`:      true,
+		`gatemesh_peer_clock_offset_seconds{peer="b"} -0.5`:              true,
+		`gatemesh_peer_up{peer="c?\"\n"} 0`:                              true,
+		`gatemesh_peer_round_trip_seconds{peer="c`:                       false, // it is down
+		`gatemesh_network_reachable{network="lan"} 1`:                    true,
+		`gatemesh_network_healthy_gateways{network="lan"} 0`:             true,
+		`gatemesh_taken_devices_total{cause="failover"} 0`:               true, // or increase() would miss the first one
 		`go_goroutines `: true,
 		`# EOF`:          false,
 	} {

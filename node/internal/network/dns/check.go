@@ -15,9 +15,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
-
-const checkName = "dns"
 
 // CheckSettings returns an *api.Error if the given setting changes would break the name servers.
 func (s *Server) CheckSettings(changes map[string][]byte) error {
@@ -97,16 +96,12 @@ func (s *Server) Check() (all []api.Check) {
 	if v.Inside {
 		resolvers := v.forwarder.all()
 		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
-			all = append(all, api.Check{
-				Name: checkName, Result: api.Fail, Text: "this host has no resolver in " + s.host.path + "; devices cannot look up names outside the cluster",
-				Hint: "set resolvers with `gatemesh dns set --resolvers`",
-			})
+			all = append(all, problem.DNSFails.New("this host has no resolver in "+s.host.path+"; devices cannot look up names outside the cluster",
+				"set resolvers with `gatemesh dns set --resolvers`"))
 		}
 		for _, r := range resolvers {
 			if r.health().loops {
-				all = append(all, api.Check{
-					Name: checkName, Result: api.Fail, Text: r.String() + " passes queries back to the cluster, which causes a loop", Hint: loopHint,
-				})
+				all = append(all, problem.DNSFails.New(r.String()+" passes queries back to the cluster, which causes a loop", loopHint))
 			}
 		}
 	}
@@ -116,7 +111,7 @@ func (s *Server) Check() (all []api.Check) {
 // checkPublic checks that running gateways answer for the public name, and that the name can lead to every gateway.
 func (s *Server) checkPublic(v *view) (all []api.Check) {
 	warn := func(text, hint string) {
-		all = append(all, api.Check{Name: checkName, Result: api.Warn, Text: text, Hint: hint})
+		all = append(all, problem.DNSPublicName.New(text, hint))
 	}
 	if v.PublicName == "" {
 		if s.cfg.Outside != nil {
@@ -159,7 +154,7 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 	wg.Go(func() { all[len(resolvers)] = v.checkHiddenZone(ctx) })
 	for i, r := range resolvers {
 		wg.Go(func() {
-			c := api.Check{Name: checkName, Result: api.Warn}
+			c := problem.DNSResolver.New("", "")
 			switch code, err := v.forwarder.probe(ctx, r); {
 			case err != nil:
 				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
@@ -170,7 +165,7 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
 				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "configure the resolver to accept queries from the gateways' addresses"
 			default:
-				c.Result, c.Text = api.OK, r.String()+" answers"
+				c = problem.Passed("dns", "%s answers", r)
 			}
 			all[i] = c
 		})
@@ -191,11 +186,8 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	for _, r := range byHealth(v.forwarder.resolversFor(v.inside.domain), time.Now()) {
 		m, err := v.forwarder.exchange(ctx, r, question{name: v.inside.domain, kind: dns.TypeSOA})
 		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
-			return api.Check{
-				Name: checkName, Result: api.Warn,
-				Text: fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
-				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
-			}
+			return problem.DNSResolver.New(fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
+				fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}))
 		}
 	}
 	return api.Check{}

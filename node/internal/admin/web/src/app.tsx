@@ -141,7 +141,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
         {o && <small>at {o.status.gateway}</small>}
       </div>
       <nav aria-label="Sections" class={expanded ? "expanded" : ""}>
-        {may.watch() && item("", "overview", "Overview", o?.alarms?.length, true)}
+        {may.watch() && item("", "overview", "Overview", o?.problems?.length, true)}
         {may.watch() && item("alerts", "alerts", "Alerts", firing?.filter(a => !a.silenced_by).length, true)}
         {may.watch() && item("history", "history", "History")}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}

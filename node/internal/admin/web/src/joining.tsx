@@ -74,7 +74,7 @@ export function AddGateway() {
 
 function JoinCommand({ token }: { token: MintedToken }) {
   const joined = useTokens().find(t => t.id == token.id)?.used_by
-  const badAddress = overview.value.data?.status.problems?.filter(p => p.name == "address") ?? []
+  const badAddress = overview.value.data?.status.problems?.filter(p => p.name == "gateway-address") ?? []
   return (
     <Dialog title="Run this on the new machine">
       <Copyable text={"gatemesh up --join " + token.token} what="command" />

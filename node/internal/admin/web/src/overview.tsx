@@ -43,7 +43,7 @@ export function OverviewPage() {
         <div class="stack">
           <Assessment o={o} />
           <RecentFailover o={o} />
-          <Alarms o={o} />
+          <Problems o={o} />
           <Load o={o} load={load} history={history} />
           <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
             <GatewayTable o={o} />
@@ -58,7 +58,7 @@ export function OverviewPage() {
 }
 
 function Assessment({ o }: { o: Overview }) {
-  const calm = !o.alarms?.length && !o.conflicts,
+  const calm = !o.problems?.length,
     tone = o.can_lose_one ? "ok" : "warn"
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
@@ -71,7 +71,9 @@ function Assessment({ o }: { o: Overview }) {
         <h1>
           {o.can_lose_one
             ? `${calm ? "All is well. " : ""}You can lose any one gateway.`
-            : "A single gateway failure can cause an outage."}
+            : o.unknown
+              ? "It is unknown whether you can lose a gateway."
+              : "A single gateway failure can cause an outage."}
         </h1>
         <p>
           <Said text={"because " + o.because} />
@@ -124,26 +126,24 @@ function RecentFailover({ o }: { o: Overview }) {
   )
 }
 
-function Alarms({ o }: { o: Overview }) {
-  if (!o.alarms?.length && !o.conflicts) return null
-  const alarms = (o.alarms ?? []).map((a): Finding => {
-    const name = a.text.includes(a.gateway) ? "" : a.gateway
-    if (!a.hint.includes("`gatemesh device list`")) return { ...a, name }
-    // The page can show what that command would, and each device's page says what to do.
-    return { ...a, name, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
-  })
-  if (o.conflicts) {
-    const text = `${count(o.conflicts, "conflict")}: different gateways made concurrent changes`
-    const action = may.view() && (
+function Problems({ o }: { o: Overview }) {
+  if (!o.problems?.length) return null
+  const findings = o.problems.map((p): Finding => {
+    const finding = { ...p, code: p.name, name: p.text.includes(p.gateway) ? "" : p.gateway }
+    // The page can show what these commands would, and each device's page says what to do.
+    if (p.hint.includes("`gatemesh device list`"))
+      return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
+    if (p.name != "conflict" || !may.view()) return finding
+    const action = (
       <a class="button" href="#/settings/conflicts">
         Show conflicts
       </a>
     )
-    alarms.push({ result: "warn", text, hint: "", action })
-  }
+    return { ...finding, hint: "", action }
+  })
   return (
     <Card title="Needs attention">
-      <Checks checks={alarms} />
+      <Checks checks={findings} />
     </Card>
   )
 }

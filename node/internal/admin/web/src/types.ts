@@ -70,14 +70,6 @@ export interface AffectedDevice {
   expired?: boolean
 }
 
-export interface Alarm {
-  name: string
-  result: string
-  text: string
-  hint: string
-  gateway: string
-}
-
 export interface Alert {
   kind: string
   gateway: string
@@ -225,6 +217,7 @@ export interface Change {
 
 export interface Check {
   name: string
+  subject?: string
   result: string
   text: string
   hint: string
@@ -778,6 +771,15 @@ export interface GatewayLink {
   round_trip_ms: number | null
 }
 
+export interface GatewayProblem {
+  name: string
+  subject?: string
+  result: string
+  text: string
+  hint: string
+  gateway: string
+}
+
 export interface Group {
   id: string
   name: string
@@ -1325,12 +1327,13 @@ export interface Overview {
   status: Status
   gateways: Array<Gateway> | null
   can_lose_one: boolean
+  unknown: boolean
   because: string
   hint: string
   losses: Array<Loss> | null
   connections: ConnectionVerdict
   moves: Array<Move> | null
-  alarms: Array<Alarm> | null
+  problems: Array<GatewayProblem> | null
   conflicts: number
   now: LoadSample
   traffic: Array<Traffic> | null

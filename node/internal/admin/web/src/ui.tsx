@@ -114,6 +114,7 @@ export interface Finding {
   text: string
   hint: string
   name?: string // of the subject
+  code?: string // of a problem
   action?: Children
 }
 
@@ -126,6 +127,7 @@ export const Checks = ({ checks }: { checks: Finding[] }) => (
           <span class="unseen">{c.result}: </span>
           {c.name && <b>{c.name}: </b>}
           <Said text={c.text} />
+          {c.code && <span class="soft"> [{c.code}]</span>}
           {c.hint && (
             <small>
               <Said text={c.hint} />

@@ -1,0 +1,103 @@
+package mesh
+
+import (
+	"bytes"
+	"math"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
+)
+
+func copyBoard[T any](t interface{ Fatal(...any) }, from, to *Board[T]) {
+	for part, err := range from.Delta(to.Digest()) {
+		if err == nil {
+			_, err = to.Merge(part)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// The clock stands still, so a restarted gateway begins below the versions of its former process.
+func TestBoardsConverge(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		rapid.SyncTest(t, func(t *rapid.T) {
+			boards, last := make([]*Board[int], 3), make([]int, 3)
+			written := 0
+			set := func(i int) {
+				written++
+				last[i] = written
+				if err := boards[i].Set(written); err != nil {
+					t.Fatal(err)
+				}
+			}
+			restart := func(i int) { boards[i] = NewBoard[int](gateway.ID{byte(i)}); set(i) }
+			for i := range boards {
+				restart(i)
+			}
+			pick := func(t *rapid.T) int { return rapid.IntRange(0, 2).Draw(t, "gateway") }
+			t.Repeat(map[string]func(*rapid.T){
+				"set":     func(t *rapid.T) { set(pick(t)) },
+				"restart": func(t *rapid.T) { restart(pick(t)) },
+				"copy":    func(t *rapid.T) { copyBoard(t, boards[pick(t)], boards[pick(t)]) },
+			})
+			for i := range 12 { // around the ring, so that values pass a third gateway
+				copyBoard(t, boards[i%3], boards[(i+1)%3])
+			}
+			for _, b := range boards {
+				for i, want := range last {
+					if got, known := b.Of(gateway.ID{byte(i)}); got != want || !known || !bytes.Equal(b.Digest(), boards[0].Digest()) {
+						t.Fatalf("%v has %d (%v) of gateway %d, want %d", b.self, got, known, i, want)
+					}
+				}
+			}
+		})
+	})
+}
+
+func TestBoardSurvivesForgery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b := NewBoard[int](gateway.ID{1}), NewBoard[int](gateway.ID{2})
+		_ = a.Set(7)
+		for _, count := range []uint64{math.MaxUint64, math.MaxInt64 + uint64(time.Now().UnixMilli())} {
+			_, _ = b.Merge(append(appendBoardHeader(nil, a.self, boardVersion{count, math.MaxUint32}), "no number"...))
+		}
+		if _, known := b.Of(a.self); known {
+			t.Error("an invalid value is known")
+		}
+		copyBoard(t, b, a)
+		time.Sleep(time.Second)
+		copyBoard(t, a, b)
+		if got, _ := b.Of(a.self); got != 7 {
+			t.Errorf("the forged value stays: %d", got)
+		}
+		for i := range 2 * maxPostings {
+			_, _ = b.Merge(appendBoardHeader(nil, gateway.ID{9, byte(i), byte(i >> 8)}, boardVersion{count: 1}))
+		}
+		if _ = b.Set(1); len(b.Digest()) > maxDigest {
+			t.Errorf("a digest of %d bytes", len(b.Digest()))
+		}
+		if b.Prune(func(gateway.ID) bool { return true }); len(b.Digest()) != boardHeader {
+			t.Errorf("%d bytes are left", len(b.Digest()))
+		}
+	})
+}
+
+func FuzzBoard(f *testing.F) {
+	f.Add(append(appendBoardHeader(nil, gateway.ID{1}, boardVersion{count: 1 << 60}), 5), []byte{})
+	f.Fuzz(func(t *testing.T, part, digest []byte) {
+		b := NewBoard[int](gateway.ID{1})
+		_ = b.Set(7)
+		_, _ = b.Merge(part)
+		for range b.Delta(digest) {
+		}
+		if own, _ := b.Of(b.self); own != 7 {
+			t.Errorf("a peer has set this gateway's value to %d", own)
+		}
+	})
+}

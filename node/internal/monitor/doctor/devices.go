@@ -1,0 +1,88 @@
+package doctor
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/session"
+	"gatemesh/vpn"
+)
+
+// ownersWait bounds the wait for the owners of devices, when their state is needed for a check.
+const ownersWait = 300 * time.Millisecond
+
+// checkDevices reports devices that expire soon, are locked out, or are used twice.
+func (d *Doctor) checkDevices() []api.Check {
+	expiring := d.cfg.Sessions.Expiring()
+	all := problem.DevicesExpire.If(expiring != "", "see `gatemesh device list`, and renew with `gatemesh device set NAME --expires 90d`", "%s", expiring)
+	for _, a := range d.cfg.Sessions.Alarms() {
+		if a.Problem == api.ClockWentBack {
+			all = append(all, problem.DeviceLockedOut.About(a.Name,
+				fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name),
+				fmt.Sprintf("`gatemesh device reset-clock %s` lets it connect again", a.Name)))
+			continue
+		}
+		all = append(all, problem.DeviceUsedTwice.About(a.Name,
+			fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), vpn.AddrText(a.Addresses[1])),
+			fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one of the machines is not yours, run `gatemesh device rekey %s`", a.Name)))
+	}
+	return all
+}
+
+// checkBranches reports the networks behind devices that are not routed.
+func (d *Doctor) checkBranches() (all []api.Check) {
+	for _, b := range d.cfg.Store.Branches() {
+		if len(b.Unusable) > 0 {
+			all = append(all, problem.Branches.About(b.Name, b.Unusable[0].Error()+", and is not routed",
+				fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name)))
+		}
+	}
+	return all
+}
+
+// dependents is a count of the devices that depend on one gateway.
+type dependents struct {
+	certain, uncertain int
+	expires            time.Time
+}
+
+// checkDependents warns of devices that would be cut off if one gateway failed. Counting them reads every session, and each `device
+// add` requests the status, so the count is cached (see [loop.CacheTTL]).
+func (d *Doctor) checkDependents() []api.Check {
+	count := d.dependents.Load()
+	if begin := time.Now(); count == nil || !begin.Before(count.expires) {
+		ctx, cancel := context.WithTimeout(context.Background(), ownersWait)
+		defer cancel()
+		certain, uncertain := d.cfg.Sessions.Dependents(ctx)
+		count = &dependents{certain, uncertain, begin.Add(loop.CacheTTL(time.Since(begin)))}
+		d.dependents.Store(count)
+	}
+	if count.certain+count.uncertain == 0 {
+		return nil
+	}
+	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
+	if b := d.cfg.Sessions.BalancerOf(d.cfg.Self); b.Address != "" && !b.Checked {
+		hint = session.HealthCheckHint
+	}
+	return []api.Check{problem.DevicesDependent.New(count.String(), hint)}
+}
+
+func (d dependents) String() string {
+	text := fmt.Sprintf("%d devices depend on one gateway", d.certain)
+	switch {
+	case d.certain == 0 && d.uncertain == 1:
+		return "1 device may depend on one gateway"
+	case d.certain == 0:
+		return fmt.Sprintf("%d devices may depend on one gateway", d.uncertain)
+	case d.certain == 1:
+		text = "1 device depends on one gateway"
+	}
+	if d.uncertain > 0 {
+		text += fmt.Sprintf(", and %d more may", d.uncertain)
+	}
+	return text
+}

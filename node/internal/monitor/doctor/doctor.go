@@ -1,0 +1,163 @@
+// Package doctor has the checks that belong to no single component, and the probes of `gatemesh doctor`. Their results go into the
+// table of problems.
+package doctor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/vip"
+	"gatemesh/vpn"
+	"gatemesh/vpn/kernel"
+)
+
+// Config holds the dependencies that a Doctor has from the start. All fields but Network are required.
+type Config struct {
+	Self       gateway.ID
+	Problems   *problem.Table
+	Peers      *peers.Tracker
+	Store      *cluster.Store
+	Membership *membership.Manager
+	Sessions   *session.Manager
+	Virtual    *vip.Keeper
+	Data       string // the data directory
+	Now        func() time.Time
+	Network    mesh.Network // nil: the host's network
+	NoUDP      bool         // devices do not reach this gateway over the host's network, as in tests
+}
+
+// Parts holds the dependencies that exist only after the gateway has joined a cluster. All fields are required.
+type Parts struct {
+	Dataplane   string                       // the data plane in use
+	MTU         int                          // of the data plane, in bytes
+	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
+	CheckEcho   func() error                 // returns an error if the userspace data plane cannot carry ping
+	Replication *replication.Monitor
+	Paths       *network.Paths
+
+	ProbeDNS     func(context.Context) []api.Check
+	Threshold    func(*problem.Kind) (int, bool) // returns false if the kind's alert rule is off
+	FailedLogins func() uint64                   // counts since the start
+	APITokens    func(context.Context) ([]api.APIToken, error)
+}
+
+// Doctor checks one gateway. It is safe for concurrent use.
+type Doctor struct {
+	cfg    Config
+	parts  Parts
+	engine *vpn.Gateway
+	mesh   *mesh.Mesh
+
+	dependents atomic.Pointer[dependents] // the last count; nil: none yet
+
+	// Only checks of scope Gateway use the windows, and these run one at a time.
+	cpu    window[cpuTimes]
+	logins window[uint64]
+}
+
+// New returns a Doctor, and registers the checks that work before the gateway has joined a cluster.
+func New(cfg Config) *Doctor {
+	d := &Doctor{cfg: cfg}
+	d.logins.add(0)
+	cfg.Problems.Watch(problem.Gateway, func() []api.Check { return []api.Check{CheckDirectory(cfg.Data)} }, d.checkDisk, d.checkState)
+	return d
+}
+
+// Attach registers the other checks, and the mesh handlers. The mesh must not be running yet.
+func (d *Doctor) Attach(engine *vpn.Gateway, links *mesh.Mesh, parts Parts) {
+	d.engine, d.mesh, d.parts = engine, links, parts
+	kindReach.Handle(links, d.onReach)
+	kindMalformed.Handle(links, d.onMalformed)
+	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkRelays, d.checkRefusals, d.checkProxies,
+		d.checkReplicas, d.checkDuplicates, d.checkVirtual, d.checkBalancer,
+		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace), d.beyond(problem.FailedLogins, d.checkFailedLogins))
+	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches,
+		d.beyond(problem.Capacity, d.checkCapacity), d.beyond(problem.APITokensExpire, d.checkAPITokens))
+	d.cfg.Problems.WatchCostly(d.checkDependents)
+}
+
+// Probe sends all probes, and returns their results. It takes a few seconds. Attach must have been called.
+func (d *Doctor) Probe(ctx context.Context) []api.Check {
+	names := d.parts.ProbeDNS(ctx)
+	var paths []api.Check
+	var g errgroup.Group
+	g.Go(func() error { paths = d.parts.Paths.Probe(ctx); return nil })
+	lan := d.probeLAN(ctx)
+	_ = g.Wait() // no error is returned
+	return slices.Concat(names, paths, d.probeReach(ctx), lan, checkMTU(d.mesh.Addrs().Local.Addr(), d.parts.MTU))
+}
+
+func (d *Doctor) checkDisk() []api.Check {
+	switch room := d.cfg.Store.Room(); {
+	case room.ReadOnly:
+		effect := "changes are refused"
+		if d.cfg.Store.Outdated() {
+			effect += ", and no devices are served: the changes from other gateways no longer fit in memory"
+		}
+		text := fmt.Sprintf("the disk is nearly full: %d MB free, %d MB needed; %s", room.Free/1e6, (room.Needed+1e6-1)/1e6, effect)
+		return []api.Check{problem.DiskFull.New(text, "free space on the volume of "+d.cfg.Data)}
+	case room.Free == 0:
+		return []api.Check{problem.Passed("disk", "changes are accepted")}
+	default:
+		return []api.Check{problem.Passed("disk", "%d MB free", room.Free/1e6)}
+	}
+}
+
+// checkState reports why this gateway serves no devices. A broken host, a failed probe and a full disk have their own checks.
+func (d *Doctor) checkState() []api.Check {
+	has := d.cfg.Sessions.Has
+	return slices.Concat(
+		problem.GatewayStarting.If(has(session.Starting), "wait a moment", "the gateway is starting and serves no devices yet"),
+		problem.GatewayDrained.If(has(session.Draining) && !has(session.Stopping),
+			"`gatemesh drain --undo` there lets it serve devices again", "the gateway is drained and serves no devices"),
+		problem.GatewayExcluded.If(d.cfg.Membership.Silenced(),
+			"run `gatemesh gateway list` at another gateway to see why", "members of the cluster refuse this gateway"),
+		problem.GatewayExcluded.If(has(session.Surplus), "remove a gateway, or raise the limit with `gatemesh cluster set max-instances NUMBER`",
+			"the cluster has more gateways than max-instances allows, and this gateway was admitted last"),
+		problem.DataplaneDown.If(has(session.DataplaneDown), "the gateway's log says why; it retries by itself", "the data plane failed; no devices are served"),
+		problem.GatewayIsolated.If(has(session.Isolated), "check this host's cable, switch and firewall; the gateway resumes automatically",
+			"this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the other gateways"),
+	)
+}
+
+// checkPorts names the ports, unless checkState says that they serve no devices.
+func (d *Doctor) checkPorts() []api.Check {
+	if d.cfg.Sessions.Has(session.DataplaneDown | session.Starting | session.Draining) {
+		return nil
+	}
+	return []api.Check{problem.Passed("ports", "UDP %d serves devices (%s), %s serves gateways", d.engine.Port(), d.parts.Dataplane, d.mesh.Addr())}
+}
+
+// checkVirtual reports whether each virtual address works and would survive its holder's failure.
+func (d *Doctor) checkVirtual() (all []api.Check) {
+	for _, v := range d.cfg.Virtual.All() {
+		c, address := problem.Passed("virtual", "%s is held, and another gateway can take it", v.Addr), v.Addr.String()
+		switch p := d.cfg.Virtual.Problem(v.Addr); {
+		case p != nil:
+			c = problem.VirtualAddressFails.About(address, p.Message, p.Hint)
+		case v.Holder.IsZero():
+			c = problem.VirtualAddress.About(address, "no connected gateway holds virtual address "+address,
+				"run `gatemesh doctor` at the gateways that were started with it")
+		case len(v.Next) == 0:
+			c = problem.VirtualAddress.About(address, "no second gateway can take virtual address "+address,
+				"start another gateway on that network with the same --virtual-address")
+		}
+		all = append(all, c)
+	}
+	return all
+}

@@ -1,0 +1,197 @@
+package doctor
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/problem"
+	"gatemesh/vpn/kernel"
+	"gatemesh/vpn/netstack"
+	"gatemesh/vpn/tun"
+)
+
+// CheckDirectory checks that other users of the host cannot read the secrets in a data directory. dir need not exist.
+func CheckDirectory(dir string) api.Check {
+	c := problem.Passed("data", "only this user can read the secrets in %s", dir)
+	if runtime.GOOS == "windows" {
+		c.Text = dir
+		return c
+	}
+	if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
+		c.Text = dir + " will be created"
+		return c
+	}
+	for _, name := range []string{datadir.IdentityFile, datadir.StoreDir, "."} {
+		path := filepath.Join(dir, name)
+		info, err := os.Stat(path)
+		switch {
+		case errors.Is(err, os.ErrNotExist):
+		case err != nil:
+			return problem.DataExposed.New(err.Error(), "run this as the gateway's user")
+		case name == "." && info.Mode().Perm()&0o022 != 0:
+			return problem.DataExposed.New(fmt.Sprintf("others may write to %s (mode %#o)", path, info.Mode().Perm()),
+				"chmod 700 "+path)
+		case name != "." && info.Mode().Perm()&0o077 != 0:
+			return problem.DataExposed.New(fmt.Sprintf("others may read %s (mode %#o)", path, info.Mode().Perm()), "chmod go= "+path)
+		}
+	}
+	return c
+}
+
+// tunnelOverhead is what IPv6, UDP and WireGuard add to a packet, in bytes.
+const tunnelOverhead = 80
+
+// multicastInterfaces returns the interfaces on which gateways find each other.
+func multicastInterfaces() (up []net.Interface) {
+	all, err := net.Interfaces()
+	if err != nil {
+		return nil
+	}
+	const want = net.FlagUp | net.FlagMulticast
+	for _, i := range all {
+		if addrs, err := i.Addrs(); err == nil && len(addrs) > 0 &&
+			i.Flags&(want|net.FlagLoopback|net.FlagPointToPoint) == want {
+			up = append(up, i)
+		}
+	}
+	return up
+}
+
+// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true, it checks
+// for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
+func CheckHost(useTUN, openFirewall bool) []api.Check {
+	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
+	if !useTUN {
+		return append(all, checkUserspace(netstack.CheckEcho()))
+	}
+	all = append(all, problem.Passed("forwarding", "will be switched on by the gateway"))
+	if openFirewall {
+		return append(all, problem.Passed("firewall", "will be opened by the gateway"))
+	}
+	h := kernel.Status{Interface: fmt.Sprintf(kernel.DefaultName, 0)}
+	anyPool := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("fd00::/8")}
+	h.Blocking, h.FirewallErr = kernel.BlockingChains(h.Interface, anyPool)
+	return append(all, CheckFirewall(h))
+}
+
+// checkHost checks that the host forwards the packets of devices.
+func (d *Doctor) checkHost() []api.Check {
+	h, useTUN := d.parts.Host()
+	if !useTUN {
+		return []api.Check{checkUserspace(d.parts.CheckEcho())}
+	}
+	firewall := problem.Only([]api.Check{CheckFirewall(h)}) // it takes a probe to confirm success
+	flows := checkFlows(h.Interface, kernel.DroppedFlows(h.Interface))
+	return slices.Concat([]api.Check{CheckForwarding(h)}, firewall, checkStateful(h), checkBypass(h), flows)
+}
+
+// checkFlows warns if devices have reached their limit of tracked flows.
+func checkFlows(name string, dropped uint64) []api.Check {
+	if dropped == 0 {
+		return nil
+	}
+	return []api.Check{problem.FlowLimit.New(fmt.Sprintf("devices on %s have reached their limit of flows, or open flows too fast; packets dropped: %d", name, dropped),
+		"run `conntrack -L` to see which devices opened the flows; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway")}
+}
+
+// checkBypass warns if the host has refused the policy routing for the WireGuard port.
+func checkBypass(h kernel.Status) []api.Check {
+	if h.BypassErr == nil {
+		return nil
+	}
+	return []api.Check{problem.HostRoutes.New("devices that send from a branch's networks may get no answer from this gateway: "+h.BypassErr.Error(),
+		"the host needs policy routing (`ip rule`); where /proc/sys is read-only, set net.ipv4.conf.all.rp_filter=2")}
+}
+
+// checkUserspace reports which protocols the userspace data plane carries. echo is the result of netstack.CheckEcho.
+func checkUserspace(echo error) api.Check {
+	c := problem.Passed("forwarding", "not needed: the userspace data plane carries TCP, UDP and ping itself")
+	if echo != nil {
+		c = problem.NoPing.New("the userspace data plane carries TCP and UDP, but no ping: "+echo.Error(), netstack.EchoHint)
+	}
+	return c
+}
+
+// CheckForwarding reports whether the host forwards device traffic. Missing IPv6 is not a failure.
+func CheckForwarding(h kernel.Status) api.Check {
+	c := problem.Passed("forwarding", "switched on for IPv4 and IPv6")
+	switch {
+	case h.Fault != nil:
+		return problem.HostBroken.New(fmt.Sprintf("cannot maintain the configuration of %s: %v", h.Interface, h.Fault),
+			"stop the firewall or network manager from changing it (`nft monitor` and `ip monitor` show changes); "+
+				"the gateway then resumes automatically")
+	case h.IPv6Disabled:
+		c.Text = "switched on for IPv4; IPv6 is disabled on this host, so devices get \"unreachable\" for it"
+	case h.NoIPv6Route:
+		c.Text = "switched on for IPv4 and IPv6; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
+	}
+	if len(h.TunnelOnly) > 0 {
+		c.Text += "; the host does not forward other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
+	}
+	return c
+}
+
+// CheckFirewall reports whether the host's firewall passes device traffic, with a hint on how to open it.
+func CheckFirewall(h kernel.Status) api.Check {
+	c := problem.Passed("firewall", "no nftables chain blocks devices")
+	if len(h.Blocking) == 0 {
+		if h.FirewallErr != nil {
+			c.Text = "not checked: " + h.FirewallErr.Error()
+		}
+		if h.FirewallErr != nil && h.OpenFirewall {
+			c = problem.FirewallBlocks.New("--open-firewall failed: "+h.FirewallErr.Error(),
+				"accept packets from "+h.Interface+" and the replies yourself, and start with --open-firewall=false")
+		}
+		return c
+	}
+	c = problem.FirewallBlocks.New("the firewall blocks forwarding of device traffic: chain "+api.NameFew(h.Blocking),
+		fmt.Sprintf("accept packets from %s and the replies in that chain", h.Interface))
+	chains := strings.Join(h.Blocking, ", ")
+	if strings.Contains(chains, " firewalld ") {
+		c.Hint = fmt.Sprintf("run `firewall-cmd --permanent --zone=trusted --add-interface=%s && firewall-cmd --reload`", h.Interface)
+	} else if strings.Contains(chains, " filter FORWARD") {
+		c.Hint += fmt.Sprintf(" (Docker: in DOCKER-USER; ufw: `ufw route allow in on %s`)", h.Interface)
+	}
+	if !h.OpenFirewall {
+		c.Hint = "start with `gatemesh up --open-firewall`, or " + c.Hint
+	} else if h.FirewallErr != nil {
+		c.Text += "; --open-firewall failed: " + h.FirewallErr.Error()
+	}
+	return c
+}
+
+// checkMTU warns if the MTU of the interface with the given address is too small for the tunnel. The zero address matches any
+// interface. Probes cannot detect this problem, because the host fragments its own datagrams.
+func checkMTU(at netip.Addr, mtu int) []api.Check {
+	for _, i := range multicastInterfaces() {
+		addrs, _ := i.Addrs() // on error, no address matches
+		mine := !at.IsValid()
+		for _, a := range addrs {
+			p, err := netip.ParsePrefix(a.String())
+			mine = mine || (err == nil && p.Addr() == at)
+		}
+		if mine && i.MTU < mtu+tunnelOverhead {
+			return []api.Check{problem.InterfaceMTU.New(fmt.Sprintf("%s has an MTU of %d; tunnel packets of %d bytes need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
+				fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise the MTU of %s", i.MTU-tunnelOverhead, i.Name))}
+		}
+	}
+	return nil
+}
+
+// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
+func checkStateful(h kernel.Status) []api.Check {
+	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
+		return nil
+	}
+	return []api.Check{problem.FirewallBlocks.New("the firewall drops the packets of routed networks, which are not tracked: chain "+api.NameFew(h.Stateful),
+		"start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to "+h.Interface+" in that chain")}
+}

@@ -1,0 +1,261 @@
+package doctor
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/session"
+)
+
+const (
+	clockWarn     = time.Second
+	clockFail     = time.Minute
+	refusalListed = 10 * time.Minute // older refusals are not reported
+)
+
+// checkRefusals reports the mesh connections that either side has recently refused.
+func (d *Doctor) checkRefusals() (all []api.Check) {
+	for _, refusal := range d.mesh.Refusals() {
+		if time.Since(refusal.At) > refusalListed || d.departed(refusal.ID) {
+			continue
+		}
+		who := "the gateway at"
+		hint := "run `gatemesh gateway list` on that gateway to see which cluster it is in"
+		if refusal.ByUs {
+			who = "the connection from"
+		}
+		if refusal.ByUs && strings.Contains(refusal.Reason, "suspended") {
+			hint = "that gateway is suspended, because it was admitted by a gateway that is no longer a member; if it is yours: `gatemesh gateway admit " + refusal.ID.String() + "`"
+		}
+		if strings.Contains(refusal.Reason, "version") {
+			hint = "update the older of the two gateways"
+		}
+		all = append(all, problem.MeshRefused.New(fmt.Sprintf("%s %s: %s", who, refusal.Addr, refusal.Reason), hint))
+	}
+	return all
+}
+
+// checkRelays reports the gateways that are reachable only through a relay.
+func (d *Doctor) checkRelays() []api.Check {
+	name := func(id gateway.ID) string {
+		if g, err := d.cfg.Store.Gateway(id); err == nil {
+			return g.Name
+		}
+		return id.String()
+	}
+	var relayed []string
+	for m := range d.cfg.Peers.View().All() {
+		if m.Relay != (gateway.ID{}) {
+			relayed = append(relayed, fmt.Sprintf("%s at %s (relayed by %s)", name(m.ID), m.Addr, name(m.Relay)))
+		}
+	}
+	if len(relayed) == 0 {
+		return nil
+	}
+	return []api.Check{problem.GatewayRelayed.New("no direct connection to "+api.NameFew(relayed),
+		"the two gateways stay connected only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and set --mesh-public")}
+}
+
+// departed reports whether a gateway is known to have left the cluster. Problems with such a gateway are not reported.
+func (d *Doctor) departed(id gateway.ID) bool {
+	gone, err := d.cfg.Store.Departed(id)
+	return gone && err == nil
+}
+
+func otherGateways(n int) string {
+	if n == 1 {
+		return "the other gateway"
+	}
+	return fmt.Sprintf("%d other gateways", n)
+}
+
+// checkClocks compares this gateway's clock with those of the others.
+func (d *Doctor) checkClocks() []api.Check {
+	c := problem.Passed("clock", "there is no other gateway to compare it with")
+	var worst time.Duration
+	var ahead, behind []string
+	compared := 0
+	for m := range d.cfg.Peers.View().All() {
+		offset, known := m.ClockOffset()
+		if !known {
+			continue
+		}
+		compared++
+		if offset > clockWarn {
+			ahead = append(ahead, m.Name)
+		} else if offset < -clockWarn {
+			behind = append(behind, m.Name)
+		}
+		if offset.Abs() > worst.Abs() {
+			worst = offset
+		}
+	}
+	if compared == 0 {
+		return []api.Check{c}
+	}
+	c.Text = fmt.Sprintf("within %d ms of %s", worst.Abs().Milliseconds()+1, otherGateways(compared))
+	if len(ahead)+len(behind) == 0 {
+		return []api.Check{c}
+	}
+	kind := problem.ClockDiffers
+	if worst.Abs() > clockFail {
+		kind = problem.ClockWrong
+	}
+	text := []string{}
+	if len(ahead) > 0 {
+		text = append(text, "ahead of this one: "+api.NameFew(ahead))
+	}
+	if len(behind) > 0 {
+		text = append(text, "behind: "+api.NameFew(behind))
+	}
+	return []api.Check{kind.New(fmt.Sprintf("clocks differ by up to %s; %s", worst.Abs().Round(time.Millisecond), strings.Join(text, "; ")),
+		"have chrony, ntpd or systemd-timesyncd set the clock of each gateway")}
+}
+
+func (d *Doctor) checkVersions() []api.Check {
+	older, err := d.cfg.Store.WithoutFormat(cluster.Format)
+	if err != nil {
+		return problem.Failed("versions", err)
+	}
+	if len(older) == 0 {
+		return []api.Check{problem.Passed("versions", "all gateways understand data format %d", cluster.Format)}
+	}
+	names := make([]string, len(older))
+	for i, a := range older {
+		names[i] = a.Name
+	}
+	return problem.Versions.If(true, "update these gateways when convenient",
+		"data format %d is not used yet, because these gateways do not support it: %s", cluster.Format, api.NameFew(names))
+}
+
+// checkReplicas reports gateways whose data lags or differs. A gateway that is not connected always lags, and is a problem already.
+// It is reported only if it lacks a revocation.
+func (d *Doctor) checkReplicas() (all []api.Check) {
+	names, err := d.cfg.Store.GatewayNames()
+	if err != nil {
+		return problem.Failed("replication", err)
+	}
+	linked := map[string]bool{}
+	for _, m := range d.cfg.Peers.View().Linked() {
+		linked[m.ID.String()] = true
+	}
+	const hint = "see `gatemesh sync status`"
+	for _, a := range d.parts.Replication.Alerts(names) {
+		switch text := fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind); {
+		case a.Resolved != nil:
+		case linked[a.ID]:
+			all = append(all, problem.Replication.New(text, hint))
+		case a.Kind == api.AlertRevocation:
+			all = append(all, problem.RevocationPending.New(text, hint))
+		}
+	}
+	if len(all) == 0 {
+		all = append(all, problem.Passed("replication", "no connected gateway lags or differs"))
+	}
+	return all
+}
+
+// checkDuplicates reports the other clusters with this cluster's key that the gateway has noticed by itself.
+func (d *Doctor) checkDuplicates() []api.Check {
+	var found []string
+	for _, c := range d.cfg.Membership.Duplicates() {
+		age := "younger"
+		if c.Older {
+			age = "older"
+		}
+		found = append(found, fmt.Sprintf("%s (cluster %s, %s)", c.Gateway, c.Cluster, age))
+	}
+	return duplicateCluster(found)
+}
+
+func duplicateCluster(found []string) []api.Check {
+	return problem.DuplicateCluster.If(len(found) > 0, "to merge the clusters, reset the gateways of one cluster and start them with --join",
+		"another cluster on this LAN has the same key: %s", api.NameFew(found))
+}
+
+// checkBalancer describes the load balancer in front of this gateway, if there is one.
+func (d *Doctor) checkBalancer() []api.Check {
+	b := d.cfg.Sessions.BalancerOf(d.cfg.Self)
+	if b.Address == "" {
+		return d.checkSharedAddress()
+	}
+	c := problem.Passed("balancer", "gateways share %s; the setting %s says that a load balancer there checks /readyz", b.Address, cluster.SettingLoadBalancer)
+	if !b.Checked {
+		c = problem.BalancerUnchecked.New(fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
+			session.HealthCheckHint)
+	}
+	all := []api.Check{c}
+	if n := d.cfg.Sessions.ForgottenFlows(); n > 0 {
+		all = append(all, problem.BalancerFlows.New(fmt.Sprintf("devices whose keepalives each come from a new source port, so that they are unreachable while idle: %d", n),
+			"have the load balancer keep UDP flows for longer than the keepalive of 25 s (Traefik: udp.timeout)"))
+	}
+	return all
+}
+
+// checkSharedAddress warns if live gateways are configured with the same public address and no setting explains why.
+func (d *Doctor) checkSharedAddress() []api.Check {
+	setting, err := d.cfg.Store.AdminSetting(cluster.SettingLoadBalancer)
+	if err != nil || setting != "" || !d.cfg.Membership.PublicIsGiven() {
+		return nil
+	}
+	gateways, err1 := d.cfg.Store.AdmittedGateways()
+	names, err2 := d.cfg.Store.DNS(nil)
+	if err := cmp.Or(err1, err2); err != nil {
+		return problem.Failed("balancer", err)
+	}
+	public := d.cfg.Membership.Self().Public
+	host, _, _ := net.SplitHostPort(public)
+	ip, _ := netip.ParseAddr(host) // zero for a host name
+	shares := func(g cluster.Gateway) bool {
+		return g.Node != d.cfg.Self && g.Public == public && d.cfg.Peers.Of(g.Node).Alive()
+	}
+	holds := func(g cluster.Gateway) bool { return slices.Contains(g.Virtual, ip) }
+	isPublicName := strings.EqualFold(strings.TrimSuffix(host, "."), names.PublicName)
+	return problem.BalancerUnchecked.If(!isPublicName && slices.ContainsFunc(gateways, shares) && !slices.ContainsFunc(gateways, holds),
+		"run `gatemesh cluster set load-balancer VALUE`: health-checked (a balancer that checks /readyz),"+
+			" unchecked (a balancer without a health check) or absent (no balancer)",
+		"gateways share %s, but no setting says whether that address is a load balancer", public)
+}
+
+// checkProxies warns of gateways to which this gateway cannot proxy packets.
+func (d *Doctor) checkProxies() []api.Check {
+	gateways, err := d.cfg.Store.Gateways()
+	if err != nil {
+		return problem.Failed("proxies", err)
+	}
+	var names []string
+	for _, g := range gateways {
+		p := d.cfg.Peers.Of(g.Node)
+		if p.Report.Serving && g.HasGatewayKey() && (!p.CanProxy(time.Now()) || p.Port.Blocked) {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{problem.ProxyBlocked.New(fmt.Sprintf("no answer from the WireGuard port of %s: this gateway forwards a device's traffic there only if the device has backup gateways", strings.Join(names, ", ")),
+		"allow UDP between the gateways' mesh addresses on their --listen ports")}
+}
+
+// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
+func (d *Doctor) checkSuspended() []api.Check {
+	all, err := d.cfg.Store.Suspended()
+	if err != nil || len(all) == 0 { // other checks report store errors
+		return nil
+	}
+	var names []string
+	for _, a := range all {
+		names = append(names, cmp.Or(a.Name, gateway.IDOf(a.Key).String()))
+	}
+	return []api.Check{problem.GatewaysSuspended.New("suspended gateways, which receive no changes: "+api.NameFew(names),
+		"run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest")}
+}

@@ -1,0 +1,355 @@
+package problem
+
+import "time"
+
+// Gateways and the connections between them.
+var (
+	GatewayDown = declare(Kind{
+		Code: "gateway-down", Scope: Cluster, Critical: true, Category: "cluster",
+		Summary: "a gateway has died, or is cut off",
+	})
+	GatewayCutOff = declare(Kind{
+		Code: "gateway-cut-off", Scope: Gateway, Critical: true, Category: "cluster", AlertAfter: 5 * time.Second,
+		Summary: "a gateway cannot reach most other gateways: either it is cut off, or those gateways have failed",
+	})
+	GatewayAbsent = declare(Kind{
+		Code: "gateway-absent", Scope: Cluster, Category: "cluster", AlertAfter: 10 * time.Minute,
+		Summary: "a gateway that was stopped has not come back",
+	})
+	GatewayUnknown = declare(Kind{
+		Code: "gateway-unknown", Scope: Cluster, Category: "cluster", AlertAfter: 5 * time.Minute,
+		Summary: "a gateway is running, but its problems are not known",
+	})
+	GatewayStarting = declare(Kind{
+		Code: "gateway-starting", Scope: Gateway, Effect: Unhealthy, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway has not synced with its cluster yet",
+	})
+	GatewayDrained = declare(Kind{
+		Code: "gateway-drained", Scope: Gateway, Category: "cluster", AlertAfter: time.Hour,
+		Summary: "a gateway is drained and serves no devices",
+	})
+	GatewayExcluded = declare(Kind{
+		Code: "gateway-excluded", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "cluster", AlertAfter: 5 * time.Minute,
+		Summary: "the cluster does not let a gateway serve devices",
+	})
+	GatewaysSuspended = declare(Kind{
+		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "an eviction has suspended gateways, which receive no changes",
+	})
+	GatewayRelayed = declare(Kind{
+		Code: "gateway-relayed", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute, Follows: true,
+		Summary: "two gateways reach each other only through a third",
+	})
+	MeshRefused = declare(Kind{
+		Code: "mesh-refused", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a connection between gateways was refused",
+	})
+	MeshUnreachable = declare(Kind{
+		Code: "mesh-unreachable", Scope: Gateway, Critical: true, Probed: true, Category: "cluster",
+		Summary: "no other gateway can connect to a gateway's mesh port",
+	})
+	MeshBlocked = declare(Kind{
+		Code: "mesh-blocked", Scope: Gateway, Probed: true, Category: "cluster",
+		Summary: "some gateways cannot connect to a gateway's mesh port",
+	})
+	MulticastFails = declare(Kind{
+		Code: "multicast-fails", Scope: Gateway, Probed: true, Category: "cluster",
+		Summary: "new gateways cannot find the cluster on the LAN",
+	})
+	DuplicateCluster = declare(Kind{
+		Code: "duplicate-cluster", Scope: Gateway, Critical: true, Category: "cluster", AlertAfter: 5 * time.Minute,
+		Summary: "another cluster on the LAN has the same key",
+	})
+	JoinReverted = declare(Kind{
+		Code: "join-reverted", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway could not join another cluster",
+	})
+	Versions = declare(Kind{
+		Code: "versions", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour,
+		Summary: "an update has not reached all gateways",
+	})
+)
+
+// The setup of a gateway.
+var (
+	GatewayAddress = declare(Kind{
+		Code: "gateway-address", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway has no good address to advertise",
+	})
+	NameUnresolved = declare(Kind{
+		Code: "name-unresolved", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "the public name of a gateway or of the cluster does not resolve",
+	})
+	PublicUnreachable = declare(Kind{
+		Code: "public-unreachable", Scope: Gateway, Probed: true, Category: "cluster",
+		Summary: "devices may not reach a gateway's public address",
+	})
+	AdminPort = declare(Kind{
+		Code: "admin-port", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway cannot open the port of the web page",
+	})
+	TCPPort = declare(Kind{
+		Code: "tcp-port", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway cannot open the TCP port for clients",
+	})
+	RestartNeeded = declare(Kind{
+		Code: "restart-needed", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
+		Summary: "a gateway runs with another port or MTU than the cluster's settings specify",
+	})
+	DataExposed = declare(Kind{
+		Code: "data-exposed", Scope: Gateway, Critical: true, Category: "cluster", AlertAfter: 5 * time.Minute,
+		Summary: "other users of a host can access the data directory",
+	})
+	CheckFailed = declare(Kind{
+		Code: "check-failed", Scope: Gateway, Critical: true, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "a gateway cannot make one of its checks",
+	})
+	ReceiverFailing = declare(Kind{
+		Code: "receiver-failing", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "alerts do not reach a receiver",
+	})
+)
+
+// The paths of packets.
+var (
+	DataplaneDown = declare(Kind{
+		Code: "dataplane-down", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "tunnels",
+		Summary: "a gateway's TUN device or socket has failed",
+	})
+	GatewayIsolated = declare(Kind{
+		Code: "gateway-isolated", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "tunnels",
+		Summary: "a gateway cannot reach other gateways and receives nothing from devices",
+	})
+	HostBroken = declare(Kind{
+		Code: "host-broken", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "tunnels",
+		Summary: "a host cannot be configured to forward the packets of devices",
+	})
+	ProbeFails = declare(Kind{
+		Code: "probe-fails", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "tunnels",
+		Summary: "a gateway's probe of the network behind it fails",
+	})
+	PathFails = declare(Kind{
+		Code: "path-fails", Scope: Gateway, Critical: true, Effect: HarmsDevices | Unhealthy, Category: "tunnels",
+		Summary: "a host does not forward the packets of devices",
+	})
+	PathDegraded = declare(Kind{
+		Code: "path-degraded", Scope: Gateway, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "some probes through a host get no answer",
+	})
+	PathDoubtful = declare(Kind{
+		Code: "path-doubtful", Scope: Gateway, Probed: true, Category: "tunnels",
+		Summary: "probes cannot confirm that a host forwards the packets of devices",
+	})
+	GatewayRecovering = declare(Kind{
+		Code: "gateway-recovering", Scope: Gateway, Category: "tunnels", AlertAfter: 10 * time.Minute,
+		Summary: "a gateway whose probes had failed waits before it takes devices again",
+	})
+	FirewallBlocks = declare(Kind{
+		Code: "firewall-blocks", Scope: Gateway, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "a host's firewall blocks the packets of devices",
+	})
+	RoutesFail = declare(Kind{
+		Code: "routes-fail", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "a gateway cannot set its host's routes",
+	})
+	HostRoutes = declare(Kind{
+		Code: "host-routes", Scope: Gateway, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "a host's routes keep some packets from their destination",
+	})
+	PoolCollides = declare(Kind{
+		Code: "pool-collides", Scope: Gateway, Critical: true, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "a host cannot route the whole address pool",
+	})
+	PathMTU = declare(Kind{
+		Code: "path-mtu", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "a link loses large packets",
+	})
+	InterfaceMTU = declare(Kind{
+		Code: "interface-mtu", Scope: Gateway, Probed: true, Category: "tunnels",
+		Summary: "a host's interface has too small an MTU for the tunnel",
+	})
+	NoPing = declare(Kind{
+		Code: "no-ping", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "the userspace data plane cannot carry ping",
+	})
+	FlowLimit = declare(Kind{
+		Code: "flow-limit", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "devices have reached their limit of flows",
+	})
+	NATNotCopied = declare(Kind{
+		Code: "nat-not-copied", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "NAT mappings are not copied, so connections may not survive a failover",
+	})
+	ProxyBlocked = declare(Kind{
+		Code: "proxy-blocked", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute, Follows: true,
+		Summary: "the WireGuard port of another gateway does not answer",
+	})
+	TrunkFallback = declare(Kind{
+		Code: "trunk-fallback", Scope: Gateway, Category: "tunnels", AlertAfter: 15 * time.Minute, Follows: true,
+		Summary: "packets between gateways take the slower mesh connection",
+	})
+	BalancerUnchecked = declare(Kind{
+		Code: "balancer-unchecked", Scope: Gateway, Category: "tunnels", AlertAfter: 15 * time.Minute,
+		Summary: "gateways share an address, and no health check is known to guard it",
+	})
+	BalancerFlows = declare(Kind{
+		Code: "balancer-flows", Scope: Gateway, Category: "tunnels", AlertAfter: 15 * time.Minute,
+		Summary: "a load balancer forgets the flows of idle devices",
+	})
+	VirtualAddressFails = declare(Kind{
+		Code: "virtual-address-fails", Scope: Gateway, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a gateway cannot hold a virtual address",
+	})
+	VirtualAddress = declare(Kind{
+		Code: "virtual-address", Scope: Gateway, Category: "tunnels", AlertAfter: time.Minute, Follows: true,
+		Summary: "a virtual address has no holder, or no other gateway could take it over",
+	})
+	NetworkUnreachable = declare(Kind{
+		Code: "network-unreachable", Scope: Gateway, Critical: true, Category: "tunnels", Follows: true,
+		Summary: "a network has no working gateway, or one of its prefixes has no effect",
+	})
+	NetworkDegraded = declare(Kind{
+		Code: "network-degraded", Scope: Gateway, Category: "tunnels", AlertAfter: time.Minute, Follows: true,
+		Summary: "a network has lost a gateway, or its probe fails",
+	})
+	DNSFails = declare(Kind{
+		Code: "dns-fails", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 2 * time.Minute,
+		Summary: "devices cannot resolve DNS names",
+	})
+	DNSResolver = declare(Kind{
+		Code: "dns-resolver", Scope: Gateway, Probed: true, Category: "tunnels",
+		Summary: "a resolver does not answer, or the cluster's domain hides one of its zones",
+	})
+	DNSPublicName = declare(Kind{
+		Code: "dns-public-name", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
+		Summary: "the cluster's public name does not lead to all gateways, or lacks name servers",
+	})
+)
+
+// Devices and their access.
+var (
+	Capacity = declare(Kind{
+		Code: "capacity", Scope: Cluster, Category: "tunnels", AlertAfter: 5 * time.Minute, Follows: true,
+		Summary: "the gateways are near their device capacity", Threshold: Threshold{90, 100, "% used"},
+	})
+	PlacementPolicy = declare(Kind{
+		Code: "placement-policy", Scope: Cluster, Category: "tunnels", AlertAfter: 15 * time.Minute, Follows: true,
+		Summary: "devices cannot be served by the gateways that they prefer",
+	})
+	AccessRules = declare(Kind{
+		Code: "access-rules", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "this version cannot read some access rules",
+	})
+	ExpectationBroken = declare(Kind{
+		Code: "expectation-broken", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "the access rules break an expectation",
+	})
+	Branches = declare(Kind{
+		Code: "branches", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a network behind a device is not routed",
+	})
+	Import = declare(Kind{
+		Code: "import", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: 15 * time.Minute,
+		Summary: "an import has not finished",
+	})
+	NoWireGuardKey = declare(Kind{
+		Code: "no-wireguard-key", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "the cluster has no WireGuard key",
+	})
+	OldKeys = declare(Kind{
+		Code: "old-keys", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour, Quiet: true,
+		Summary: "an old WireGuard key is in use",
+	})
+	DeviceLockedOut = declare(Kind{
+		Code: "device-locked-out", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a device is locked out, because its clock went back",
+	})
+	DeviceUsedTwice = declare(Kind{
+		Code: "device-used-twice", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a device's key is used on two machines",
+	})
+	DevicesStranded = declare(Kind{
+		Code: "devices-stranded", Scope: Cluster, Critical: true, Category: "tunnels",
+		Summary: "configuration files list a former gateway but no running one",
+	})
+	DevicesDependent = declare(Kind{
+		Code: "devices-dependent", Scope: Cluster, Category: "tunnels", AlertAfter: time.Hour, Quiet: true, Follows: true,
+		Summary: "devices depend on one gateway",
+	})
+	DevicesExpire = declare(Kind{
+		Code: "devices-expire", Scope: Cluster, Category: "expiry", AlertAfter: time.Minute,
+		Summary: "devices expire within 14 days",
+	})
+)
+
+// Replication, and the resources of a host.
+var (
+	Replication = declare(Kind{
+		Code: "replication", Scope: Gateway, Critical: true, Category: "replication", AlertAfter: time.Minute,
+		Summary: "a connected gateway's data lags or differs",
+	})
+	RevocationPending = declare(Kind{
+		Code: "revocation-pending", Scope: Gateway, Category: "replication", AlertAfter: 15 * time.Minute, Follows: true,
+		Summary: "a gateway that is not connected lacks a revocation",
+	})
+	Conflict = declare(Kind{
+		Code: "conflict", Scope: Cluster, Category: "replication", AlertAfter: 5 * time.Minute,
+		Summary: "two gateways made concurrent changes, and one change is not in effect",
+	})
+	CPU = declare(Kind{
+		Code: "cpu", Scope: Gateway, Category: "cpu", AlertAfter: time.Minute,
+		Summary: "a host's processors have been busy for 10 minutes", Threshold: Threshold{90, 100, "% busy"},
+	})
+	DiskLow = declare(Kind{
+		Code: "disk-low", Scope: Gateway, Category: "disk", AlertAfter: 5 * time.Minute,
+		Summary: "a gateway is low on disk space", Threshold: Threshold{500, 1e6, "MB free"},
+	})
+	DiskFull = declare(Kind{
+		Code: "disk-full", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
+		Summary: "a gateway refuses changes for lack of space",
+	})
+	History = declare(Kind{
+		Code: "history", Scope: Gateway, Category: "disk", AlertAfter: 5 * time.Minute,
+		Summary: "a gateway cannot store its history",
+	})
+	ClockDiffers = declare(Kind{
+		Code: "clock-differs", Scope: Gateway, Category: "clock", AlertAfter: 5 * time.Minute,
+		Summary: "the clocks of gateways differ by more than a second",
+	})
+	ClockWrong = declare(Kind{
+		Code: "clock-wrong", Scope: Gateway, Critical: true, Category: "clock", AlertAfter: 5 * time.Minute,
+		Summary: "the clocks of gateways differ by more than a minute",
+	})
+)
+
+// People and their logins.
+var (
+	Certificate = declare(Kind{
+		Code: "certificate", Scope: Gateway, Category: "expiry", AlertAfter: 15 * time.Minute,
+		Summary: "the web page's certificate expires soon, or renewal fails",
+	})
+	CertificateExpired = declare(Kind{
+		Code: "certificate-expired", Scope: Gateway, Critical: true, Category: "expiry", AlertAfter: 15 * time.Minute,
+		Summary: "the web page's certificate has expired",
+	})
+	APITokensExpire = declare(Kind{
+		Code: "api-tokens-expire", Scope: Cluster, Category: "expiry", AlertAfter: time.Minute,
+		Summary: "a long-lived API token expires soon", Threshold: Threshold{7, 365, "days"},
+	})
+	APITokensSuspended = declare(Kind{
+		Code: "api-tokens-suspended", Scope: Cluster, Category: "logins", AlertAfter: 5 * time.Minute,
+		Summary: "API tokens are suspended, because their creators are demoted, disabled or removed",
+	})
+	FailedLogins = declare(Kind{
+		Code: "failed-logins", Scope: Gateway, Category: "logins",
+		Summary: "many logins fail at a gateway", Threshold: Threshold{20, 1e6, "in 10 minutes"},
+	})
+	LoginPolicy = declare(Kind{
+		Code: "login-policy", Scope: Cluster, Category: "logins", AlertAfter: 5 * time.Minute,
+		Summary: "a requirement of device logins has no effect, or locks devices for good",
+	})
+	Directory = declare(Kind{
+		Code: "directory", Scope: Gateway, Category: "logins", AlertAfter: 5 * time.Minute,
+		Summary: "a directory (LDAP or OpenID) fails, or does not confirm device owners",
+	})
+)

@@ -1,0 +1,123 @@
+package problem
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+	"unicode/utf8"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
+)
+
+func newTable(id byte) *Table {
+	return New(Config{Self: gateway.ID{id}, Peers: &peers.Tracker{Now: time.Now}, Log: slog.New(slog.DiscardHandler), Departed: func(gateway.ID) bool { return false }})
+}
+
+func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table, dropped, blocked := newTable(1), 0, false
+		table.Watch(Gateway, func() []api.Check {
+			return append(FirewallBlocks.If(blocked, "", "blocked"), FlowLimit.New(fmt.Sprint(dropped), ""))
+		})
+		publishes := func() bool {
+			before := table.Board().Digest()
+			table.Refresh()
+			return !bytes.Equal(before, table.Board().Digest())
+		}
+		published := 0
+		for dropped = range 150 {
+			if publishes() {
+				published++
+			}
+			time.Sleep(time.Second)
+		}
+		if blocked = true; published != 3 || !publishes() {
+			t.Errorf("published %d times in 150 s, or a new problem not at once", published)
+		}
+		if time.Sleep(time.Hour); publishes() {
+			t.Error("published without a change")
+		}
+	})
+}
+
+// The most that a gateway can report must arrive, and count only over a synced link.
+func TestPeers(t *testing.T) {
+	a, b, long := newTable(1), newTable(2), strings.Repeat("é", 2*maxText)
+	b.Watch(Gateway, func() (all []api.Check) {
+		for _, k := range Kinds() {
+			all = append(all, slices.Repeat([]api.Check{k.About(long, long, long)}, 20)...)
+		}
+		return all
+	})
+	member := mesh.Member{ID: gateway.ID{2}, Key: make([]byte, 32), Status: mesh.Alive, Linked: true, Synced: true}
+	a.cfg.Peers.Observe(mesh.Event{Kind: mesh.Synced, Member: member})
+	if got := a.Peers(); len(got) != 0 {
+		t.Errorf("known before anything has arrived: %v", got)
+	}
+	b.Refresh()
+	for part := range b.Board().Delta(nil) {
+		if _, err := a.Board().Merge(part); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := a.Peers()[member.ID]; len(got) != maxRows || got[0].Result != api.Fail || !strings.HasPrefix(got[maxOfKind].Text, "12 more") {
+		t.Errorf("%d rows: %.300v", len(got), got)
+	}
+	member.Synced = false
+	a.cfg.Peers.Observe(mesh.Event{Kind: mesh.Up, Member: member})
+	if len(a.Peers()) != 0 {
+		t.Error("the rows of an earlier link count")
+	}
+}
+
+func TestDepths(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table, scans := newTable(1), 0
+		table.Watch(Gateway, func() []api.Check { return []api.Check{{Name: "undeclared", Result: api.Warn}} })
+		table.WatchCostly(func() []api.Check { scans++; return OldKeys.If(true, "", "old") })
+		table.SetProbed([]api.Check{MulticastFails.New("none", "")})
+		want := func(depth Depth, codes string, wantScans int) {
+			t.Helper()
+			var got []string
+			for _, c := range table.Checks(depth) {
+				got = append(got, c.Name)
+			}
+			if strings.Join(got, " ") != codes || scans != wantScans {
+				t.Errorf("%v after %d scans", got, scans)
+			}
+		}
+		want(Own, "check-failed multicast-fails", 0)
+		want(Background, "check-failed multicast-fails old-keys", 1)
+		time.Sleep(probedAge)
+		want(Background, "check-failed old-keys", 1)
+		want(Fresh, "check-failed old-keys", 2)
+		time.Sleep(costlyAge)
+		want(Background, "check-failed old-keys", 3)
+	})
+}
+
+func FuzzRows(f *testing.F) {
+	for _, n := range []int{1, maxRows + 1} {
+		seed, _ := cbor.Marshal(slices.Repeat([]api.Check{{Result: api.Warn, Text: "a\n\x1b" + strings.Repeat("é", maxText)}}, n))
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		all, _ := mesh.Decode[rows](b)
+		for i, c := range all {
+			text := c.Name + c.Subject + c.Text + c.Hint
+			if i >= maxRows || c.Result == api.OK || strings.ContainsAny(text, "\n\x1b") || !utf8.ValidString(text) || len(c.Text) > maxText {
+				t.Fatalf("%d: %+v", i, c)
+			}
+		}
+	})
+}

@@ -1,0 +1,119 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+)
+
+// watch registers the checks that need the service's own state. Each is in the file of its subject.
+func (s *Service) watch() {
+	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
+		s.checkConflicts)
+	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
+}
+
+// Problems returns the table of problems.
+func (s *Service) Problems() *problem.Table { return s.cfg.Problems }
+
+// FailedLogins counts the logins that this gateway has refused since its start.
+func (s *Service) FailedLogins() uint64 { return s.logins.refused.Load() + s.logins.locked.Load() }
+
+// Doctor implements [api.Doctor].
+func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
+	r := s.running.Load()
+	probed := r.Probe(ctx)
+	if err := ctx.Err(); err != nil { // interrupted probes prove nothing
+		return nil, err
+	}
+	if receivers, err := r.Alerts.Receivers(); err == nil && len(receivers) == 0 {
+		probed = append(probed, problem.Passed("alerts", "no alert receiver is configured; add one with `gatemesh alert receiver add`"))
+	}
+	if endpoint := s.privateEndpoint(); endpoint != "" {
+		probed = append(probed, problem.PrivateEndpoint(endpoint, s.cfg.Container))
+	}
+	s.cfg.Problems.SetProbed(probed)
+	return s.cfg.Problems.Checks(problem.Fresh), nil
+}
+
+// checkGateways reports the members that are absent, and the live members whose problems are unknown.
+func (s *Service) checkGateways() (all []api.Check) {
+	living, others := s.sessions.Gateways(), s.cfg.Problems.Peers()
+	names, err1 := s.store.GatewayNames()
+	absent, err2 := s.absentGateways(living)
+	if err := cmp.Or(err1, err2); err != nil {
+		return problem.Failed("gateways", err)
+	}
+	for _, g := range absent {
+		all = append(all, g.problem(s.membership.Self().Name))
+	}
+	for _, g := range living {
+		if _, known := others[g.Node]; !known && g.Node != s.self {
+			all = append(all, unknownProblems(gatewayName(g.Node, names)))
+		}
+	}
+	switch {
+	case len(all) > 0:
+		return all
+	case len(living) == 1:
+		return []api.Check{problem.Passed("gateways", "this is the only gateway")}
+	}
+	return []api.Check{problem.Passed("gateways", "all %d are connected", len(living))}
+}
+
+// problem returns the problem of an absent gateway. self is the name of the reporting gateway.
+func (g absentGateway) problem(self string) api.Check {
+	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %s`", g.name)
+	switch {
+	case g.crashed:
+		return problem.GatewayDown.About(g.name, g.name+" is not running", "start it; "+remove)
+	case g.stopped:
+		return problem.GatewayAbsent.About(g.name, g.name+" is not running", "start it; "+remove)
+	}
+	return problem.GatewayDown.About(g.name,
+		fmt.Sprintf("%s cannot see %s: that gateway has failed, or the network between the two is split", self, g.name),
+		"check its host and the network, or restart this gateway with --join and its new address; "+remove)
+}
+
+func unknownProblems(name string) api.Check {
+	return problem.GatewayUnknown.About(name, name+" has not reported its problems",
+		"wait until it has synced with this gateway; if that takes more than a few seconds, see `gatemesh sync status`")
+}
+
+// allProblems returns the problems in a gateway's status and those of its peers, critical ones first. A problem that every gateway
+// reports is listed once, for the whole cluster.
+func allProblems(st api.Status, others map[gateway.ID][]api.Check, name func(gateway.ID) string) []api.GatewayProblem {
+	everywhere := func(c api.Check) bool {
+		for _, theirs := range others {
+			if !slices.Contains(theirs, c) {
+				return false
+			}
+		}
+		return len(others) > 0 && slices.Contains(st.Problems, c)
+	}
+	all := []api.GatewayProblem{}
+	for _, c := range st.Problems {
+		p := api.GatewayProblem{Check: c}
+		if problem.KindOf(c).Scope == problem.Gateway && !everywhere(c) {
+			p.Gateway = st.Gateway
+		}
+		all = append(all, p)
+	}
+	for id, theirs := range others {
+		for _, c := range theirs {
+			if !everywhere(c) {
+				all = append(all, api.GatewayProblem{Check: c, Gateway: name(id)})
+			}
+		}
+	}
+	slices.SortStableFunc(all, func(a, b api.GatewayProblem) int {
+		return cmp.Or(problem.BySeverity(a.Check, b.Check), cmp.Compare(a.Gateway, b.Gateway))
+	})
+	return all
+}

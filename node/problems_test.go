@@ -1,0 +1,154 @@
+package node_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/nodetest"
+)
+
+// plant returns a function that sets the problems which additional checks at the gateways find.
+func plant(scope problem.Scope, at ...*nodetest.Gateway) func(...api.Check) {
+	var planted atomic.Pointer[[]api.Check]
+	planted.Store(new([]api.Check))
+	for _, g := range at {
+		g.Problems().Watch(scope, func() []api.Check { return *planted.Load() })
+	}
+	return func(checks ...api.Check) { planted.Store(&checks) }
+}
+
+// A problem of scope Gateway is raised at b only. A problem of scope Cluster is raised at both, as the replicated state would do.
+func TestEveryKindInEveryOutput(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "200 ms apart", 2, func(f *alerted) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
+		f.homes(2, a, b)
+		for _, k := range problem.Kinds() {
+			if k.Code != problem.GatewayAbsent.Code { // it would fire if a link were late
+				f.must(a.ChangeAlertRule(ctx, k.Code, api.AlertRuleChange{Enabled: new(true), Wait: new(0)}))
+			}
+		}
+		f.Net.Latency(100*time.Millisecond, 0)
+		raise := map[problem.Scope]func(...api.Check){problem.Gateway: plant(problem.Gateway, b), problem.Cluster: plant(problem.Cluster, a, b)}
+		where := map[problem.Scope]string{problem.Gateway: b.Name}
+		all := map[problem.Scope][]api.Check{}
+		for _, k := range problem.Kinds() {
+			c := k.About("subject", "planted "+k.Code, "a hint")
+			all[k.Scope] = append(all[k.Scope], c)
+			raise[k.Scope](c)
+			want := func(output string, found bool) {
+				if !found {
+					f.t.Errorf("%s is wrong in %s", k.Code, output)
+				}
+			}
+			want("the status", slices.Contains(status(f.t, b).Problems, c))
+			time.Sleep(time.Second) // an overview is cached for so long
+			for _, g := range f.gateways {
+				o := f.overview(g)
+				want("the overview at "+g.Name, slices.Contains(o.Problems, api.GatewayProblem{Check: c, Gateway: where[k.Scope]}))
+				i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == a.Name })
+				want("the verdict at "+g.Name, strings.Contains(o.Losses[i].Reason, c.Text) == (k.Effect&problem.HarmsDevices != 0))
+			}
+			health := f.askHealth(b, "/healthz")
+			if k.Effect&problem.Unhealthy != 0 {
+				want("/healthz", strings.HasPrefix(health, "503") && strings.Contains(health, fmt.Sprintf("[-]%s failed: %s\n", k.Code, k.Summary)))
+			} else {
+				want("/healthz", health == "200 ok\n")
+			}
+			want("/healthz, which is public", !strings.Contains(health, c.Text))
+			raise[k.Scope]()
+		}
+
+		for scope, checks := range all {
+			raise[scope](checks...)
+		}
+		doctor, metrics := succeeds(b.Doctor(ctx)), f.askHealth(b, "/metrics")
+		time.Sleep(40 * time.Second)
+		var sent string
+		f.with(func() { sent = fmt.Sprint(f.got["hook"]) })
+		for _, c := range slices.Concat(all[problem.Gateway], all[problem.Cluster]) {
+			k := problem.KindOf(c)
+			series := fmt.Sprintf("gatemesh_problems{code=%q,severity=%q} ", k.Code, problem.Severity(k.Critical))
+			if !slices.Contains(doctor, c) || !strings.Contains(metrics, series) || strings.Contains(metrics, series+"0") {
+				f.t.Errorf("%s is missing in doctor or in the metrics", k.Code)
+			}
+			if k == problem.GatewayDown || k == problem.GatewayCutOff || k == problem.GatewayAbsent {
+				continue // their alerts follow the events of the mesh; see TestMissingGatewayIsAProblem
+			}
+			listed := slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool {
+				return x.Rule == k.Code && x.Text == c.Text && x.Gateway == where[k.Scope]
+			})
+			if !listed || !strings.Contains(sent, c.Text+" ") {
+				f.t.Errorf("the alert %s is not sent; listed: %v", k.Code, listed)
+			}
+		}
+	})
+}
+
+func TestMissingGatewayIsAProblem(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "dead, stopped and cut off", 3, func(f *alerted) {
+		a := f.gateways[0]
+		want := func(k *problem.Kind) {
+			f.t.Helper()
+			f.Wait("the problem and the alert "+k.Code, time.Minute, func() bool {
+				return slices.ContainsFunc(status(f.t, a).Problems, k.Is) &&
+					slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool { return x.Rule == k.Code })
+			})
+		}
+		f.must(a.ChangeAlertRule(f.t.Context(), problem.GatewayAbsent.Code, api.AlertRuleChange{Wait: new(1)}))
+		f.kill(f.gateways[2])
+		want(problem.GatewayDown)
+		f.gateways[1].Stop()
+		want(problem.GatewayAbsent)
+		f.start(f.gateways[1:]...)
+		time.Sleep(5 * time.Second)
+		a.Disconnect()
+		want(problem.GatewayCutOff)
+		a.Reconnect()
+	})
+}
+
+func TestVerdictKnowsDistantProblems(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "a round trip of 180 ms", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		f.homes(4, a, b)
+		f.Net.Latency(90*time.Millisecond, 0)
+		f.wantAssessment(true, "")
+		raise := plant(problem.Gateway, b)
+		raise(problem.FirewallBlocks.New("the firewall blocks", "open it"))
+		for range 3 {
+			time.Sleep(11 * time.Second) // nobody asks meanwhile
+			f.wantAssessment(false, "to b, where the firewall blocks", a)
+		}
+		raise()
+		time.Sleep(5 * time.Second)
+		f.wantAssessment(true, "", a)
+	})
+}
+
+func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "its rows are invalid", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		time.Sleep(5 * time.Second)
+		f.wantAssessment(true, "", a)
+		raise := plant(problem.Gateway, b)
+		raise(api.Check{Name: problem.CPU.Code, Result: "of a later version"})
+		time.Sleep(5 * time.Second)
+		f.wantAssessment(false, "b has not reported its problems", a)
+		if o := f.overview(a); !o.Unknown || o.Losses[0].Safe || !slices.ContainsFunc(o.Status.Problems, problem.GatewayUnknown.Is) {
+			f.t.Errorf("%+v", o)
+		}
+		raise()
+		time.Sleep(5 * time.Second)
+		f.wantAssessment(true, "", a)
+	})
+}
