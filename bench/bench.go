@@ -343,7 +343,8 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })
 	room, largest := 0, 0
 	for _, g := range serving {
-		if room += g.Capacity - g.Sessions; cfg.Target == "" || cfg.Target == g.Name {
+		room += g.Capacity - g.Sessions
+		if cfg.Target == "" || cfg.Target == g.Name {
 			largest = max(largest, g.Capacity)
 		}
 	}

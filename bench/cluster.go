@@ -116,7 +116,8 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 			c.current.CompareAndSwap(int32(from), int32(server))
 			return err
 		}
-		if first = cmp.Or(first, err); ctx.Err() != nil {
+		first = cmp.Or(first, err)
+		if ctx.Err() != nil {
 			break
 		}
 	}
@@ -340,7 +341,8 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 		if err := p.start(); err != nil {
 			return err
 		}
-		if ps.all = append(ps.all, p); i > 0 {
+		ps.all = append(ps.all, p)
+		if i > 0 {
 			continue
 		}
 		var key api.ClusterKey

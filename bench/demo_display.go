@@ -67,7 +67,8 @@ func outageLines(o outage, before, after map[string]string) []string {
 	if o.gaps.Count < o.moved {
 		colour = text.FgRed
 	}
-	if served = colour.Sprint(served); len(targets) > 0 {
+	served = colour.Sprint(served)
+	if len(targets) > 0 {
 		served += ": " + strings.Join(targets, ", ")
 	}
 	lines := []string{served + "."}

@@ -54,7 +54,8 @@ func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool
 					time.Sleep(min(-late, tooLate))
 					continue
 				}
-				if m.due.Add(1); maySkip && late > tooLate {
+				m.due.Add(1)
+				if maySkip && late > tooLate {
 					m.skipped.Add(1)
 				} else {
 					m.late.add(late)

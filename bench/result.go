@@ -291,7 +291,8 @@ func (t table) text() string {
 	for i, row := range t {
 		cells := make([]string, len(row))
 		for j, cell := range row {
-			if cells[j] = printable(cell); i == 0 {
+			cells[j] = printable(cell)
+			if i == 0 {
 				cells[j] = strings.ToUpper(cells[j])
 			}
 		}

@@ -79,7 +79,8 @@ func (r *run) burst(ctx context.Context, window time.Duration) error {
 		}
 		for _, d := range filterDevices(f.devices, func(d record) bool { return d.served == 0 }) {
 			s := d.Stats()
-			if heard = heard || s.Handshakes+s.Cookies > 0; s.Handshakes > 0 {
+			heard = heard || s.Handshakes+s.Cookies > 0
+			if s.Handshakes > 0 {
 				d.Send(f.ping(d, packet))
 			}
 		}
@@ -338,7 +339,8 @@ func (r *run) writes(ctx context.Context) error {
 	}
 	writers.Wait()
 	r.begin(ctx)
-	if r.writeAlone(ctx, &w); ctx.Err() != nil {
+	r.writeAlone(ctx, &w)
+	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	first, began := w.done.Load(), time.Now()
@@ -378,7 +380,8 @@ func (r *run) mayWrite(ctx context.Context) bool { return ctx.Err() == nil && r.
 func (r *run) writeAlone(ctx context.Context, w *writeCounts) {
 	r.Progress.show(func() string { return "writing one at a time: " + count(int(w.done.Load()), "change") })
 	for end := time.Now().Add(r.Duration / 2); time.Now().Before(end) && r.mayWrite(ctx); {
-		if began := time.Now(); r.write(ctx, r.api, r.ids[0], w, &w.alone) && r.api.awaitCopies(ctx) == nil {
+		began := time.Now()
+		if r.write(ctx, r.api, r.ids[0], w, &w.alone) && r.api.awaitCopies(ctx) == nil {
 			w.everywhere.add(time.Since(began))
 		}
 	}

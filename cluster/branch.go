@@ -396,7 +396,8 @@ func (x *branchIndex) note(key Key, e *entity) bool {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.claims[key] = is; len(is.networks) == 0 {
+	x.claims[key] = is
+	if len(is.networks) == 0 {
 		delete(x.claims, key)
 	}
 	return true

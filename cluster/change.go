@@ -148,7 +148,8 @@ func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 				t.OnApplied(func() { outcome <- nil })
 				return part(t)
 			})
-			if outcome <- err; err == nil || errors.Is(err, ErrTooLarge) { // inParts retries a part that is too large
+			outcome <- err
+			if err == nil || errors.Is(err, ErrTooLarge) { // inParts retries a part that is too large
 				return nil
 			}
 			cancel(err)

@@ -16,7 +16,8 @@ import (
 
 var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
 	resolved := rec.Action == "remove"
-	if rec.Action, rec.Changes = "resolve", nil; !resolved {
+	rec.Action, rec.Changes = "resolve", nil
+	if !resolved {
 		rec.Action = "" // log only resolutions; the actor did not cause the conflict
 	}
 }})

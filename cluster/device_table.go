@@ -89,7 +89,8 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	defer x.mu.Unlock()
 	x.defaultMTU = mtu
 	for key, d := range records {
-		if x.byKey[key] = d; d == nil {
+		x.byKey[key] = d
+		if d == nil {
 			delete(x.byKey, key)
 		}
 		if x.changed != nil {

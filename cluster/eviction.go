@@ -501,7 +501,8 @@ func (v *evictionEffects) admissionOf(s source, n gateway.ID) (Admission, bool, 
 			if !ok {
 				return Admission{}, false, nil
 			}
-			if first = a; len(v.counted) == 0 {
+			first = a
+			if len(v.counted) == 0 {
 				return first, true, nil
 			}
 		}

@@ -78,7 +78,8 @@ func ParseSelector(text string) (s Selector, err error) {
 	switch kind := SelectorKind(host); {
 	case strings.HasPrefix(text, "["):
 		host, ports, hasPorts = strings.Cut(text, "]:")
-		if host = host[1:]; !hasPorts {
+		host = host[1:]
+		if !hasPorts {
 			host = strings.TrimSuffix(host, "]")
 		}
 		var ok bool
@@ -214,7 +215,8 @@ func (s Selector) String() string {
 		}
 		text += ":" + name
 	case SelectPrefix:
-		if text = s.Prefix.String(); s.Prefix.IsSingleIP() {
+		text = s.Prefix.String()
+		if s.Prefix.IsSingleIP() {
 			text = s.Prefix.Addr().String()
 		}
 		if s.Prefix.Addr().Is6() && len(s.Ports) > 0 {
@@ -239,7 +241,8 @@ func FormatPorts(all []Ports) string {
 		case i == 0 || all[i-1].Protocol != p.Protocol || all[i-1].isAll():
 			items[i] = p.Protocol + "/"
 		}
-		if items[i] += strconv.Itoa(int(p.First)); p.Last != p.First {
+		items[i] += strconv.Itoa(int(p.First))
+		if p.Last != p.First {
 			items[i] += "-" + strconv.Itoa(int(p.Last))
 		}
 	}

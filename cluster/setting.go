@@ -37,7 +37,8 @@ func settingFlags(name string) (flags crdt.Flags) {
 
 // auditSetting shows the summary of a Directory in place of its value.
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
-	if dropIfUnchanged(rec, id, was, is); rec.Action != "" {
+	dropIfUnchanged(rec, id, was, is)
+	if rec.Action != "" {
 		rec.Action = "set"
 	}
 	summary := func(e *entity, otherwise string) string {

@@ -338,7 +338,8 @@ func recoveryField(i int) string { return "recovery-code/" + strconv.Itoa(i) }
 func (t *tx) putRecoveryCodes(r ref, hashes [][]byte) error {
 	fields := map[string][]byte{}
 	for i := range RecoveryCodes {
-		if fields[recoveryField(i)] = nil; i < len(hashes) {
+		fields[recoveryField(i)] = nil
+		if i < len(hashes) {
 			fields[recoveryField(i)] = hashes[i]
 		}
 	}

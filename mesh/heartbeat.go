@@ -75,7 +75,8 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			continue
 		}
 		round := !now.Before(due)
-		if interval = heartbeatInterval; round {
+		interval = heartbeatInterval
+		if round {
 			m.observeAll() // Config.Heartbeat must see the effect of discountDelay
 			payload = m.nextPayload()
 			m.singleMode.beat()

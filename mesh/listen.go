@@ -66,7 +66,8 @@ func openPort(network Network, addr string, log *slog.Logger) (*port, error) {
 		if err == nil {
 			return &port{network: network, tcp: tcp, udp: udp, log: log}, nil
 		}
-		if err := errors.Join(&PortError{"udp", net.JoinHostPort(host, taken), err}, tcp.Close()); service != "0" || tries == 0 {
+		err = errors.Join(&PortError{"udp", net.JoinHostPort(host, taken), err}, tcp.Close())
+		if service != "0" || tries == 0 {
 			return nil, err
 		}
 	}

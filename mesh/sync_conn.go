@@ -241,7 +241,8 @@ func (x *syncConn) write() error {
 			if err != nil {
 				return err
 			}
-			if streams = streams[1:]; more {
+			streams = streams[1:]
+			if more {
 				streams = append(streams, s)
 			} else if len(streams) == 0 {
 				time.Sleep(pace.Reserve().Delay())

@@ -502,7 +502,8 @@ func (l *load) add(e effort, now time.Duration) {
 	default:
 		l.suspension = max(l.suspension-period, 0)
 	}
-	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // the remaining fifth of the period is mostly spent reading
+	l.streak = min(l.streak+1, minStreak)
+	if s.busy+saved < period*4/5 { // the remaining fifth of the period is mostly spent reading
 		l.streak = 0
 	}
 	l.shares = l.streak == minStreak && now >= l.resume

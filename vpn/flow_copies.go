@@ -265,7 +265,8 @@ func (m *importedFlows) expire(now time.Duration) (next time.Duration) {
 	if now >= m.sweepAt {
 		m.sweepAt = now + flowCopySweep
 		for k, c := range m.byDevice {
-			if c.Tidy(now); now >= c.until {
+			c.Tidy(now)
+			if now >= c.until {
 				delete(m.byDevice, k)
 			}
 		}

@@ -38,7 +38,8 @@ func (f *fairness) setCongested(congested bool) {
 	if f.congested = congested; !congested {
 		return
 	}
-	if f.calm = 0; f.counts == nil {
+	f.calm = 0
+	if f.counts == nil {
 		f.counts = map[*peer]int{}
 	}
 }
@@ -75,7 +76,8 @@ func (f *fairness) endBatch(n int) {
 	}
 	f.packets, f.others, f.top = 0, f.others/2, f.top/2
 	for p, count := range f.counts {
-		if f.counts[p] = count / 2; count < 2 {
+		f.counts[p] = count / 2
+		if count < 2 {
 			delete(f.counts, p)
 		}
 	}
@@ -117,7 +119,8 @@ func (t *superTransmitter) throttles(pkt []byte) bool {
 	} else {
 		b.packets = min(b.packets+n, standingQueue)
 	}
-	if t.fair.setCongested(b.packets == standingQueue); !t.fair.congested {
+	t.fair.setCongested(b.packets == standingQueue)
+	if !t.fair.congested {
 		return false
 	}
 	if _, _, dst, ok := packet.ParseIP(pkt); !ok || !t.fair.throttles(t.g.allowed.lookup(dst)) {

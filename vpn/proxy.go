@@ -316,7 +316,8 @@ func (t *channelTable) link(c *channel, change func(*uplinks)) {
 	}
 	u := t.byAddr[c.Addr]
 	change(&u)
-	if t.byAddr[c.Addr] = u; u == (uplinks{}) {
+	t.byAddr[c.Addr] = u
+	if u == (uplinks{}) {
 		delete(t.byAddr, c.Addr)
 	}
 	t.proxying.Store(len(t.byAddr) > 0)
@@ -326,7 +327,8 @@ func (t *channelTable) link(c *channel, change func(*uplinks)) {
 func (t *channelTable) close(c *channel) {
 	delete(t.byID, c.id())
 	rest := slices.DeleteFunc(t.byDevice[c.Device], func(o *channel) bool { return o == c })
-	if t.byDevice[c.Device] = rest; len(rest) == 0 {
+	t.byDevice[c.Device] = rest
+	if len(rest) == 0 {
 		delete(t.byDevice, c.Device)
 	}
 	t.link(c, func(u *uplinks) {

@@ -36,7 +36,8 @@ func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	}
 	b.log.Log(ctx, level, doing, "error", err)
 	var system syscall.Errno
-	if now := time.Now(); !errors.As(err, &system) || system == syscall.ENOBUFS || system == syscall.ENOMEM {
+	now := time.Now()
+	if !errors.As(err, &system) || system == syscall.ENOBUFS || system == syscall.ENOMEM {
 		b.first = time.Time{}
 	} else if b.first.IsZero() || now.Sub(b.until) > failsAtOnce {
 		b.first = now

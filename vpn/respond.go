@@ -46,7 +46,8 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		return
 	}
 	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
-		if g.count.fenced.Add(1); !injected {
+		g.count.fenced.Add(1)
+		if !injected {
 			g.noteUnanswered(p)
 			g.refreshIfChanged(in.device, generation)
 		}

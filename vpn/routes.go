@@ -69,7 +69,8 @@ func (g *Gateway) SetOwners(changes ...Owner) {
 	defer r.mu.Unlock()
 	for _, c := range changes {
 		for _, prefix := range canonical(c.Prefixes) {
-			if last[prefix] = nil; c.Gateway != (PartnerID{}) {
+			last[prefix] = nil
+			if c.Gateway != (PartnerID{}) {
 				last[prefix] = g.trunkTo(c.Gateway)
 			}
 		}

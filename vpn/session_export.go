@@ -183,7 +183,8 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 	for i := range h.pairs[:h.n] {
 		h.created[i] = now - h.pairs[i].age
 	}
-	if h.expire(now); h.n == 0 {
+	h.expire(now)
+	if h.n == 0 {
 		return nil, errTooOld
 	}
 	return h, nil

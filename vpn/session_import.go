@@ -505,7 +505,8 @@ func (m *importedSessions) expire(now time.Duration) (next time.Duration) {
 	defer m.mu.Unlock()
 	for len(m.sessionExpiry) > 0 && m.sessionExpiry[0].at <= now {
 		h := m.sessionExpiry[0]
-		if h.expire(now); h.n == 0 {
+		h.expire(now)
+		if h.n == 0 {
 			m.erase(h)
 			continue
 		}

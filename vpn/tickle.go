@@ -127,7 +127,8 @@ func (g *Gateway) sendTickles(queue tickleQueue) {
 			pkt := packet.Tickle(c.Remote, c.Device, uint32(a.tries)*tickleSpread)
 			t.sendRun(c.peer, [][]byte{withRoom(pkt)}, []int{len(pkt)}, now)
 		}
-		if queue[c] = (tickleAttempt{a.tries + 1, now + tickleRetry}); a.tries+1 == tickleTries {
+		queue[c] = tickleAttempt{a.tries + 1, now + tickleRetry}
+		if a.tries+1 == tickleTries {
 			delete(queue, c)
 		}
 	}

@@ -203,7 +203,8 @@ func (g *generator) flood(f flood, length time.Duration) (got outcome, err error
 func (g *generator) burst(f flood) (func() error, error) {
 	d, packets := &g.devices[0], [linkBatch][]byte{}
 	for i := range packets {
-		if packets[i] = udpPacket(netip.AddrPortFrom(d.Address, d.inner.Port()+uint16(i)), serverAddr, floodSize); f.down {
+		packets[i] = udpPacket(netip.AddrPortFrom(d.Address, d.inner.Port()+uint16(i)), serverAddr, floodSize)
+		if f.down {
 			packets[i] = udpPacket(serverAddr, d.translated, floodSize)
 		}
 	}

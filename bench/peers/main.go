@@ -66,7 +66,8 @@ func parse() (o options) {
 	o.devices = []int{1000, 10000}
 	flag.Func("devices", "measure handshakes and power cuts with this `number`, instead of 1,000 and 10,000", func(text string) error {
 		n, err := strconv.Atoi(text)
-		if o.devices = []int{n}; err != nil || n < 2*window || n > 1<<16-clientPort {
+		o.devices = []int{n}
+		if err != nil || n < 2*window || n > 1<<16-clientPort {
 			return fmt.Errorf("not between %d and %d", 2*window, 1<<16-clientPort)
 		}
 		return nil

@@ -200,15 +200,18 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 				continue
 			}
 			s, content := open[i].handshake.Finish(m), []byte(nil)
-			if open = slices.Delete(open, i, i+1); s == nil {
+			open = slices.Delete(open, i, i+1)
+			if s == nil {
 				return 0, errors.New("a response does not authenticate")
 			}
-			if count.responses.Add(1); index == main {
+			count.responses.Add(1)
+			if index == main {
 				session, gateway, content = s, from, ping
 			} else {
 				prepared[slices.IndexFunc(prepared, func(k preparedInitiation) bool { return k.index == index })].connected = true
 			}
-			if _, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from); index == main && ping == nil {
+			_, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from)
+			if index == main && ping == nil {
 				took = time.Since(begin)
 			}
 		case m[0] == 3:
@@ -217,7 +220,8 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 			if i := slices.IndexFunc(prepared, func(k preparedInitiation) bool { return k.index == index }); i >= 0 {
 				prepared[i].cookie = prepared[i].initiator.OpenCookie(m, prepared[i].initiation)
 			}
-			if count.cookies.Add(1); index == main && ping == nil {
+			count.cookies.Add(1)
+			if index == main && ping == nil {
 				return retryAfter, nil
 			}
 		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) && binary.LittleEndian.Uint32(m[4:]) == main:

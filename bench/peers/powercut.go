@@ -119,7 +119,8 @@ func (l *lab) startCluster(program string, data func(int) string) (gateways []*p
 		if err != nil {
 			return nil, err
 		}
-		if gateways = append(gateways, p); i > 0 || l.enrolled[data(0)] != nil { // or the others have joined before
+		gateways = append(gateways, p)
+		if i > 0 || l.enrolled[data(0)] != nil { // or the others have joined before
 			continue
 		}
 		if err := l.ready(p); err != nil {
@@ -144,7 +145,8 @@ func (l *lab) untilEqual(gateways []*process, data func(int) string, devices int
 			s, err := api.ShowStatus.Call(l.ctx, client, "", nil)
 			return err == nil && s.Ready && s.Gateways == len(gateways) && s.Devices >= devices
 		})
-		if client.Close(); err != nil {
+		client.Close()
+		if err != nil {
 			return err
 		}
 	}

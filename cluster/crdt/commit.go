@@ -350,8 +350,11 @@ func (p *pipeline) commit() error {
 	var full error
 	if len(g.done) == 0 {
 		full = s.volume.Refusal()
-	} else if full = s.volume.Check(); p.internal {
-		full = nil
+	} else {
+		full = s.volume.Check()
+		if p.internal {
+			full = nil
+		}
 	}
 	var err error
 	if full == nil {

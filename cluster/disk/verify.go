@@ -226,7 +226,8 @@ func verifyLog(b []byte) (at int, ok bool) {
 		if size == 0 {
 			break
 		}
-		if torn = version; meta&metaEndTxn != 0 {
+		torn = version
+		if meta&metaEndTxn != 0 {
 			torn++
 		}
 		at += size

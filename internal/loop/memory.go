@@ -27,7 +27,8 @@ func ReturnMemory(ctx context.Context) {
 		}
 		metrics.Read(heap)
 		busy := heap[2].Value.Uint64() != cycles // a busy process would reallocate the freed memory at once
-		if cycles = heap[2].Value.Uint64(); !busy && last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
+		cycles = heap[2].Value.Uint64()
+		if !busy && last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
 			debug.FreeOSMemory()
 			metrics.Read(heap)
 			last = collection{time.Now(), heap[0].Value.Uint64(), heap[1].Value.Uint64()}

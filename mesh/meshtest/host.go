@@ -122,7 +122,8 @@ func (h *Host) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	}
 	n.mu.Lock()
 	var c *conn
-	if other := n.hosts[to.Addr()]; h.dead || h.addr != own {
+	other := n.hosts[to.Addr()]
+	if h.dead || h.addr != own {
 		n.mu.Unlock()
 		return fail(net.ErrClosed)
 	} else if l := other.listener(to.Port()); l == nil || len(l.queue) == cap(l.queue) {

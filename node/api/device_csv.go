@@ -150,7 +150,8 @@ func (d *BatchDevice) readRow(header, row []string) error {
 		if !utf8.ValidString(cell) {
 			return Errorf(Invalid, `save the file as "CSV UTF-8"`, "the column %s is not UTF-8", header[i])
 		}
-		if cell = escapedFormula.ReplaceAllString(cell, "$1$2"); header[i] != "note" {
+		cell = escapedFormula.ReplaceAllString(cell, "$1$2")
+		if header[i] != "note" {
 			cell = strings.TrimSpace(cell)
 		}
 		cells[header[i]] = cell

@@ -69,7 +69,8 @@ func DetailsOf(texts map[string]string) (d Details, err error) {
 			*field = strings.FieldsFunc(text, func(r rune) bool { return r == ',' })
 		case **int:
 			n, malformed := strconv.Atoi(text)
-			if *field = &n; malformed != nil && text != "" {
+			*field = &n
+			if malformed != nil && text != "" {
 				err = Errorf(Invalid, "", "invalid %q: want a number", name)
 			}
 		}

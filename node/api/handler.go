@@ -88,7 +88,8 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 	if op.Audience == Anybody { // anybody could flood the log by disconnecting
 		dropped = slog.New(slog.DiscardHandler)
 	}
-	if h = dropAbandoned(h, dropped); m.guard != nil {
+	h = dropAbandoned(h, dropped)
+	if m.guard != nil {
 		h = m.guard(op, h)
 	}
 	m.mux.Handle(op.String(), h)

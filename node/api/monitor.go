@@ -169,7 +169,8 @@ func ServeMetrics(mux *Router, write func(context.Context, MetricsQuery, io.Writ
 		q.Format = expfmt.NegotiateAccept(r.Header, expfmt.DefaultOpenMetricsAcceptedFormats()...)
 		w.Header().Set("Content-Type", string(q.Format))
 		out := &startedWriter{w: w}
-		if err := write(r.Context(), q, out); !out.started {
+		err = write(r.Context(), q, out)
+		if !out.started {
 			return err
 		}
 		return nil // an error now means that the client has disconnected

@@ -138,7 +138,8 @@ func decodeQuery(values url.Values, q any) (err error) {
 		}
 		switch p := v.FieldByIndex(f.Index).Addr().Interface().(type) {
 		case *string:
-			if *p = text; len(text) > maxParameter {
+			*p = text
+			if len(text) > maxParameter {
 				want = fmt.Sprintf("at most %d bytes", maxParameter)
 			}
 		case *bool:

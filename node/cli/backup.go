@@ -74,7 +74,8 @@ func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Rec
 	}()
 	err = api.Backup.Call(ctx, s, nil, io.MultiWriter(enc, pw))
 	pw.CloseWithError(err) // a nil error means EOF
-	if bad := <-checked; err == nil {
+	bad := <-checked
+	if err == nil {
 		err = bad
 	}
 	if err == nil {

@@ -162,7 +162,8 @@ func checkWritable(path string) error {
 	if err != nil {
 		return err
 	}
-	if err = f.Close(); missing != nil {
+	err = f.Close()
+	if missing != nil {
 		err = cmp.Or(err, os.Remove(path))
 	}
 	return err

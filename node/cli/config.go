@@ -331,7 +331,8 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	}
 	t := &rulesTable{Devices: rules.Defaults.Devices, Networks: rules.Defaults.Networks}
 	for _, r := range rules.Rules {
-		if row := (ruleTable{r.From, r.To, r.Expect, r.Note, r.Disabled}); r.Expect == "" {
+		row := ruleTable{r.From, r.To, r.Expect, r.Note, r.Disabled}
+		if r.Expect == "" {
 			t.Allow = append(t.Allow, row)
 		} else {
 			t.Expect = append(t.Expect, row)

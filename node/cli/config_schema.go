@@ -96,10 +96,12 @@ func tableSchema(t reflect.Type) *huma.Schema {
 			continue
 		}
 		p := typeSchema(f.Type)
-		if p.Description = f.Tag.Get("help"); f.Tag.Get("reference") != "" {
+		p.Description = f.Tag.Get("help")
+		if f.Tag.Get("reference") != "" {
 			p.Description += " (the value, file:PATH or env:" + secretEnvPrefix + "NAME)"
 		}
-		if s.Properties[tomlKey(f)] = p; f.Tag.Get("required") != "" {
+		s.Properties[tomlKey(f)] = p
+		if f.Tag.Get("required") != "" {
 			s.Required = append(s.Required, tomlKey(f))
 		}
 	}

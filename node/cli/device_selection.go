@@ -65,7 +65,8 @@ func readSelection(c *cli.Context) (sel api.DeviceSelection, err error) {
 	}
 	sel.Except = c.StringSlice(exceptFlag.Name)
 	if filter != (api.DeviceQuery{}) {
-		if sel.Filter = &filter; c.NArg() == 0 && !c.IsSet("file") {
+		sel.Filter = &filter
+		if c.NArg() == 0 && !c.IsSet("file") {
 			return sel, nil
 		}
 	}

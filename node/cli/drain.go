@@ -110,7 +110,8 @@ const maxNames = 20
 func leftBehindText(all []api.LeftBehind) (text string) {
 	for _, l := range all {
 		names := strings.Join(l.Devices[:min(len(l.Devices), maxNames)], ", ")
-		if more := max(0, len(l.Devices)-maxNames) + l.Unnamed; l.Unnamed > 0 {
+		more := max(0, len(l.Devices)-maxNames) + l.Unnamed
+		if l.Unnamed > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		} else if more > 0 {
 			names += fmt.Sprintf(" and %d more (--json names all)", more)

@@ -191,7 +191,8 @@ func auditCommand() *cli.Command {
 }
 
 func readAuditQuery(c *cli.Context, q *api.AuditQuery) error {
-	if q.Last = c.Int("last"); q.Level != "all" && q.Level != "security" {
+	q.Last = c.Int("last")
+	if q.Level != "all" && q.Level != "security" {
 		return usagef("unknown level %q; use all or security", q.Level)
 	}
 	return nil

@@ -129,7 +129,8 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 		return nil
 	}
 	state, devices := "one key", api.DevicesOf(keys)
-	if old := count(len(keys)-1, "old key"); len(devices) > 0 {
+	old := count(len(keys)-1, "old key")
+	if len(devices) > 0 {
 		state = fmt.Sprintf("%s, needed by %s; when no device needs it, run `gatemesh key retire wireguard`", old, count(len(devices), "device"))
 	} else if len(keys) > 1 {
 		state = old + ", needed by no device; finish with `gatemesh key retire wireguard`"

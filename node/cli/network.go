@@ -69,7 +69,8 @@ func readNewNetwork(c *cli.Context, n *api.NewNetwork) error {
 	if err := readMasquerade(c, &mode); err != nil {
 		return err
 	}
-	if n.Routed = *mode.Routed; n.Via == nil {
+	n.Routed = *mode.Routed
+	if n.Via == nil {
 		return usagef("missing --via with the gateways that reach the network")
 	}
 	return nil
@@ -219,7 +220,8 @@ func dnsText(d api.DNS) string {
 	if len(servers) > 0 {
 		row("answered by", strings.Join(servers, ", "))
 	}
-	if _, parent, _ := strings.Cut(d.PublicName, "."); len(d.Records) > 0 {
+	_, parent, _ := strings.Cut(d.PublicName, ".")
+	if len(d.Records) > 0 {
 		fmt.Fprintf(&b, "\nPut these records into the zone of %s:\n\n    %s\n", parent, strings.Join(d.Records, "\n    "))
 		if otherPort {
 			b.WriteString("\nResolvers query only port 53: forward UDP and TCP port 53 to the --dns address.\n")

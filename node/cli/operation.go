@@ -146,7 +146,8 @@ func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 			*p = text
 		}
 	case *[]string:
-		if *p = append([]string{}, commaFields(text)...); f.Tag.Get("repeat") != "" {
+		*p = append([]string{}, commaFields(text)...)
+		if f.Tag.Get("repeat") != "" {
 			*p = c.StringSlice(name)
 		}
 	case *[]netip.Prefix:

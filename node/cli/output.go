@@ -53,7 +53,8 @@ func fittingColumns(header table.Row, rows []table.Row, width int) int {
 				widest = max(widest, text.LongestLineLen(fmt.Sprint(r[i])))
 			}
 		}
-		if needed += widest; i < len(header)-1 {
+		needed += widest
+		if i < len(header)-1 {
 			needed += len(columnGap)
 		}
 		if sign := min(1, len(header)-1-i); i >= minColumns && needed+sign > width {

@@ -314,7 +314,8 @@ func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway
 
 // Move takes the device to another network, behind a router of the given kind, or without a router if that is "".
 func (d *Device) Move(to netip.Addr, router vpntest.NAT) {
-	if d.Addr, d.Router = to, nil; router != "" {
+	d.Addr, d.Router = to, nil
+	if router != "" {
 		d.Router = d.w.Internet.Router(to, router)
 	}
 	d.bind.Move(netip.AddrPortFrom(to, d.bind.Local().Port()))

@@ -186,11 +186,13 @@ func (a *Agent) connect(ctx context.Context) {
 			_ = a.apply() // Agent.follow retries and reports any error
 		}
 		a.setConnected(*pong, a.tunnel.clusterKey())
-		if err := a.stayConnected(ctx); ctx.Err() == nil {
+		err := a.stayConnected(ctx)
+		if ctx.Err() == nil {
 			a.setDisconnected(err.Error())
 		}
 	}
-	if addr := a.tunnel.clusterPeer().endpoint; a.connection().reason == "" {
+	addr := a.tunnel.clusterPeer().endpoint
+	if a.connection().reason == "" {
 		a.save(func(s *State) { s.use(addr, "") }) // the device may have migrated since the last ping
 	}
 	_ = queries.Wait() // explainFailures returns no error

@@ -379,7 +379,8 @@ func (b *tcpBind) run(s *stream, name string) {
 	if err != nil {
 		s.err = fmt.Errorf("%s: %.200s", name, stableText(err))
 	}
-	if close(s.dialed); err != nil {
+	close(s.dialed)
+	if err != nil {
 		return
 	}
 	taken := make(chan int, 1)
@@ -474,7 +475,8 @@ func (d Dialer) dialThrough(ctx context.Context, proxy *url.URL, address string)
 		c = tls.Client(raw, &tls.Config{ServerName: proxy.Hostname()})
 	}
 	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
-	if err = requestTunnel(c, proxy.User, address); !stop() {
+	err = requestTunnel(c, proxy.User, address)
+	if !stop() {
 		return nil, context.Cause(ctx)
 	} else if err != nil {
 		_ = raw.Close() // err takes precedence

@@ -204,7 +204,8 @@ func (a *Agent) askGateways(
 			started, next = started+1, time.After(attemptGap)
 			dials.Go(func() error {
 				conn, err := a.connectToPort(ctx, config, addresses[index])
-				if connections <- (portConnection{index, conn, err}); err == nil {
+				connections <- portConnection{index, conn, err}
+				if err == nil {
 					<-ctx.Done()
 					_ = conn.Close() // nothing is left to send
 				}

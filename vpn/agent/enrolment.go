@@ -96,7 +96,8 @@ func (s *State) accept(answer control.DeviceAnswer) {
 	if s.Enrolment.exists() {
 		s.Enrolment.Accepted, s.Enrolment.Ephemeral, s.Enrolment.Barred = true, answer.Ephemeral, !active
 	}
-	if s.Config.Name = answer.Name; !active {
+	s.Config.Name = answer.Name
+	if !active {
 		return
 	}
 	if endpoints := endpointsOf(answer.Config.Gateways); !s.configured() && len(endpoints) > 0 {

@@ -161,7 +161,8 @@ func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	if err != nil {
 		return
 	}
-	if r.note(r.send(addr)); number == 0 && r.wait(tcpResponseWait+time.Since(began)) && !r.answered() {
+	r.note(r.send(addr))
+	if number == 0 && r.wait(tcpResponseWait+time.Since(began)) && !r.answered() {
 		r.cancel()
 	}
 }
@@ -228,7 +229,8 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 
 func (r *round) sendToEach(addrs []netip.AddrPort) {
 	for _, addr := range addrs {
-		if r.note(r.send(addr)); !r.wait(attemptGap) {
+		r.note(r.send(addr))
+		if !r.wait(attemptGap) {
 			return
 		}
 	}
@@ -513,7 +515,8 @@ func (r *race) wait(d time.Duration) bool { return loop.Sleep(r.ctx, d) == nil }
 // pingEvery sends n pings and waits for the duration gap after each ping. It reports whether the race is still running.
 func (r *race) pingEvery(gap time.Duration, n int) bool {
 	for range n {
-		if r.ping(); !r.wait(gap) {
+		r.ping()
+		if !r.wait(gap) {
 			return false
 		}
 	}

@@ -287,7 +287,8 @@ func (s *Store) State() State {
 func (s *Store) Update(change func(*State)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if change(&s.state); s.state.newer != nil {
+	change(&s.state)
+	if s.state.newer != nil {
 		return nil
 	}
 	text, err := json.Marshal(s.state)
@@ -306,7 +307,8 @@ func (s *Store) Update(change func(*State)) error {
 	if err := atomicfile.Write(filepath.Join(s.dir, name), text); err != nil {
 		return err
 	}
-	if s.written = text; name == stateFile {
+	s.written = text
+	if name == stateFile {
 		_ = os.Remove(filepath.Join(s.dir, enrolmentFile)) // usually there is none
 		if s.dropPrevious && !s.state.Enrolment.Copied {
 			_ = os.Remove(filepath.Join(s.dir, previousFile))

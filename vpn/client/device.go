@@ -194,7 +194,8 @@ func (d *Device) wakeBy(at time.Time) {
 	if at.IsZero() || (!d.wake.IsZero() && !at.Before(d.wake)) {
 		return
 	}
-	if d.wake = at; d.timer == nil {
+	d.wake = at
+	if d.timer == nil {
 		d.timer = time.AfterFunc(time.Until(at), d.onTimer)
 	} else {
 		d.timer.Reset(time.Until(at))
@@ -387,7 +388,8 @@ func (p *peer) onResponse(m []byte, from netip.AddrPort, now time.Time) {
 	if s == nil {
 		return
 	}
-	if p.previous = p.current; p.next != nil {
+	p.previous = p.current
+	if p.next != nil {
 		p.previous = p.next
 	}
 	p.pending, p.current, p.next = nil, &keypair{s, now, true}, nil

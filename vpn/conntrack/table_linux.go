@@ -58,7 +58,8 @@ func (Table) Watch(ctx context.Context, addresses []netip.Addr, visit func(Chang
 		}
 		for _, m := range messages {
 			if change, ok := changeOf(m); ok && slices.Contains(addresses, change.NAT.Addr()) {
-				if visit(change); change.Protocol == TCP && !change.Ended {
+				visit(change)
+				if change.Protocol == TCP && !change.Ended {
 					_ = c.makeLiberal(change.Mapping) // the entry may be gone; otherwise Dump tries again
 				}
 			}
@@ -258,7 +259,8 @@ func (c conn) dump(family uint8, visit func(entry) bool) error {
 func (c conn) request(h netlink.Header, attribute uint16, t tuple, more func(*encoder)) ([]byte, error) {
 	e := netlink.NewAttributeEncoder()
 	e.ByteOrder = binary.BigEndian
-	if encodeTuple(e, attribute, t); more != nil {
+	encodeTuple(e, attribute, t)
+	if more != nil {
 		more(e)
 	}
 	attributes, err := e.Encode()

@@ -542,7 +542,8 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
 		hash := be.Uint64(b)
 		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
-		if t.merge(key, hash, e, now); sizeOfFlow(b) > flowSize && e.lives(now) {
+		t.merge(key, hash, e, now)
+		if sizeOfFlow(b) > flowSize && e.lives(now) {
 			t.addTuple(hash, tuple(b[flowSize:]), now)
 		}
 	}

@@ -261,7 +261,8 @@ func (q *receiveQueue) resize(size int) bool {
 	if !fits() {
 		return false
 	}
-	if options.SetReceiveBufferSize(int64(size), true); !fits() { // segments have arrived meanwhile
+	options.SetReceiveBufferSize(int64(size), true)
+	if !fits() { // segments have arrived meanwhile
 		options.SetReceiveBufferSize(old, true)
 		return false
 	}

@@ -119,7 +119,8 @@ func (r *linkReader) begin(p *stack.PacketBuffer) {
 func (r *linkReader) next(b []byte) (n int) {
 	if r.packet.GSOOptions.NeedsCsum {
 		n = r.splitter.Size()
-		if r.splitter.Next(b[:n]); r.splitter.Size() > 0 {
+		r.splitter.Next(b[:n])
+		if r.splitter.Size() > 0 {
 			return n
 		}
 	} else {

@@ -347,7 +347,8 @@ func adjustTransportChecksum(checksum []byte, protocol byte, old, now uint16) {
 	if udp && be.Uint16(checksum) == 0 {
 		return
 	}
-	if adjustChecksum(checksum, old, now); udp && be.Uint16(checksum) == 0 {
+	adjustChecksum(checksum, old, now)
+	if udp && be.Uint16(checksum) == 0 {
 		be.PutUint16(checksum, 0xffff)
 	}
 }

@@ -15,7 +15,8 @@ type backlog struct{ congested bool }
 
 // update is called after each read. full says whether the read may have left datagrams behind.
 func (b *backlog) update(fd uintptr, full bool) {
-	if b.congested = false; !full {
+	b.congested = false
+	if !full {
 		return
 	}
 	var info [unix.SK_MEMINFO_RCVBUF + 1]uint32

@@ -213,7 +213,8 @@ func sendSegmented(works *atomic.Bool, send func(segment bool) error) error {
 		return err
 	}
 	first := works.Swap(false)
-	if err = send(false); first {
+	err = send(false)
+	if first {
 		return conn.ErrUDPGSODisabled{RetryErr: err}
 	}
 	return err

@@ -66,7 +66,8 @@ func (s Section) With(key, value string) Section {
 	if at < 0 {
 		at = len(s)
 	}
-	if s = slices.DeleteFunc(slices.Clone(s), matches); value == "" {
+	s = slices.DeleteFunc(slices.Clone(s), matches)
+	if value == "" {
 		return s
 	}
 	return slices.Insert(s, at, key+" = "+value)

@@ -257,7 +257,8 @@ func splitSections(file, text string) (sections []*section, err error) {
 		switch key, _ := l.CompactSetting(); {
 		case key == "[peer]" || (key == "[interface]" && !disabled):
 			last = &section{heading: l, isPeer: key == "[peer]", disabled: disabled, above: comments}
-			if sections = append(sections, last); !disabled {
+			sections = append(sections, last)
+			if !disabled {
 				live = last
 			}
 		case !disabled && live == nil:
@@ -286,7 +287,8 @@ func (s *section) add(l wgconf.Line, above []wgconf.Line) {
 	} else {
 		s.beside = append(s.beside, commentsOf(above)...)
 	}
-	if s.lines = append(s.lines, l); l.Comment != "" {
+	s.lines = append(s.lines, l)
+	if l.Comment != "" {
 		s.beside = append(s.beside, l.Comment)
 	}
 }

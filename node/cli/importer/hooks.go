@@ -316,7 +316,8 @@ func (b *builder) followSet(where string, args []string) (followed bool, err err
 			err = b.setPrivateKey(b.locate(value), cmp.Or(strings.TrimSpace(key), zeroKey))
 		case option == "preshared-key" && p != nil:
 			key, ok := b.readIfThere(b.locate(value))
-			if p.PresharedKey = strings.TrimSpace(key); !ok {
+			p.PresharedKey = strings.TrimSpace(key)
+			if !ok {
 				p.lacksPSK = unread
 			} else if key != "" {
 				_, err = parseKey(b.locate(value), "the preshared key", p.PresharedKey)

@@ -159,7 +159,8 @@ func (m *manager) ownConf() bool {
 // outdated. The server's .conf file must then exist, and any disagreement is an error.
 func (m *manager) crossCheck() error {
 	earlier, where := m.Warnings, fileName(m.database)
-	if m.Warnings = nil; m.conf != nil {
+	m.Warnings = nil
+	if m.conf != nil {
 		m.compare(m.conf)
 	}
 	differs := len(m.Warnings) > 0
@@ -258,7 +259,8 @@ func snapshot(path string, read func(path string) ([]byte, error)) (file, log []
 		if slices.EqualFunc(now, last, bytes.Equal) && !sqlite.Unfinished(now[2]) {
 			return now[0], now[1], nil
 		}
-		if last = now; try%2 == 1 {
+		last = now
+		if try%2 == 1 {
 			time.Sleep(100 * time.Millisecond)
 		}
 	}

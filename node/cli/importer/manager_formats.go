@@ -64,7 +64,8 @@ func (m *manager) readWGEasy14() error {
 		p := peer{allowed: r.allowed(c.Address)}
 		p.Name, p.PublicKey, p.PresharedKey, p.Disabled = c.Name, c.PublicKey, c.PreSharedKey, !c.Enabled
 		p.Created, p.Expires = parseTime(c.CreatedAt), r.expiry(c.ExpiredAt)
-		if server.check(r.add(p)); server.err != nil {
+		server.check(r.add(p))
+		if server.err != nil {
 			break
 		}
 	}
@@ -214,7 +215,8 @@ func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	p.Name, p.PublicKey, p.Disabled = row.Get("display_name"), row.Get("public_key"), row.Get("disabled") != ""
 	p.PresharedKey, p.lacksPSK = r.portalSecret(row.Get("preshared_key"))
 	p.Created, p.Expires = parseTime(row.Get("created_at")), r.expiry(row.Get("expires_at"))
-	if p.Note = joinNote(row.Get("user_identifier"), row.Get("notes")); p.Disabled {
+	p.Note = joinNote(row.Get("user_identifier"), row.Get("notes"))
+	if p.Disabled {
 		p.Note = joinNote(p.Note, row.Get("disabled_reason"))
 	}
 	return r.add(p)

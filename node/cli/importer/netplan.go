@@ -77,7 +77,8 @@ func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 				value = value.get("private")
 			}
 			earlier := b.Server.PublicKey
-			if r.setPrivateKey(b.netplanKey(tree, value.text())); differ(earlier, b.Server.PublicKey) {
+			r.setPrivateKey(b.netplanKey(tree, value.text()))
+			if differ(earlier, b.Server.PublicKey) {
 				b.warnf(r.where, "this key replaces that of an earlier file")
 			}
 		case "port":
@@ -118,7 +119,8 @@ func (b *builder) addNetplanPeer(tree configTree, n yamlNode) error {
 	p := peer{where: r.where, allowed: r.allowed(n.get("allowed-ips").text())}
 	p.Name, p.Note = nameInComments(yamlComments(n.Node))
 	p.PublicKey, p.Endpoint, p.Keepalive = n.get("keys.public").text(), n.get("endpoint").text(), r.keepalive(n.get("keepalive").text())
-	if p.PresharedKey, p.lacksPSK = b.netplanKey(tree, n.get("keys.shared").text()); r.err != nil {
+	p.PresharedKey, p.lacksPSK = b.netplanKey(tree, n.get("keys.shared").text())
+	if r.err != nil {
 		return r.err
 	}
 	return b.addAsNetworkd(p)
@@ -138,7 +140,8 @@ var netplanSetting = regexp.MustCompile(`^[#\s-]*(keys|public|shared|allowed-ips
 // yamlComments returns the comment lines above and within a peer, skipping those that belong to a commented-out peer.
 func yamlComments(n *yaml.Node) (lines []string) {
 	for line := range strings.Lines(n.HeadComment) {
-		if lines = append(lines, line); netplanSetting.MatchString(line) {
+		lines = append(lines, line)
+		if netplanSetting.MatchString(line) {
 			lines = nil
 		}
 	}

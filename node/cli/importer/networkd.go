@@ -134,7 +134,8 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	if p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey"); p.Disabled && p.lacksPSK != "" {
 		r.refusef("the preshared key %s", p.lacksPSK) // --running cannot supply it for a disabled peer
 	}
-	if p.Keepalive = r.keepalive(r.at(unit.last(s.name, "PersistentKeepalive"))); r.err != nil {
+	p.Keepalive = r.keepalive(r.at(unit.last(s.name, "PersistentKeepalive")))
+	if r.err != nil {
 		return r.err
 	}
 	return b.addAsNetworkd(p)
@@ -292,7 +293,8 @@ func (b *builder) readINI(path string) (f ini, err error) {
 			name := l.Code[1 : len(l.Code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
 			last = &section{heading: wgconf.Line{Number: l.Number, Spaced: l.Spaced}, isPeer: isPeer, disabled: disabled, above: comments}
-			if sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name}); !disabled {
+			sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name})
+			if !disabled {
 				live = last
 			}
 		case !disabled && (live == nil || l.Code[0] == '[' || !strings.Contains(l.Code, "=")):

@@ -331,7 +331,8 @@ func (r *record) jsonList(text string) (list []string) {
 func (r *record) prefixes(lists ...string) (prefixes []netip.Prefix) {
 	for _, text := range wgconf.List(strings.Join(lists, ",")) {
 		p, err := parsePrefix(r.where, text)
-		if r.check(err); err != nil {
+		r.check(err)
+		if err != nil {
 			return nil
 		}
 		prefixes = append(prefixes, p)

@@ -152,7 +152,8 @@ func (b *builder) readInstaller(text string) {
 		if !w.mark.MatchString(text) {
 			continue
 		}
-		if b.Server.Kind = w.kind; w.database != "" {
+		b.Server.Kind = w.kind
+		if w.database != "" {
 			b.warnf(b.path, "%s omits disabled clients and expiry dates from this file: to keep them, import its %s", w.kind, w.database)
 		}
 		break
@@ -220,7 +221,8 @@ func (b *builder) setPublic(host, port string) {
 	}
 	own := strconv.Itoa(int(cmp.Or(b.opts.Port, b.Server.Port)))
 	public, err := parseEndpoint(b.Server.Kind, host+":"+cmp.Or(port, own))
-	if b.Server.Public = public; err != nil {
+	b.Server.Public = public
+	if err != nil {
 		b.warnf(b.path, "the public address is left out (%v)", err)
 	} else if differ(port, own) {
 		b.warnf(b.path, "clients send to port %s, but the server listens on %s: unless a router forwards the port, give --port %[1]s", port, own)

@@ -64,7 +64,8 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 		return out
 	}
 	done := &huma.Response{Description: "done", Content: content(op.Out, schemas)}
-	if item := done.Content["application/json"]; op.Stream {
+	item := done.Content["application/json"]
+	if op.Stream {
 		done.Description = "a stream of items: as server-sent events, or one per line"
 		done.Content = map[string]*huma.MediaType{"text/event-stream": item, "application/x-ndjson": item}
 	}

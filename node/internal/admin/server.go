@@ -234,7 +234,8 @@ func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Hand
 	}
 	defer srv.Close()
 	defer context.AfterFunc(ctx, func() { srv.Close() })()
-	if err := srv.Serve(limitConnections(l)); ctx.Err() == nil {
+	err := srv.Serve(limitConnections(l))
+	if ctx.Err() == nil {
 		return fmt.Errorf("plain port: %w", err)
 	}
 	return nil

@@ -132,7 +132,8 @@ func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.A
 	}
 	for _, o := range openings(src, dst) {
 		p := cluster.Ports{Protocol: protocolNames[o.Protocol], First: o.First, Last: o.Last}
-		if a.Ports = appendPorts(a.Ports, p); o.Allowed {
+		a.Ports = appendPorts(a.Ports, p)
+		if o.Allowed {
 			a.OpenNow = appendPorts(a.OpenNow, p)
 		}
 		g := Grant{Reason: o.Reason}
@@ -161,7 +162,8 @@ func (c *CompiledRules) ranges(subject cluster.Selector, devices []cluster.Devic
 	add := func(r Range, prefixes []netip.Prefix) { // a later call takes precedence
 		for _, p := range prefixes {
 			r.Prefix, r.sample = p, p.Addr()
-			if byPrefix[p] = new(r); r.isAnonymous() {
+			byPrefix[p] = new(r)
+			if r.isAnonymous() {
 				byPrefix[p].Owner.Prefix = p
 			}
 		}

@@ -94,7 +94,8 @@ func (o *Owners) update() {
 	regrouped := !slices.Equal(gateways, o.routable)
 	o.routable = gateways
 	review := func(k cluster.Key, d *ownedDevice) {
-		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a gateway without peers needs no prefixes
+		o.route(&c, d)
+		if d.prefixes == nil && len(gateways) > 0 { // a gateway without peers needs no prefixes
 			unread = append(unread, k)
 		}
 	}

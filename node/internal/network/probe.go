@@ -135,7 +135,8 @@ func (p *Prober) probeLoop(ctx context.Context, t target, running *probe) {
 		began := time.Now()
 		attempt, cancel := context.WithTimeout(ctx, rules.interval)
 		err := p.cfg.Probe(attempt, t.to)
-		if cancel(); ctx.Err() != nil {
+		cancel()
+		if ctx.Err() != nil {
 			return
 		}
 		p.mu.Lock()

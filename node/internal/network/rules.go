@@ -326,7 +326,8 @@ func (s *RuleState) readRanges(store *cluster.Store) error {
 	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
 	all, err := store.NetworksWithoutRoutes()
 	for _, n := range all {
-		if s.Networks[n.Name] = n.Prefixes; n.Routed {
+		s.Networks[n.Name] = n.Prefixes
+		if n.Routed {
 			s.Routed[n.Name] = n.Prefixes
 		}
 	}
@@ -450,7 +451,8 @@ func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 			}
 			d := c.filter.Explain(src, dst, protocolNumbers[port.Protocol], port.First)
 			if i, ok := index[class{d, src.Is4()}]; ok {
-				if all[i].Alike++; src.Less(all[i].From) { // keep the example deterministic
+				all[i].Alike++
+				if src.Less(all[i].From) { // keep the example deterministic
 					all[i].From, all[i].To = src, dst
 				}
 				continue

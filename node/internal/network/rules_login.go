@@ -94,7 +94,8 @@ func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Ke
 	p.Login.Pages = s.Pages
 	for key, state := range states {
 		prefixes := append(appendSingles(nil, s.Selectable[key].Addresses), x.branches[key]...)
-		if p.Login.Required = append(p.Login.Required, prefixes...); state.Locked() {
+		p.Login.Required = append(p.Login.Required, prefixes...)
+		if state.Locked() {
 			p.Login.Locked = append(p.Login.Locked, prefixes...)
 		}
 	}

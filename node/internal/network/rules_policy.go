@@ -104,7 +104,8 @@ func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Pre
 	}
 	changed := map[K][]netip.Prefix{}
 	maps.Copy(changed, m)
-	if changed[key] = prefixes; len(prefixes) == 0 {
+	changed[key] = prefixes
+	if len(prefixes) == 0 {
 		delete(changed, key)
 	}
 	return changed
@@ -191,7 +192,8 @@ func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
 		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
 			continue
 		}
-		if all = append(all, p.Addr()); p.Addr().Is4() {
+		all = append(all, p.Addr())
+		if p.Addr().Is4() {
 			all = append(all, cluster.Broadcast(p))
 		}
 	}

@@ -155,7 +155,8 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() {
 			continue
 		}
-		if members[gw.Node] = true; ends[gw.Node] == nil {
+		members[gw.Node] = true
+		if ends[gw.Node] == nil {
 			ends[gw.Node] = t.start(ctx, g, gw.Node)
 		}
 		ends[gw.Node].Gateway = gw

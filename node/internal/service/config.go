@@ -32,7 +32,8 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	}
 	out := api.Config{Settings: map[string]string{}, Devices: []api.ConfigDevice{}}
 	networks, err := s.configNetworks()
-	if out.Networks = networks; err != nil {
+	out.Networks = networks
+	if err != nil {
 		return out, err
 	}
 	for _, x := range cluster.AdminSettings {
@@ -157,7 +158,8 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 	if err == nil && !a.Force && !a.DryRun {
 		err = s.checkCallersDevice(ctx, owned)
 	}
-	if edits = owned.edits; err != nil {
+	edits = owned.edits
+	if err != nil {
 		return p, err
 	}
 	networks, err := s.planNetworks(a)

@@ -62,7 +62,8 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 	}
 	gains := map[string][]cluster.Device{} // for each owner whose devices must be updated, the edited devices
 	for _, e := range users.edits {
-		if id := ownerID(cluster.User{ID: e.ID}); e.Remove || e.Disabled != nil {
+		id := ownerID(cluster.User{ID: e.ID})
+		if e.Remove || e.Disabled != nil {
 			p.disabled[id], gains[id] = e.Remove || *e.Disabled, nil
 		}
 	}
@@ -71,7 +72,8 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 		if e.New != nil {
 			d := edited(e)
 			if p.disabled[d.OwnerID] && e.Old != nil && !e.Old.Enabled && e.New.Enabled {
-				if e.New.Enabled, held = false, append(held, d.Name); len(describeEdit(e).Fields) == 0 {
+				e.New.Enabled, held = false, append(held, d.Name)
+				if len(describeEdit(e).Fields) == 0 {
 					continue
 				}
 			}
@@ -111,7 +113,8 @@ func (s *Service) ownedAfter(want []api.ConfigDevice, p ownedPlan, gains map[str
 		}
 		owned.Devices = nil
 		for _, d := range devices {
-			if owned.Devices = append(owned.Devices, d.Key); listedOff[d.Name] && !p.disabled[id] {
+			owned.Devices = append(owned.Devices, d.Key)
+			if listedOff[d.Name] && !p.disabled[id] {
 				owned.KeepDisabled = append(owned.KeepDisabled, d.Key)
 			}
 		}

@@ -107,7 +107,8 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
 		if j := slices.IndexFunc(omitted, same); j >= 0 {
 			c.What, c.Fields = api.Changed, changedFields(omitted[j], definitionOf(n, gateways))
-			if omitted = slices.Delete(omitted, j, j+1); len(c.Fields) == 0 {
+			omitted = slices.Delete(omitted, j, j+1)
+			if len(c.Fields) == 0 {
 				continue
 			}
 		}
@@ -204,7 +205,8 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 		wanted[r.ID] = true
 	}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		if have[r.ID] = r; !wanted[r.ID] && !a.Merge {
+		have[r.ID] = r
+		if !wanted[r.ID] && !a.Merge {
 			p.change.Remove = append(p.change.Remove, r.ID)
 		}
 	}
@@ -240,7 +242,8 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 
 // edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
 func edited(e cluster.DeviceEdit) (d cluster.Device) {
-	if d.Created = e.New.Created; e.Old != nil {
+	d.Created = e.New.Created
+	if e.Old != nil {
 		d = *e.Old
 	}
 	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {

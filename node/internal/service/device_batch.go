@@ -107,7 +107,8 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 			return nil, api.Errorf(api.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
 		w, err := parseBatchDevice(d, b.Details)
-		if w.File = file; err == nil && len(w.Networks) > 0 {
+		w.File = file
+		if err == nil && len(w.Networks) > 0 {
 			if err = mayRouteToDevice(ctx); err == nil {
 				w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
 			}

@@ -337,7 +337,8 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 	}
 	// An ephemeral device that is disabled or has an expiry is never removed. Its client could otherwise enrol again, and so escape
 	// the restriction.
-	if _, known := lastSeen[k]; !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
+	_, known := lastSeen[k]
+	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
 		delete(lastSeen, k)
 	} else if !known {
 		lastSeen[k] = time.Now()

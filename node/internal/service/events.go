@@ -78,7 +78,8 @@ func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	case mesh.Up:
 		kind = api.EventUp
 	case mesh.Down:
-		if kind = api.EventFailed; doubtful {
+		kind = api.EventFailed
+		if doubtful {
 			kind = api.EventUnreachable
 		}
 	case mesh.Left:

@@ -66,7 +66,8 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	out.Step, out.Traffic = int(a.Step.Seconds()), a.Traffic
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
-		if step.Devices = math.Round(step.Devices*10) / 10; q.Device == nil && step.Time.Add(a.Step).After(now) {
+		step.Devices = math.Round(step.Devices*10) / 10
+		if q.Device == nil && step.Time.Add(a.Step).After(now) {
 			step.Devices = float64(s.connectedAt(q.Gateway))
 			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(step.Time), a.Step)
 		}
@@ -105,7 +106,8 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 	}
 	span := q.Until.Sub(q.Since)
 	if q.Step = time.Duration(want.Step) * time.Second; want.Step == 0 {
-		if q.Step = history.FineInterval; span > 2*day {
+		q.Step = history.FineInterval
+		if span > 2*day {
 			q.Step = history.CoarseInterval * (1 + span/history.CoarseInterval/maxHistorySteps)
 		}
 	}

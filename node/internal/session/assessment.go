@@ -345,7 +345,8 @@ const (
 func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all []HostDependency) {
 	hosts, takers := map[gateway.ID]uint64{}, []gateway.ID(nil)
 	for _, g := range living {
-		if hosts[g.Node] = g.Host; g.Takes {
+		hosts[g.Node] = g.Host
+		if g.Takes {
 			takers = append(takers, g.Node)
 		}
 	}

@@ -248,7 +248,8 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 			}
 			continue
 		case <-misplacedDue:
-			if misplacedDue = nil; m.Has(evacuating) || m.returnMisplaced(ctx) {
+			misplacedDue = nil
+			if m.Has(evacuating) || m.returnMisplaced(ctx) {
 				loop.Wake(m.misplaced.wakeup)
 			}
 			continue

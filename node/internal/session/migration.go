@@ -134,7 +134,8 @@ func (l *migrationLog) count(k cluster.Key, served bool) {
 	case l.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds(): // too late: this is an ordinary reconnect
 		return
 	default:
-		if p.Devices++; !p.heard.IsZero() {
+		p.Devices++
+		if !p.heard.IsZero() {
 			p.Gap = max(p.Gap, time.Since(p.heard), time.Microsecond)
 		}
 		if !p.tallied {
@@ -158,7 +159,8 @@ func (l *migrationLog) settle(k cluster.Key, served, final bool) {
 	if _, ok := l.pending[k]; ok && final && !served {
 		l.counters.add(&l.counters.Abandoned)
 	}
-	if l.count(k, served); final {
+	l.count(k, served)
+	if final {
 		delete(l.pending, k)
 	}
 }
@@ -341,10 +343,12 @@ func (c *counters) wasDown(gateway gateway.ID) bool {
 func (c *counters) served(a *Migration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.Taken[a.Cause]++; a.Cause == api.MoveFailover && !a.tallied {
+	c.Taken[a.Cause]++
+	if a.Cause == api.MoveFailover && !a.tallied {
 		c.Failovers++
 	}
-	if a.tallied = true; a.heard.IsZero() {
+	a.tallied = true
+	if a.heard.IsZero() {
 		return
 	}
 	gap := time.Since(a.heard)

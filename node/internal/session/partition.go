@@ -225,7 +225,8 @@ func (m *Manager) assess() partition {
 
 	m.engine.DeferRenewals(w.now.inMinority)
 	m.engine.SetPartitionSuspected(w.now.anyUnreachable)
-	if m.Set(Isolated, w.now.muted); w.now.muted {
+	m.Set(Isolated, w.now.muted)
+	if w.now.muted {
 		m.engine.SetSendDeadline(time.Time{})
 	} else {
 		m.engine.SetSendDeadline(w.lease)
@@ -338,7 +339,8 @@ func (m *Manager) probeLoop(ctx context.Context) error {
 		for _, s := range sample(slices.Collect(m.table.Owned())) {
 			toward = append(toward, vpn.SourceIP(s.Endpoint))
 		}
-		if began := time.Now(); m.cfg.Probe(ctx, toward) {
+		began := time.Now()
+		if m.cfg.Probe(ctx, toward) {
 			m.partition.mu.Lock()
 			m.partition.now.network = began
 			m.partition.mu.Unlock()

@@ -97,7 +97,8 @@ func (p *policies) keepTags(keep bool) (begun bool) {
 func (p *policies) setTags(k cluster.Key, tags cluster.Tags) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if delete(p.tags, k); tags != "" && p.tags != nil {
+	delete(p.tags, k)
+	if tags != "" && p.tags != nil {
 		p.tags[k] = tags
 	}
 }
@@ -329,7 +330,8 @@ func (m *Manager) returnMisplaced(ctx context.Context) (left bool) {
 			continue
 		}
 		m.mu.Unlock()
-		if left = true; is != active || kept {
+		left = true
+		if is != active || kept {
 			continue
 		}
 		if to := m.returnTargetFor(k, in, returnTargets); to != nil {

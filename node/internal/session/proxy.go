@@ -264,7 +264,8 @@ func (m *Manager) NonRoaming(row placement.Session) bool {
 func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, entry gateway.ID, local netip.Addr) placement.Session {
 	last, _ := m.table.Latest(k)
 	last.Proxy, last.Local = entry, local
-	if last.Device = k; vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
+	last.Device = k
+	if vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
 		last.Roaming, last.Endpoint = last.RoamingAt(from), from
 	} else if len(m.balancers.all()) > 0 && from.Addr().IsLoopback() != last.Endpoint.Addr().IsLoopback() {
 		last.Roaming, last.Endpoint = last.RoamingAt(from), from

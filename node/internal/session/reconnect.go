@@ -114,7 +114,8 @@ func (m *Manager) Reconnect(ctx context.Context) {
 		m.Ping(ctx) // before the first heartbeat, the fence would delay the initiations
 	}
 	for attempt := 0; attempt < quickReconnects+slowReconnects && ctx.Err() == nil; {
-		if r.prune(); len(r.routes) == 0 {
+		r.prune()
+		if len(r.routes) == 0 {
 			return
 		}
 		pause := dialInterval

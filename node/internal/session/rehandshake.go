@@ -95,7 +95,8 @@ func (r *rehandshakes) due(p partition, silences iter.Seq2[cluster.Key, time.Dur
 	if now.Sub(r.last) < rehandshakeInterval || (p.state != connected && !(p.state == rejoining && p.hearsPeer)) {
 		return nil
 	}
-	if r.last = now; r.devices == nil || !r.changed.Equal(p.changed) {
+	r.last = now
+	if r.devices == nil || !r.changed.Equal(p.changed) {
 		r.devices, r.changed = map[cluster.Key]rehandshakeState{}, p.changed
 	}
 	overdue, urgent, recent := map[cluster.Key]time.Duration{}, r.urgent(p, now), r.recent(p, now)
@@ -312,7 +313,8 @@ func (m *Manager) newPeerTest(planned []plannedTakeover, p partition, now time.T
 	rand.Shuffle(len(planned), func(i, j int) { planned[i], planned[j] = planned[j], planned[i] })
 	doubt := make(map[cluster.Key]int, len(planned))
 	for _, t := range planned {
-		if _, open := m.paths.address(t.session.Device, m.self); m.NonRoaming(t.session) {
+		_, open := m.paths.address(t.session.Device, m.self)
+		if m.NonRoaming(t.session) {
 			doubt[t.session.Device] = 2
 		} else if !open && t.session.Roaming != placement.Follows {
 			doubt[t.session.Device] = 1

@@ -157,7 +157,8 @@ func (m *Manager) followHolders(early bool) {
 			m.conditions.set(leavingProxies, true)
 			loop.Wake(m.drainWakeup)
 		case m.routesViaFormerHolder(row):
-			if r := m.routeTo(row, false); !early || m.entryOf(row) == m.self || !m.lives(row.Entry()) {
+			r := m.routeTo(row, false)
+			if !early || m.entryOf(row) == m.self || !m.lives(row.Entry()) {
 				routes[row.Device] = r
 			}
 		}

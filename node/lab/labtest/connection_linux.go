@@ -308,7 +308,8 @@ type Prober interface {
 func Check[P Prober](connections []P, limit time.Duration) []Outcome {
 	var pending []func() (Outcome, bool)
 	for i, c := range connections {
-		if pending = append(pending, c.Probe()); i%probeBatch == probeBatch-1 {
+		pending = append(pending, c.Probe())
+		if i%probeBatch == probeBatch-1 {
 			time.Sleep(sendInterval)
 		}
 	}

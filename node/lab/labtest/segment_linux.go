@@ -38,7 +38,8 @@ func (s *Segment) Plug(node *Node, n int) (addresses []netip.Addr) {
 		for range n {
 			a = a.Next()
 		}
-		if addresses = append(addresses, a); i == 0 {
+		addresses = append(addresses, a)
+		if i == 0 {
 			err = errors.Join(err, s.lab.plug(node, s.network, s.name, netip.PrefixFrom(a, p.Bits())))
 		} else {
 			err = errors.Join(err, node.AddAddress(s.name, netip.PrefixFrom(a, p.Bits())))

@@ -294,7 +294,8 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 	if err != nil {
 		return nil, &agent.Error{Err: err, Hint: "choose another port with --proxy or --forward"}
 	}
-	if o.Network = p; p.Addr().IsValid() {
+	o.Network = p
+	if p.Addr().IsValid() {
 		o.Proxy = p.Addr().String()
 		o.Log.Info("the SOCKS5 and HTTP proxy is listening", "address", o.Proxy)
 	}

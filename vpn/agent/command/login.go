@@ -67,7 +67,8 @@ func browserCommand(goos string, euid int, getenv func(string) string) []string 
 	if err != nil || uid <= 0 {
 		return nil
 	}
-	if dir := fmt.Sprintf("/run/user/%d", uid); goos == "linux" { // sudo has removed these variables
+	dir := fmt.Sprintf("/run/user/%d", uid)
+	if goos == "linux" { // sudo has removed these variables
 		command = append([]string{"env", "XDG_RUNTIME_DIR=" + dir, "DBUS_SESSION_BUS_ADDRESS=unix:path=" + dir + "/bus"}, command...)
 	}
 	return append([]string{"sudo", "-n", "-H", "-u", fmt.Sprintf("#%d", uid), "--"}, command...)

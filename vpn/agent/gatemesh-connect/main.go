@@ -80,7 +80,8 @@ func parse(app *cli.App, cmd *cli.Command, args []string, parent *cli.Context) (
 		if flags.NArg() == 0 {
 			return c, flags.Parse(words)
 		}
-		if args = flags.Args()[1:]; len(words) == 1 && cmd.Command(flags.Arg(0)) != nil {
+		args = flags.Args()[1:]
+		if len(words) == 1 && cmd.Command(flags.Arg(0)) != nil {
 			return parse(app, cmd.Command(flags.Arg(0)), args, c)
 		}
 		words = append(words, flags.Arg(0))

@@ -89,7 +89,8 @@ func (d *nameService) remove() error {
 		}
 		// Ignore the error from resolvconf unless it is the manager in use. Some versions of resolvconf fail when the record to
 		// delete does not exist, despite -f.
-		if err := d.install(manager, dnsPlan{}); manager == managerFile || manager == d.manager {
+		err := d.install(manager, dnsPlan{})
+		if manager == managerFile || manager == d.manager {
 			errs = append(errs, err)
 		}
 	}

@@ -131,7 +131,8 @@ func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	defer h.mu.Unlock()
 	set.setPending(a) // makes concurrent callers wait on h.mu until the routes are updated
 	defer set.setPending(netip.Addr{})
-	if set.add(a); h.routed(a) {
+	set.add(a)
+	if h.routed(a) {
 		h.repair()
 	}
 	if h.routed(a) {
@@ -261,7 +262,8 @@ func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[ne
 	var failure, familyErr error
 	wanted := map[netip.Prefix]bool{}
 	for _, to := range plan {
-		if wanted[to] = true; present[to] {
+		wanted[to] = true
+		if present[to] {
 			continue
 		}
 		switch err := h.system.setRoute(to, true); {

@@ -68,7 +68,8 @@ func New(cfg Config) *Manager {
 func (m *Manager) onChange(refs []cluster.Ref) {
 	kinds := map[string]bool{}
 	for _, r := range refs {
-		if kinds[r.Kind] = true; r.Kind == "setting" {
+		kinds[r.Kind] = true
+		if r.Kind == "setting" {
 			m.onDirectoryChange(r.ID)
 		}
 	}

@@ -77,7 +77,8 @@ func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime ti
 		Details: map[string]string{cluster.DetailDeviceKey: cluster.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
 	}
 	g.Expires = g.Created.Add(lifetime)
-	if status := directoryStatusOf(page); page.Method != api.ByPassword {
+	status := directoryStatusOf(page)
+	if page.Method != api.ByPassword {
 		status.Handle, status.AllGroups = "", nil // only the role is needed; the refresh token must not be copied
 		g.Secret = status.encode()
 	}

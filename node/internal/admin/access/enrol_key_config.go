@@ -54,7 +54,8 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool, pinned cl
 		omitted[g.Name], nameOf[g.ID] = append(omitted[g.Name], g), g.Name
 	}
 	for _, w := range want {
-		if id := cluster.GrantIDOf(w.Secret); w.Secret != "" {
+		id := cluster.GrantIDOf(w.Secret)
+		if w.Secret != "" {
 			if other, taken := nameOf[id]; taken && other != w.Name {
 				return plan, api.Errorf(api.Invalid, "give each key its own secret", "enrol key %.70q has the secret of %.70q", w.Name, other)
 			}

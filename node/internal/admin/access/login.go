@@ -67,7 +67,8 @@ func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) 
 			ids = append(ids, g.ID)
 			continue
 		}
-		if total++; same {
+		total++
+		if same {
 			own++
 		}
 	}
@@ -77,7 +78,8 @@ func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) 
 // LoginMethods implements [api.ShowLoginMethods].
 func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err error) {
 	d := m.usableDirectory()
-	if methods.LDAP = d.LDAP != nil; d.OIDC != nil {
+	methods.LDAP = d.LDAP != nil
+	if d.OIDC != nil {
 		methods.OIDC = d.OIDC.Name
 	}
 	methods.Setup, err = m.needsSetup()

@@ -275,7 +275,8 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	for loop.Sleep(ctx, offboardDelay) == nil {
 		var retry <-chan time.Time
 		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
-			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly
+			retry = time.After(offboardRetry)
+			if !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly
 				m.cfg.Log.Error("cannot disable the devices of disabled owners", "err", err)
 			}
 		}

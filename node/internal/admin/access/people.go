@@ -38,7 +38,8 @@ func (m *Manager) RegisterAssignedOwners(ctx context.Context, ids ...string) {
 			unregistered[id] = err != nil || o.ID == ""
 		}
 	}
-	if maps.DeleteFunc(unregistered, func(_ string, missing bool) bool { return !missing }); len(unregistered) == 0 {
+	maps.DeleteFunc(unregistered, func(_ string, missing bool) bool { return !missing })
+	if len(unregistered) == 0 {
 		return
 	}
 	logins, err := m.store.Grants(cluster.GrantLogin)

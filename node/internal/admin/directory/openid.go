@@ -208,7 +208,8 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	if !known && nonce == "" && Role(o.Groups, nil) == "" { // a misconfigured provider also causes this
 		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)
 	}
-	if person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim()); known {
+	person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim())
+	if known {
 		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable(strings.Join(groups, ", "), maxText), "none")
 	}
 	person.AllGroups = usableGroups(slices.Clone(groups))

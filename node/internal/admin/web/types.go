@@ -126,7 +126,8 @@ func (d declarations) fields(t reflect.Type) (text string) {
 		if f.Anonymous || !f.IsExported() || name == "-" {
 			continue
 		}
-		if name = cmp.Or(name, f.Name); strings.Contains(options, "omit") {
+		name = cmp.Or(name, f.Name)
+		if strings.Contains(options, "omit") {
 			name += "?"
 		}
 		text += fmt.Sprintf("  %s: %s\n", name, d.name(f.Type))

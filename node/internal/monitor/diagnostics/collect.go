@@ -128,7 +128,8 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 		case err != nil:
 			return nil, errors.New("it is busy, or could not answer; try again")
 		}
-		if report = append(report, piece...); len(piece) < pieceSize {
+		report = append(report, piece...)
+		if len(piece) < pieceSize {
 			return report, nil
 		}
 	}
@@ -350,7 +351,8 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 			g.Problem = err.Error()
 		}
 		for _, f := range files {
-			if g.Files = append(g.Files, api.ArchivedFile{Name: f.Name, Size: len(f.Content), Problem: f.Problem}); f.Content == "" {
+			g.Files = append(g.Files, api.ArchivedFile{Name: f.Name, Size: len(f.Content), Problem: f.Problem})
+			if f.Content == "" {
 				continue
 			}
 			if err := add(g.Name+"/"+f.Name, f.Content); err != nil {

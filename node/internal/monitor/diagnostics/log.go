@@ -82,14 +82,16 @@ func (l *Log) add(x line) {
 	for l.size > logSize {
 		largest := &sameMessage{}
 		for _, m := range l.messages {
-			if l.expire(m, x.time); m.size > largest.size {
+			l.expire(m, x.time)
+			if m.size > largest.size {
 				largest = m
 			}
 		}
 		if l.size <= logSize {
 			break
 		}
-		if dropped := l.shift(largest).dropped + 1; len(largest.lines) > 0 {
+		dropped := l.shift(largest).dropped + 1
+		if len(largest.lines) > 0 {
 			largest.lines[0].dropped = dropped
 		} else {
 			l.lost += dropped
@@ -125,7 +127,8 @@ func (l *Log) Read(context.Context) (any, error) {
 	l.mu.Lock()
 	e, now := excerpt{dropped: l.lost}, l.now()
 	for _, m := range l.messages {
-		if l.expire(m, now); len(m.lines) > 0 {
+		l.expire(m, now)
+		if len(m.lines) > 0 {
 			e.lines, e.dropped = append(e.lines, m.lines...), e.dropped+m.lines[0].dropped
 		}
 	}

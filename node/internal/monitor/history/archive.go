@@ -72,7 +72,8 @@ func openArchive(dir string, self gateway.ID) (*archive, error) {
 		path := filepath.Join(dir, f.Name())
 		if id, ok := parseDayFileID(f.Name()); ok {
 			e := a.withDayFile(id, func(b *dayFile) error { a.note(id, b.summary); return nil })
-			if err = errors.Join(err, e); errors.Is(e, errMalformed) {
+			err = errors.Join(err, e)
+			if errors.Is(e, errMalformed) {
 				_ = os.Remove(path) // on failure the next write replaces it
 			}
 		} else if strings.HasPrefix(f.Name(), ".") || (strings.HasPrefix(f.Name(), "journal_") && path != a.journal.path) {
@@ -89,7 +90,8 @@ func (a *archive) path(id dayFileID) string { return filepath.Join(a.dir, id.Str
 // note records that a day file was written, or removed if s is zero. The caller holds a.mu.
 func (a *archive) note(id dayFileID, s summary) {
 	a.size += s.Size - a.dayFiles[id].Size
-	if a.dayFiles[id] = s; s.Size == 0 {
+	a.dayFiles[id] = s
+	if s.Size == 0 {
 		delete(a.dayFiles, id)
 	}
 }
@@ -125,7 +127,8 @@ func (a *archive) add(gateway gateway.ID, records []record) {
 			if a.headRows >= 2*maxHeadRows && gateway != a.self {
 				continue
 			}
-			if a.headRows++; a.head[id] == nil {
+			a.headRows++
+			if a.head[id] == nil {
 				a.head[id] = map[series]row{}
 			}
 		}
@@ -296,7 +299,8 @@ func (a *archive) read(s series, gateway gateway.ID, first, last day) (rows []da
 		if _, ok := a.dayFiles[id]; ok {
 			e := a.withDayFile(id, func(b *dayFile) error {
 				stored, err := b.row(s)
-				if r.intervals = b.Intervals; b.Intervals == coarseIntervals {
+				r.intervals = b.Intervals
+				if b.Intervals == coarseIntervals {
 					r.row = r.coarse()
 				}
 				r.row = r.merge(stored)

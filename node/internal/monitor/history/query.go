@@ -241,7 +241,8 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 		was, is := &all[i-1], &all[i]
 		end := was.Until
 		if move, ok := moveBetween(*was, *is, moves); ok {
-			if is.Cause = move.Kind; end.UnixMilli() < move.Time {
+			is.Cause = move.Kind
+			if end.UnixMilli() < move.Time {
 				end = time.UnixMilli(move.Time).UTC()
 			}
 		}

@@ -234,7 +234,8 @@ func (f *forwarder) all() []*resolver {
 // forwarded builds the reply from a resolver's answer, with TTLs reduced by age. A nil answer yields SERVFAIL.
 func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 	m := r.reply(dns.RcodeServerFailure)
-	if m.RecursionAvailable = true; answer == nil {
+	m.RecursionAvailable = true
+	if answer == nil {
 		return m
 	}
 	aged := func(records []dns.RR) (copies []dns.RR) {
@@ -244,7 +245,8 @@ func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 			}
 			rr = dns.Copy(rr)
 			h := rr.Header()
-			if h.Ttl -= uint32(age.Seconds()); strings.EqualFold(h.Name, r.name) {
+			h.Ttl -= uint32(age.Seconds())
+			if strings.EqualFold(h.Name, r.name) {
 				h.Name = r.Question[0].Name
 			}
 			copies = append(copies, rr)

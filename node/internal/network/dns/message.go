@@ -126,7 +126,8 @@ func pack(m *dns.Msg, limit int) []byte {
 		return b
 	}
 	short := dns.Msg{MsgHdr: m.MsgHdr, Question: m.Question}
-	if short.Truncated = err == nil; err != nil {
+	short.Truncated = err == nil
+	if err != nil {
 		short.Rcode = dns.RcodeServerFailure
 	}
 	if edns := m.IsEdns0(); edns != nil {

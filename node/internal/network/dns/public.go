@@ -227,7 +227,8 @@ func (z *publicZone) answer(r *request) *dns.Msg {
 			records = append(records, s.address(asked))
 		}
 		if r.name == z.name && (r.kind == dns.TypeNS || r.kind == dns.TypeANY) {
-			if records = append(records, s.delegation(asked)); s.glue.IsValid() {
+			records = append(records, s.delegation(asked))
+			if s.glue.IsValid() {
 				glue = append(glue, s.address(s.name))
 			}
 		}

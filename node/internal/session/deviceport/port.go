@@ -100,7 +100,8 @@ func (p *Port) Run(ctx context.Context) error {
 			}
 		}
 		var retry <-chan time.Time
-		if before := p.state.Swap(&State{Err: err}); err != nil && ctx.Err() == nil {
+		before := p.state.Swap(&State{Err: err})
+		if err != nil && ctx.Err() == nil {
 			retry = time.After(retryWait)
 			if before.Err == nil {
 				p.cfg.Log.Warn("device port is not open; the gateway keeps trying", "err", err)
@@ -401,7 +402,8 @@ func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte
 		group.Go(func() error {
 			admitted := false
 			return socket.Run(ctx, queue, func(datagrams [][]byte) {
-				if stream.Receive(datagrams); !admitted && stream.InUse() { // exempt the connection from the limit at once, or a flood could evict it before the next check
+				stream.Receive(datagrams)
+				if !admitted && stream.InUse() { // exempt the connection from the limit at once, or a flood could evict it before the next check
 					admitted = true
 					c.setUnauthenticated(false)
 				}

@@ -211,7 +211,8 @@ func (s *Server) LoginsChanged() { s.GatewaysChanged() }
 
 // markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
-	if s.stale = true; len(s.clients) > 0 {
+	s.stale = true
+	if len(s.clients) > 0 {
 		loop.Wake(s.changed)
 	}
 }
@@ -308,7 +309,8 @@ func (s *Server) refresh() ([]*client, error) {
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err = cmp.Or(err, poolErr); poolErr == nil {
+	err = cmp.Or(err, poolErr)
+	if poolErr == nil {
 		s.pool = pool.All()
 	}
 	s.name, s.stale = name, s.stale || err != nil
@@ -434,7 +436,8 @@ func (s *Server) saveLoop(ctx context.Context) {
 		case <-retry:
 		}
 		records, postponed := s.takeRecords()
-		if due, retry = nil, nil; postponed {
+		due, retry = nil, nil
+		if postponed {
 			retry = time.After(retryDelay)
 		}
 		if err := s.cfg.Store.SetClients(ctx, records); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {

@@ -184,7 +184,8 @@ func (e *election) hear(f Frame, now time.Time) {
 		if e.own.Holds || (f.From != e.asker.from && e.asker.within(pause, now)) {
 			return
 		}
-		if e.asker.add(f.From, now, pause); e.asker.span() > objectionTime && e.asker.first.After(e.held) {
+		e.asker.add(f.From, now, pause)
+		if e.asker.span() > objectionTime && e.asker.first.After(e.held) {
 			e.needed = now
 		}
 	}
@@ -200,7 +201,8 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.needed) < neededTime {
 		v.Unsure, v.Isolated = false, false
 	}
-	if e.own.Priority = v.Priority; v.Isolated || (v.Cedes && e.isWanted(now)) {
+	e.own.Priority = v.Priority
+	if v.Isolated || (v.Cedes && e.isWanted(now)) {
 		e.own.Priority = Unfit
 	}
 	all, term, claimed, contested := claims{e.self: e.own}, e.own.Term, false, false

@@ -274,7 +274,8 @@ func teams(m Message) object {
 // pagerDuty follows the Events API v2.
 func pagerDuty(m Message, key string) object {
 	event := object{"routing_key": key, "dedup_key": m.ID, "event_action": "resolve"}
-	if a := m.Alerts[0]; m.Status == Firing {
+	a := m.Alerts[0]
+	if m.Status == Firing {
 		event["event_action"] = "trigger"
 		event["payload"] = object{
 			"summary": m.title(250), "source": "gatemesh " + m.Cluster, "severity": a.Severity, "timestamp": a.Since,
