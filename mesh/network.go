@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/internal/loop"
+	"gatemesh/internal/netmon"
 )
 
 // Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods may be
@@ -380,9 +381,9 @@ func (f *hostFollower) sourcesToMembers() (sources []netip.Addr) {
 
 // watchAddr updates Addr and Addrs when the host's addresses change.
 func (m *Mesh) watchAddr(ctx context.Context) error {
-	var host *loop.Host // nil: the addresses are read each time
+	var host *netmon.Monitor // nil: the addresses are read each time
 	if m.cfg.Network == System {
-		host = loop.WatchHost()
+		host = netmon.Poll()
 		defer host.Close()
 	}
 	for wait, quiet := addrCheckInterval, 0; loop.Sleep(ctx, wait) == nil; quiet++ {

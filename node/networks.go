@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/netmon"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -96,7 +97,7 @@ func (n *Node) hostAddresses() func() (network.OwnHost, error) {
 	if n.cfg.Bind != nil { // simulated network in tests
 		return n.readAddresses
 	}
-	host := loop.WatchHost()
+	host := netmon.Poll()
 	n.onClose("host", func() error { host.Close(); return nil })
 	var known network.OwnHost
 	return func() (_ network.OwnHost, err error) {
@@ -153,9 +154,9 @@ func (n *Node) newProbers() {
 
 // newPaths creates the prober for the paths that device traffic takes.
 func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
-	var host *loop.Host
+	var host *netmon.Monitor
 	if plane.kernel.Load() != nil {
-		host = loop.WatchHost()
+		host = netmon.Poll()
 		n.onClose("paths", func() error { host.Close(); return nil })
 	}
 	return network.NewPaths(network.PathsConfig{

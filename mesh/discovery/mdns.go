@@ -19,6 +19,7 @@ import (
 	"golang.org/x/net/ipv6"
 
 	"gatemesh/internal/loop"
+	"gatemesh/internal/netmon"
 	"gatemesh/mesh"
 )
 
@@ -43,7 +44,7 @@ func (m MDNS) Open(name string, port uint16, log *slog.Logger) (Conn, error) {
 		lan: m, name: name, port: port, log: log, cancel: cancel,
 		seen: make(chan announcement, 64), ended: make(chan struct{}),
 	}
-	host := loop.WatchHost()
+	host := netmon.Poll()
 	if err := c.open(); err != nil {
 		host.Close()
 		cancel()
@@ -256,7 +257,7 @@ func (c *mdnsConn) Close() error {
 }
 
 // follow restarts mDNS when the interfaces change, until ctx ends.
-func (c *mdnsConn) follow(ctx context.Context, host *loop.Host) {
+func (c *mdnsConn) follow(ctx context.Context, host *netmon.Monitor) {
 	defer close(c.ended)
 	defer host.Close()
 	for period := interfaceInterval; loop.Sleep(ctx, loop.Until(period)) == nil; {

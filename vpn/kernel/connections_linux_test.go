@@ -278,7 +278,7 @@ func TestNothingStaysWithoutConnections(t *testing.T) {
 	other.must(gatewayOrder(t, 2))
 	n.connect()
 	endings["closed"](gw)
-	if got := n.in("nft", "list", "tables"); !strings.Contains(got, connectionsTable.table) {
+	if got := n.in("nft", "list", "tables"); !strings.Contains(got, connectionsTable.Name) {
 		t.Fatalf("tables: %q", got)
 	}
 	n.within(n.gw, func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) })

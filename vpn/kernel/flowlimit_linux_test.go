@@ -4,11 +4,14 @@ import (
 	"fmt"
 	"net/netip"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/vpn/host"
 )
 
 var droppedAsTooFast = regexp.MustCompile(`limit rate over .* counter packets [1-9]`)
@@ -73,4 +76,10 @@ func TestFlowLimitsFitTheTable(t *testing.T) {
 			t.Errorf("a table of %d: limits %v, want %v", size, got, want)
 		}
 	}
+}
+
+func hostFlowLimits() flowLimits {
+	text, _ := host.ReadSysctl(host.ConntrackMax) // missing until the conntrack module is loaded
+	size, _ := strconv.Atoi(text)
+	return flowLimitsFor(size)
 }

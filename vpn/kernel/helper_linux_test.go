@@ -30,6 +30,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/vpn/host"
 	"gatemesh/vpn/tun/tuntest"
 )
 
@@ -49,7 +50,7 @@ type tunOrder struct {
 	Stock   bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
 	Relay   bool           // open: the device is a namespace, whose TUN is the helper's file 3
 	To      netip.AddrPort // dial
-	Limit   time.Duration  // dial: only connect, and give up after this; 0: no
+	Limit   time.Duration  // dial: only connect, and give up after this; 0: no. open: how long to wait for the lock
 	Packets [][]byte       // send: from the device
 	Flows   int            // limit
 	Prefix  netip.Prefix   // blocking, overlap
@@ -99,14 +100,13 @@ type helperTUN struct {
 	stock  *tuntest.StockDevice // nil if not
 	relay  *os.File             // the TUN of a device in a namespace; nil if there is no such device
 	mss    atomic.Int32
-
-	repairs repairs
 }
 
 func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 	switch o.Do {
 	case "open":
 		o.Config.Log = slog.New(slog.NewTextHandler(os.Stderr, nil))
+		o.Config.lockWait = o.Limit
 		x := new(helperTUN)
 		if x.Dataplane, err = Open(o.Config); err != nil {
 			return a, err
@@ -123,7 +123,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		a.Text, err = x.Name()
 		return a, err
 	case "attach": // a queue of gatemesh0
-		fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC, 0)
+		fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC, 0)
 		if err != nil {
 			return a, err
 		}
@@ -145,19 +145,20 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		defer c.Close()
 		return a, echo(c)
 	case "lock":
-		ns, err := lockNamespace(0)
+		unlock, err := host.Lock(0)
 		if err == nil {
-			ns.unlock()
+			unlock()
 		}
 		return a, err
 	case "limit": // rewrites the table with a small limit of flows
 		x := h.tuns[o.ID]
-		return a, x.nat.install(append(tunnelRules(x.want), flowRules(x.want, flowLimits{o.Flows, 4 * o.Flows})...))
+		return a, newTable(x.want.Name, append(tunnelRules(x.want), flowRules(x.want, flowLimits{o.Flows, 4 * o.Flows})...)).Install()
 	case "dropped":
 		return tunAnswer{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
 	case "look": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
-		x.checkHost(&x.repairs)
+		x.host.Check()
+		x.updateStatus()
 		return tunAnswer{Text: fmt.Sprint(cmp.Or(x.Status().Fault, x.Status().BypassErr))}, nil
 	case "send":
 		for _, p := range o.Packets {
@@ -188,13 +189,12 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		return a, err
 	case "close locked": // as if another gateway were frozen that has the lock
-		ns, err := lockNamespace(time.Second)
+		unlock, err := host.Lock(time.Second)
 		if err != nil {
 			return a, err
 		}
-		defer ns.unlock()
+		defer unlock()
 		x := h.tuns[o.ID]
-		x.lockWait = 0
 		err = x.Close()
 		x.device.Stop()
 		return a, err

@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"regexp"
 	"slices"
+	"time"
 
 	"gatemesh/vpn/tun"
 )
@@ -88,7 +89,9 @@ type Config struct {
 	// Log receives warnings. nil: none.
 	Log *slog.Logger
 
-	noLabels bool // the kernel has no conntrack labels; set by Open
+	noLabels     bool          // the kernel has no conntrack labels; set by Open
+	noFlowLimits bool          // the kernel cannot limit the flows of a device; set by Open
+	lockWait     time.Duration // see host.Config.LockWait
 }
 
 // Status is a snapshot of the host's ability to forward device packets for a Dataplane.
@@ -99,8 +102,6 @@ type Status struct {
 
 	TunnelOnly []string // families ("IPv4", "IPv6") that are forwarded only for the tunnel; read only
 
-	RuleTexts map[string]string // text of each rule in the gateway's nft table, by comment; read only
-
 	IPv6Disabled bool
 	NoIPv6Route  bool // no IPv6 route to the internet
 
@@ -110,6 +111,8 @@ type Status struct {
 	Blocking6    []string // the subset of Blocking that blocks IPv6; read only
 	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
 	FirewallErr  error    // why the firewall could not be read or opened
+
+	describeTable func() ([]string, error) // see nft.Table.Describe; nil if there is no table
 }
 
 // withDefaults fills in defaults and validates c.

@@ -1,6 +1,8 @@
 package kernel
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,13 +12,13 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"gatemesh/vpn/host"
+	"gatemesh/vpn/host/nft"
 	"gatemesh/vpn/tun"
 )
 
@@ -25,45 +27,17 @@ import (
 //	device ─► gateway ─► Dataplane ─► routes, nft    ─► other interfaces ─► LAN
 //	device ◄─ gateway ◄─ Dataplane ◄─ un-NAT, routes ◄───────────────────── LAN
 //
-// Dataplane is a tun.Device whose Write needs an offset of at least 10 bytes. Open enables forwarding and writes an nft table, and
-// Close undoes both. Gateways in the same network namespace find each other through their interface aliases. The aliases record
-// the changed kernel settings, so that the last gateway to close can restore them.
+// It computes a plan for the host, which package host applies, repairs and undoes.
 type Dataplane struct {
 	*tun.Device
+	host  *host.Host
+	close func() error
 
-	state    string        // Config.StateDir
-	lockWait time.Duration // how long Close waits for the lock of the namespace
-	link     netlink.Link
-	boot     string   // kernel boot ID
-	limited  bool     // the kernel can limit the flows of a device
-	isolated []guest  // see isolatedGuests
-	routing  []string // forwarding sysctls that the host itself had enabled at Open
+	mu   sync.Mutex // guards want, and orders the calls of host.Set
+	want Config     // desired state, with the actual interface name
 
-	mu        sync.Mutex                  // guards the fields below
-	closed    bool                        // set by Close
-	want      Config                      // desired state, with the actual interface name
-	addresses []netip.Prefix              // addresses last applied
-	routes    map[netip.Prefix]netip.Addr // routes last applied
-	announced bool                        // the host record and the interface aliases have been written
-	changes   []sysctlChange              // sysctl changes to revert at Close
-	switches  []sysctlChange              // queued by ensureTable for ensureForwarding
-	guarded   bool                        // set by ensureTable if the table is in place
-	faulty    bool                        // Watch has found a fault
-	nat       *nat                        // nil: there is no table
-	notOpened error                       // why Config.OpenFirewall failed
-
-	bypassed  bool  // the host may have rules or routes of the bypass
-	bypassErr error // error from the last attempt to set up the bypass
-
-	host    atomic.Pointer[Status]
+	status  atomic.Pointer[Status]
 	routes6 atomic.Pointer[bart.Lite] // see func routes6
-	sockets []*os.File                // netlink sockets from subscribe
-	changed chan struct{}             // signals that the host may have changed
-
-	g errgroup.Group // runs listen
-
-	closeOnce sync.Once
-	closeErr  error
 }
 
 var _ tun.MultiQueue = (*Dataplane)(nil)
@@ -86,120 +60,78 @@ func Open(c Config) (*Dataplane, error) {
 	return t, nil
 }
 
-func open(c Config) (_ *Dataplane, err error) {
+func open(c Config) (*Dataplane, error) {
 	if err := Available(); err != nil {
 		return nil, err
 	}
-	ns, err := lockNamespace(lockTimeout)
-	if err != nil {
-		return nil, err
+	if err := connectionsTable.Check(); err != nil {
+		c.Log.Warn("open connections will not survive a restart of this gateway; the kernel may lack conntrack labels", "error", err)
+		c.noLabels = true
 	}
-	defer ns.unlock()
-	others, err := gatewayLinks()
-	if err != nil {
-		return nil, err
-	}
-	isolated, err := isolatedGuests()
-	if err != nil {
-		return nil, err
-	}
-	left := readLeftovers(c, ns)
-	isolated = append(slices.DeleteFunc(isolated, func(g guest) bool { return slices.Contains(left.Isolated, g) }), left.Isolated...)
-	if left.Interface != "" { // undoLeftovers removes the killed gateway's table
-		keepConnections(c.Log)
-	}
-	inherited, err := undoLeftovers(c, left, others, isolated)
-	if err != nil {
-		return nil, fmt.Errorf("clean up after a killed gateway: %w", err)
+	if err := checkRules(flowRules(Config{Name: "check"}, flowLimits{1, 1})); err != nil {
+		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit", "error", err)
+		c.noFlowLimits = true
 	}
 	device, err := tun.Create(c.Name, c.MTU, c.Log)
 	if err != nil {
 		return nil, err
 	}
-	t := &Dataplane{Device: device, state: c.StateDir, lockWait: lockTimeout}
-	t.changed, t.boot, t.isolated = make(chan struct{}, 1), ns.boot, isolated
-	if err := t.open(c, ns, others, inherited); err != nil {
-		return nil, errors.Join(err, t.undo())
+	t := &Dataplane{Device: device}
+	if c.Name, err = device.Name(); err == nil {
+		t.host, err = host.Open(c.hostConfig(), c.plan)
 	}
-	if len(others) == 0 && len(inherited) > 0 && left.Interface != t.want.Name { // undoLeftovers has kept the table
-		if err := removeTable(left.Interface); err != nil {
-			return nil, errors.Join(err, t.undo())
-		}
+	if err != nil {
+		return nil, errors.Join(err, device.Close())
 	}
-	if err := connectionsTable.remove(); err != nil { // the new table has the same rules
-		return nil, errors.Join(err, t.undo())
+	t.want, t.close = c, sync.OnceValue(func() error { return errors.Join(t.host.Close(), device.Close()) })
+	t.status.Store(new(Status))
+	t.updateStatus()
+	if c.family(netip.Addr.Is6) && t.Status().IPv6Disabled {
+		c.Log.Warn("IPv6 is disabled on this host: devices get IPv4 only", "interface", c.Name)
 	}
 	return t, nil
 }
 
-// open sets up the host. Dataplane.undo reverts the setup.
-func (t *Dataplane) open(c Config, ns *namespace, others []gatewayLink, inherited []sysctlChange) error {
-	name, err := t.Name()
+// SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
+// survive. If applying fails, the new values remain the desired state. After Close the error wraps os.ErrClosed.
+func (t *Dataplane) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...netip.Prefix) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := t.want
+	c.Addresses, c.Masquerade, c.Outside = slices.Clone(addresses), slices.Clone(masquerade), slices.Clone(outside)
+	c, err := c.withDefaults()
+	if err == nil {
+		t.want = c
+		err = t.host.Set(c.plan)
+	}
 	if err != nil {
-		return err
-	}
-	if t.link, err = netlink.LinkByName(name); err != nil {
-		return fmt.Errorf("find interface %s: %w", name, err)
-	}
-	c.Name = name
-	if err := connectionsBatch().check(); err != nil {
-		c.Log.Warn("open connections will not survive a restart of this gateway; the kernel may lack conntrack labels", "error", err)
-		c.noLabels = true
-	}
-	t.want = c
-	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {
-		c.Log.Warn("IPv6 is disabled on this host: devices get IPv4 only", "interface", name)
-		c = c.withoutIPv6()
-	}
-	plan, err := t.plan(c)
-	if err != nil {
-		return err
-	}
-	t.nat = newNAT(name)
-	if err := t.nat.checkFlowRules(); err != nil {
-		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit", "error", err)
-	} else {
-		t.limited = true
-	}
-	if err := t.recordChanges(ns, others, mergeChanges(inherited, plan.undo)); err != nil {
-		return err
-	}
-	for _, f := range ipFamilies {
-		if f.forwarded() && !f.switchedOn(t.changes) {
-			t.routing = append(t.routing, f.master)
-		}
-	}
-	if _, err := t.reconcile(); err != nil {
-		return err
-	}
-	t.updateStatus(nil)
-	return t.subscribe()
-}
-
-// recordChanges records changes to the host before they are applied, in two places. A file lets this gateway undo the changes at its
-// next start. The interface aliases let another gateway in the namespace undo them, if that gateway is the last to close.
-func (t *Dataplane) recordChanges(ns *namespace, others []gatewayLink, changes []sysctlChange) error {
-	for _, n := range others {
-		changes = mergeChanges(changes, n.changes)
-	}
-	r := hostRecord{
-		Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes, Firewall: t.want.OpenFirewall, Isolated: t.isolated,
-		Port: t.want.Port,
-	}
-	if err := r.write(t.state); err != nil {
-		return err
-	}
-	t.changes, t.announced = changes, true
-	for _, n := range append(others, gatewayLink{link: t.link}) {
-		if err := setAlias(n.link, mergeChanges(n.changes, changes)); err != nil {
-			return err
-		}
+		return fmt.Errorf("set prefixes of TUN: %w", err)
 	}
 	return nil
 }
 
-// Close removes the interface and the nft table. If no other gateway is left in this network namespace, it restores the
-// kernel settings. Read returns an error afterwards. Close may be called more than once.
+// SetNetworks is like SetPrefixes, for Config.Networks. It retains n.
+func (t *Dataplane) SetNetworks(n Networks) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.want.Networks = n
+	if err := t.host.Set(t.want.plan); err != nil {
+		return fmt.Errorf("set networks of TUN: %w", err)
+	}
+	return nil
+}
+
+// Watch repairs the host setup when other programs change it, until ctx is done. It sleeps until the kernel reports a change,
+// and calls report after each check. It must run in the same network namespace as Open, and not concurrently with itself.
+func (t *Dataplane) Watch(ctx context.Context, report func(Status)) {
+	t.host.Run(ctx, func() {
+		t.updateStatus()
+		report(t.Status())
+	})
+}
+
+// Close removes the interface and the nft table. If no other gateway in this network namespace needs the kernel settings, it
+// restores them. Read returns an error afterwards. Close may be called more than once.
 //
 // If translated connections are open, a small nft table stays, so that they continue after the next Open. [Clean] removes it.
 //
@@ -209,97 +141,110 @@ func (t *Dataplane) recordChanges(ns *namespace, others []gatewayLink, changes [
 // The interface goes down immediately. If the namespace lock is not free within 30 s, Close continues without it and returns an
 // error. Changes that it cannot undo stay recorded for the next Open to undo.
 func (t *Dataplane) Close() error {
-	t.closeOnce.Do(func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		t.closed = true
-		down := t.setDown()
-		ns, err := lockNamespace(t.lockWait)
-		if err == nil {
-			defer ns.unlock()
-		}
-		if err := errors.Join(down, err, t.undo()); err != nil {
-			t.closeErr = fmt.Errorf("close TUN: %w", err)
-		}
-	})
-	return t.closeErr
+	if err := t.close(); err != nil {
+		return fmt.Errorf("close TUN: %w", err)
+	}
+	return nil
 }
 
-// setDown takes the interface down. It does not need the namespace lock.
-func (t *Dataplane) setDown() error {
-	err := netlink.LinkSetDown(t.link)
-	if err == nil || errors.Is(err, unix.ENODEV) { // ENODEV: another program has removed the interface
-		return nil
-	}
-	return fmt.Errorf("set %s down: %w", t.link.Attrs().Name, err)
+// Status returns the state of the host at the last check by Open or Watch. It does not block.
+func (t *Dataplane) Status() Status { return *t.status.Load() }
+
+// applied returns the effective configuration, and the outcome of applying it.
+func (t *Dataplane) applied() (Config, host.Result) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.host.Result()
+	return t.want.effective(r.State), r
 }
 
-// undo reverts, in reverse order, all changes that Dataplane.open has made so far.
-func (t *Dataplane) undo() error {
-	var errs []error
-	if t.nat != nil && t.want.OpenFirewall {
-		errs = append(errs, closeFirewall(t.want.Name))
+// updateStatus recomputes what Status and Refuses report.
+func (t *Dataplane) updateStatus() {
+	c, r := t.applied()
+	h := Status{
+		Interface: c.Name, Fault: r.Fault, BypassErr: r.Errors[host.PartPolicy], IPv6Disabled: !r.State.HasIPv6(),
+		OpenFirewall: c.OpenFirewall, describeTable: r.Table.Describe,
 	}
-	if t.bypassed {
-		errs = append(errs, removeBypass(t.want.Port))
+	if h.BypassErr != nil && t.Status().BypassErr == nil {
+		c.Log.Warn("devices that send from a branch's networks may get no answer", "error", h.BypassErr)
 	}
-	gateways, err := gatewayLinks()
-	errs = append(errs, err, t.closeDevice())
-	if !t.announced {
-		return errors.Join(errs...)
-	}
-	others := 0
-	for _, n := range gateways {
-		if n.link.Attrs().Index == t.link.Attrs().Index {
-			t.changes = mergeChanges(t.changes, n.changes)
-		} else {
-			others++
+	for _, f := range nft.Families {
+		if c.Forwarding.restricts(f, r.Changes) {
+			h.TunnelOnly = append(h.TunnelOnly, strings.Replace(f.Name, "ip", "IP", 1))
 		}
 	}
-	keepConnections(t.want.Log)
-	kept, err := t.undoForwarding(others == 0 && err == nil)
-	if err := errors.Join(append(errs, err)...); err != nil {
-		return err
+	blocking := func(pools []netip.Prefix, routed bool) ([]string, error) {
+		return blockingChains(r.State.Network, c.Name, pools, routed)
 	}
-	if len(kept) == 0 {
-		return removeRecord(t.state)
+	tracked, untracked := c.sources()
+	if h.Blocking, h.FirewallErr = blocking(tracked, false); h.FirewallErr == nil && len(untracked) > 0 {
+		h.Stateful, h.FirewallErr = blocking(untracked, true)
 	}
-	t.want.Log.Info("IP forwarding stays on for containers or virtual machines; keeping the nft table that limits forwarding to their traffic",
-		"table", t.nat.table)
-	r, ok, err := readRecord(t.state)
-	if !ok {
-		return err
+	if len(h.Blocking) > 0 { // on error the per-family lists stay empty
+		h.Blocking4, _ = blocking(nft.IPv4.Select(tracked), false)
+		h.Blocking6, _ = blocking(nft.IPv6.Select(tracked), false)
 	}
-	r.Changes = kept
-	return r.write(t.state)
+	h.FirewallErr = cmp.Or(h.FirewallErr, r.Errors[host.PartFirewall])
+	routes := routes6(r.State.Routes)
+	h.NoIPv6Route = routes != nil
+	t.routes6.Store(routes)
+	t.status.Store(&h)
 }
 
-// undoForwarding disables forwarding if this is the last gateway in the namespace, and removes the nft table. It returns the
-// sysctl changes that it leaves in place for guest bridges. If there are any, the table stays, with only the transit rules.
-func (t *Dataplane) undoForwarding(last bool) (kept []sysctlChange, err error) {
-	if !last {
-		return nil, t.nat.remove()
-	}
-	links, err := linksWithout(t.isolated)
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a pool if it
+// drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may accept some of these
+// connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees iptables-nft but not
+// iptables-legacy. It needs CAP_NET_ADMIN.
+func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
+	n, err := host.ReadLinks()
 	if err != nil {
 		return nil, err
 	}
-	if kept, err = switchOff(t.changes, links); err != nil {
-		return nil, err
-	}
-	if len(kept) == 0 {
-		return nil, t.nat.remove()
-	}
-	return kept, t.nat.install(transitRules(t.want.Forwarding, kept, links, t.boot))
+	return blockingChains(n, name, pools, false)
 }
 
-func (t *Dataplane) closeDevice() error {
-	err := t.Device.Close()
-	for _, s := range t.sockets {
-		err = errors.Join(err, s.Close())
+func blockingChains(n host.Network, name string, pools []netip.Prefix, routed bool) ([]string, error) {
+	tunnel, addresses := nft.Port{Name: name}, n.Global()
+	uplinks := map[bool][]nft.Port{} // the interfaces by which packets from the tunnel may leave the host; the key is true for IPv4
+	for index, link := range n.Names() {
+		if link == name {
+			tunnel.Index = index
+		} else if link != "lo" && !guestBridge.MatchString(link) {
+			for _, f := range nft.Families {
+				if own := f.Select(addresses[index]); len(own) > 0 {
+					uplinks[own[0].Addr().Is4()] = append(uplinks[own[0].Addr().Is4()], nft.Port{Name: link, Index: index})
+				}
+			}
+		}
 	}
-	_ = t.g.Wait() // the goroutines return no errors
-	return err
+	return nft.BlockingChains(tunnel, pools, func(pool netip.Prefix) []nft.Port { return uplinks[pool.Addr().Is4()] }, routed)
+}
+
+// internet6 is the global unicast space (RFC 4291 section 2.4).
+var internet6 = netip.MustParsePrefix("2000::/3")
+
+// routes6 returns the IPv6 destinations of the routes, or nil if they cover the internet.
+func routes6(routes []netlink.Route) *bart.Lite {
+	routed := new(bart.Lite)
+	for _, r := range routes {
+		dst := host.PrefixOf(r.Dst)
+		if !dst.Addr().Is6() || (r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL) {
+			continue
+		}
+		if dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6) {
+			return nil
+		}
+		routed.Insert(dst)
+	}
+	return routed
+}
+
+// Refuses reports whether the host cannot forward the packet, which must be valid IPv6. The kernel does not report this
+// reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the first few
+// packets of a burst.
+func (t *Dataplane) Refuses(packet []byte) bool {
+	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
+	return t.status.Load().IPv6Disabled || (routed != nil && internet6.Contains(dst) && !routed.Contains(dst))
 }
 
 // Available returns the ErrNoPermission or ErrUnsupported error that Open would return, as far as it can tell without changing

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/vishvananda/netlink"
@@ -225,9 +226,9 @@ func TestTUNForeignRecord(t *testing.T) {
 	n.set("net.ipv4.ip_forward", "1")
 	gw := startHelper(t, n.gw)
 	for name, record := range map[string]string{
-		"boot":      `{"boot":"x","namespace":"cookie 1","interface":"gatemesh0","changes":["net/ipv4/ip_forward=0,1"]}`,
-		"torn":      `{"boot":`,
-		"malicious": `{"boot":"x","namespace":"x","interface":"../x","changes":["kernel/panic=0,1"]}`,
+		"boot":      `{"namespace":"boot-x-1","table":"gatemesh0","interface":"gatemesh0","changes":["net/ipv4/ip_forward=0,1"]}`,
+		"torn":      `{"namespace":`,
+		"malicious": `{"namespace":"x","interface":"../x","changes":["kernel/panic=0,1"]}`,
 	} {
 		o := gatewayOrder(t, 1)
 		if err := os.WriteFile(filepath.Join(o.Config.StateDir, recordName), []byte(record), 0o600); err != nil {
@@ -324,8 +325,9 @@ func TestTUNClosesWithoutTheLock(t *testing.T) {
 	before := n.state()
 	gw := startHelper(t, n.gw)
 	o := gatewayOrder(t, 1)
+	o.Limit = time.Millisecond
 	gw.must(o)
-	if a := gw.do(tunOrder{Do: "close locked", ID: "1"}); !strings.Contains(a.Error, "another gateway holds it") {
+	if a := gw.do(tunOrder{Do: "close locked", ID: "1"}); !strings.Contains(a.Error, "another process holds it") {
 		t.Errorf("Close says %q", a.Error)
 	}
 	n.expectState("after Close without the lock", before)
@@ -558,8 +560,12 @@ func TestTUNLeavesNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	link, err := netlink.LinkByName("gatemesh0")
+	if err != nil {
+		t.Fatal(err)
+	}
 	for i := range 20 { // each is an event
-		if err := netlink.LinkSetMTU(tun.link, 1400+i); err != nil {
+		if err := netlink.LinkSetMTU(link, 1400+i); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -1,8 +1,6 @@
 package kernel
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -10,10 +8,11 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/host"
+	"gatemesh/vpn/host/nft"
 )
 
 const (
@@ -26,10 +25,8 @@ const (
 // networks and sources without NAT are omitted, because their replies may go to another gateway. Paths must be called in the
 // same network namespace as Open.
 func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
-	t.mu.Lock()
-	c := t.effectiveConfig()
-	t.mu.Unlock()
-	routes, names, err := otherRoutes(netlink.FAMILY_ALL, c.Name)
+	c, _ := t.applied()
+	routes, names, err := otherRoutes(c.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -116,27 +113,18 @@ type subnet struct {
 
 // hostSubnets returns the subnets of all interfaces that are up, except gateway tunnels and guest bridges.
 func hostSubnets(tunnel string) (all []subnet, err error) {
-	links, err := dumpAll(netlink.LinkList)
-	if err != nil {
-		return nil, fmt.Errorf("list interfaces: %w", err)
-	}
-	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
-	if err != nil {
-		return nil, fmt.Errorf("list addresses: %w", err)
-	}
-	names := map[int]string{}
-	for _, l := range links {
-		if a := l.Attrs(); a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp && a.Name != tunnel && a.Group != interfaceGroup &&
-			!guestBridge.MatchString(a.Name) {
-			names[a.Index] = a.Name
+	n, err := host.ReadLinks()
+	addresses := n.Global()
+	for _, l := range n.Links {
+		a := l.Attrs()
+		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Name == tunnel || a.Group == interfaceGroup || guestBridge.MatchString(a.Name) {
+			continue
+		}
+		for _, p := range addresses[a.Index] {
+			all = append(all, subnet{a.Name, p})
 		}
 	}
-	for _, a := range addresses {
-		if p, ok := prefixOf(a.IPNet); ok && names[a.LinkIndex] != "" && p.Addr().IsGlobalUnicast() {
-			all = append(all, subnet{names[a.LinkIndex], p})
-		}
-	}
-	return all, nil
+	return all, err
 }
 
 // freeSource returns an unused address near the start of the given pool, or the zero Addr if it finds none. The result is
@@ -207,8 +195,8 @@ func (t *Dataplane) Explain(p Path) string {
 	if back := lookUpRoute(p.From, p.To, in); back.name != tunnel {
 		return fmt.Sprintf("replies to devices %v", back)
 	}
-	count, _ := readSysctl("net/netfilter/nf_conntrack_count")
-	if limit, err := readSysctl("net/netfilter/nf_conntrack_max"); err == nil && count == limit {
+	count, _ := host.ReadSysctl("net/netfilter/nf_conntrack_count")
+	if limit, err := host.ReadSysctl(host.ConntrackMax); err == nil && count == limit {
 		return "the connection tracking table is full (net.netfilter.nf_conntrack_max)"
 	}
 	return ""
@@ -229,7 +217,7 @@ func explainLink(p Path) string {
 		return p.Interface + " has no carrier"
 	}
 	key := "net/ipv4/conf/" + p.Interface + "/forwarding"
-	if value, _ := readSysctl(key); value == "0" && p.To.Is4() {
+	if value, _ := host.ReadSysctl(key); value == "0" && p.To.Is4() {
 		return fmt.Sprintf("forwarding is off on %s (%s)", p.Interface, strings.ReplaceAll(key, "/", "."))
 	}
 	return ""
@@ -237,118 +225,29 @@ func explainLink(p Path) string {
 
 func hostSections(h Status) []section {
 	all := []section{{"routes", describeRoutes}, {"sysctl", describeSysctls}}
-	if h.Interface == "" {
+	if h.describeTable == nil {
 		return all
 	}
 	return append(all,
-		section{"the gateway's nft table", func() ([]string, error) { return describeTable(h) }},
-		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return describeChains(h.Interface) }})
+		section{"the gateway's nft table", h.describeTable},
+		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return nft.DescribeFirewall(h.Interface) }})
 }
 
 func describeRoutes() (lines []string, err error) {
-	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		routes, names, failure := otherRoutes(family, "")
-		err = errors.Join(err, failure)
-		for _, r := range routes {
-			dst, ok := prefixOf(r.Dst)
-			if !ok {
-				dst = netip.PrefixFrom(netip.IPv6Unspecified(), 0)
-			}
-			if r.Table != unix.RT_TABLE_LOCAL {
-				lines = append(lines, fmt.Sprintf("%s metric %d", routeText(r, dst, names), r.Priority))
-			}
+	routes, names, err := otherRoutes("")
+	for _, r := range routes {
+		if r.Table != unix.RT_TABLE_LOCAL {
+			lines = append(lines, fmt.Sprintf("%s metric %d", routeText(r, host.PrefixOf(r.Dst), names), r.Priority))
 		}
 	}
 	return lines, err
 }
 
-func describeSysctls() (lines []string, err error) {
-	v4, err := readConf("net/ipv4/conf/")
-	v6, _ := readConf("net/ipv6/conf/") // a host may have no IPv6
-	keys := []string{
-		"kernel/osrelease", "net/ipv4/ip_forward", "net/ipv4/conf/all/rp_filter", "net/ipv4/ping_group_range",
-		"net/ipv6/conf/all/disable_ipv6", "net/core/rmem_max", "net/core/wmem_max",
-		"net/netfilter/nf_conntrack_count", "net/netfilter/nf_conntrack_max",
+func describeSysctls() (lines []string, _ error) {
+	values := host.ReadSysctls("kernel/osrelease", "net/ipv4/ping_group_range", "net/ipv6/conf/all/disable_ipv6",
+		"net/core/rmem_max", "net/core/wmem_max", "net/netfilter/nf_conntrack_count", host.ConntrackMax)
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		lines = append(lines, strings.ReplaceAll(key, "/", " ")+" = "+values[key])
 	}
-	for _, key := range slices.Concat(keys, slices.Sorted(maps.Keys(v4)), slices.Sorted(maps.Keys(v6))) {
-		if value, err := readSysctl(key); err == nil { // some kernels lack some keys
-			lines = append(lines, strings.ReplaceAll(key, "/", " ")+" = "+value)
-		}
-	}
-	return lines, err
-}
-
-// describeTable returns the chains and rules that the kernel has in the gateway's table.
-func describeTable(h Status) (lines []string, err error) {
-	s, err := openRuleset()
-	if err != nil {
-		return nil, err
-	}
-	defer s.close()
-	table, err := s.conn.ListTableOfFamily(tableOf(h.Interface), nftables.TableFamilyINet)
-	if err != nil {
-		return nil, fmt.Errorf("read nft table %s: %w", tableOf(h.Interface), err)
-	}
-	if table.Flags != 0 {
-		lines = append(lines, "the table is dormant, or owned by another program")
-	}
-	found, err := s.conn.ListChainsOfTableFamily(table.Family)
-	s.fail("chains", err)
-	for _, c := range found {
-		if c.Table.Name != table.Name {
-			continue
-		}
-		lines = append(lines, "chain "+c.Name+describePolicy(c.Policy))
-		for _, r := range s.rules(table, c.Name) {
-			lines = append(lines, "\t"+describeRule(r, h.RuleTexts))
-		}
-	}
-	return lines, s.err
-}
-
-func describePolicy(p *nftables.ChainPolicy) string {
-	switch {
-	case p == nil: // not a base chain
-		return ""
-	case *p == nftables.ChainPolicyAccept:
-		return ", policy accept"
-	}
-	return ", policy drop"
-}
-
-// describeRule formats a rule and its counter. It strips quotes, because quoted text in logs marks untrusted input.
-func describeRule(r *nftables.Rule, texts map[string]string) string {
-	const header = 2 // size of the type and length bytes
-	comment := string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))
-	text, ok := texts[comment]
-	if !ok {
-		return "a rule that this gateway has not written"
-	}
-	line := strings.ReplaceAll(text, `"`, "") + " # " + comment
-	for _, e := range r.Exprs {
-		if c, ok := e.(*expr.Counter); ok {
-			line += fmt.Sprintf(", %d packets", c.Packets)
-		}
-	}
-	return line
-}
-
-func describeChains(name string) (lines []string, err error) {
-	s, err := openRuleset()
-	if err != nil {
-		return nil, err
-	}
-	defer s.close()
-	for _, c := range s.forwardChains() {
-		rules := s.rules(c.Table, c.Name)
-		lines = append(lines, fmt.Sprintf("chain %s has %d rules", chainName(c), len(rules)))
-		for i, r := range rules {
-			for _, p := range directions(port{name: name}) {
-				if hasComment(r, p.comment()) {
-					lines = append(lines, fmt.Sprintf("\trule %d accepts, %s", i+1, p.comment()))
-				}
-			}
-		}
-	}
-	return lines, s.err
+	return lines, nil
 }

@@ -178,7 +178,7 @@ func TestRouterKeepsRouting(t *testing.T) {
 		{name: "tunnel, one interface was on", before: "net.ipv4.conf.g0.forwarding=1", mode: ForwardTunnel},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			if _, err := os.Stat(sysctlDir + "net/ipv6/conf/all/force_forwarding"); err != nil && strings.Contains(test.before, "force") {
+			if _, err := os.Stat("/proc/sys/net/ipv6/conf/all/force_forwarding"); err != nil && strings.Contains(test.before, "force") {
 				t.Skip("needs Linux 6.17")
 			}
 			n := newRouterNet(t, "g1")
@@ -278,7 +278,7 @@ func TestIsolatedGuests(t *testing.T) {
 
 // With br_netfilter the forward hook also sees what a bridge switches.
 func TestBridgeKeepsSwitching(t *testing.T) {
-	if _, err := os.Stat(sysctlDir + "net/bridge/bridge-nf-call-iptables"); err != nil {
+	if _, err := os.Stat("/proc/sys/net/bridge/bridge-nf-call-iptables"); err != nil {
 		t.Skip("needs the module br_netfilter")
 	}
 	n := newRouterNet(t, "g1")

@@ -4,13 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
-	"time"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/sys/unix"
 	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/internal/netmon"
 )
 
 // Device is a TUN interface with several queues. Its Write needs an offset of at least 10 bytes.
@@ -19,9 +20,9 @@ type Device struct {
 	queues *queueSet
 	index  int
 
-	events       chan wgtun.Event
-	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running
-	g            errgroup.Group // runs forwardEvents and followLink
+	events chan wgtun.Event
+	links  *netmon.Monitor
+	g      errgroup.Group // runs forwardEvents and the monitor
 }
 
 // Create creates an interface in the calling thread's network namespace. The interface is down. A %d in the name is replaced by
@@ -55,15 +56,17 @@ func (t *Device) prepare(mtu int, log *slog.Logger) error {
 	if err := netlink.LinkSetTxQLen(link, queueLength); err != nil {
 		log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
 	}
-	return t.watchLink()
+	if t.links, err = netmon.Subscribe(netmon.Links); err != nil {
+		return err
+	}
+	t.g.Go(func() error { t.links.Listen(t.onLink); return nil })
+	return nil
 }
 
 // Close removes the interface. It must be called once.
 func (t *Device) Close() error {
 	err := errors.Join(t.queues.close(), closeTUN(t.Device))
-	if t.stopWatching != nil {
-		close(t.stopWatching)
-	}
+	t.links.Close()
 	_ = t.g.Wait() // the goroutines return no errors
 	close(t.events)
 	return err
@@ -75,7 +78,7 @@ func (t *Device) Events() <-chan wgtun.Event { return t.events }
 // forwardEvents drains the events of wireguard-go's device, whose listeners would otherwise block Close.
 func (t *Device) forwardEvents() error {
 	for e := range t.Device.Events() {
-		if e&(wgtun.EventUp|wgtun.EventDown) == 0 { // up and down events come from watchLink
+		if e&(wgtun.EventUp|wgtun.EventDown) == 0 { // up and down events come from onLink
 			t.sendEvent(e)
 		}
 	}
@@ -91,53 +94,19 @@ func closeTUN(device wgtun.Device) error {
 	return nil
 }
 
-// resubscribePause is the delay before subscribing to netlink link updates again.
-const resubscribePause = 100 * time.Millisecond
-
-// watchLink sends an event when the interface goes up or down. It replaces wireguard-go's check, which tests the interface with an
+// onLink sends an event when the interface goes up or down. It replaces wireguard-go's check, which tests the interface with an
 // empty write. That check does not work with offloads, because the kernel then rejects the write before it looks at the interface
-// state.
-func (t *Device) watchLink() error {
-	updates := make(chan netlink.LinkUpdate, 16)
-	unwatch := make(chan struct{})
-	if err := netlink.LinkSubscribe(updates, unwatch); err != nil {
-		return fmt.Errorf("watch interface: %w", err)
+// state. If the state is unknown, onLink reports the interface as down, so that the caller reopens it.
+func (t *Device) onLink(e netmon.Event) {
+	if e.Lost {
+		link, err := netlink.LinkByIndex(t.index)
+		e.Link, e.Up = t.index, err == nil && link.Attrs().Flags&net.FlagUp != 0
 	}
-	t.stopWatching = unwatch
-	t.g.Go(func() error { return t.followLink(updates, unwatch) })
-	return nil
-}
-
-// followLink handles link updates. After a netlink overflow it resubscribes and requests the current state. If that fails, it
-// reports the interface as down, so that the caller reopens it.
-func (t *Device) followLink(updates chan netlink.LinkUpdate, unwatch <-chan struct{}) error {
-	for {
-		for u := range updates {
-			t.handleLinkUpdate(u)
-		}
-		select {
-		case <-unwatch:
-			return nil
-		case <-time.After(resubscribePause):
-		}
-		updates = make(chan netlink.LinkUpdate, 16)
-		asking := netlink.LinkSubscribeOptions{ListExisting: true}
-		if err := netlink.LinkSubscribeWithOptions(updates, unwatch, asking); err != nil {
-			t.sendEvent(wgtun.EventDown)
-			return nil // reported as an event
-		}
+	if e.Link == t.index && e.Up {
+		t.sendEvent(wgtun.EventUp)
+	} else if e.Link == t.index {
+		t.sendEvent(wgtun.EventDown)
 	}
-}
-
-func (t *Device) handleLinkUpdate(u netlink.LinkUpdate) {
-	if int(u.Index) != t.index {
-		return
-	}
-	e := wgtun.Event(wgtun.EventDown)
-	if u.Flags&unix.IFF_UP != 0 {
-		e = wgtun.EventUp
-	}
-	t.sendEvent(e)
 }
 
 // sendEvent queues an event without blocking. It drops the event if the queue is full.

@@ -51,7 +51,7 @@ func create(name string, mtu int) (wgtun.Device, *queueSet, error) {
 		device, err := wgtun.CreateTUN(name, mtu)
 		return device, q, err
 	}
-	device, _, err := wgtun.CreateUnmonitoredTUNFromFD(fd) // a monitored device would poll every second; see watchLink
+	device, _, err := wgtun.CreateUnmonitoredTUNFromFD(fd) // a monitored device would poll every second; see onLink
 	if err != nil {
 		return nil, nil, err // fd is now owned by an os.File in wireguard-go
 	}

@@ -68,7 +68,7 @@ var mayImport = map[string][]string{
 	"docs":               {},
 	"packaging":          {"+node/lab/labtest"},
 
-	"vpn/agent/host":  {},
+	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
 	"vpn/agent/proxy": {"vpn/agent/host"},
 
 	"node/internal/peers": {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn"},
@@ -96,7 +96,9 @@ var mayImport = map[string][]string{
 	"vpn/packet":               {"+vpn/packet/packettest", "+vpn/vpntest"},
 	"vpn/packet/packettest":    {},
 	"vpn/netstack":             {"vpn/packet", "vpn/poll", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
-	"vpn/kernel":               {"vpn/conntrack", "vpn/packet", "vpn/tun", "+vpn/tun/tuntest"},
+	"vpn/kernel":               {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/tun/tuntest"},
+	"vpn/host":                 {"vpn/host/nft"},
+	"vpn/host/nft":             {"vpn/conntrack"},
 	"vpn/filter":               {"+vpn/packet", "+vpn/vpntest"},
 	"vpn/udp":                  {"vpn/poll"},
 	"vpn/poll":                 {},
@@ -124,6 +126,7 @@ var layers = map[string][]string{"internal": {}, "cluster": {"internal"}, "mesh"
 type sourceFile struct {
 	path, pkg string
 	imports   []string // other packages of this module
+	foreign   []string // packages of other modules and of the standard library
 }
 
 func sourceFiles(t *testing.T) (files []sourceFile) {
@@ -148,6 +151,8 @@ func sourceFiles(t *testing.T) (files []sourceFile) {
 		for _, spec := range parsed.Imports {
 			if name, ok := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), "gatemesh/"); ok && name != f.pkg {
 				f.imports = append(f.imports, name)
+			} else if !ok {
+				f.foreign = append(f.foreign, name)
 			}
 		}
 		files = append(files, f)
@@ -199,6 +204,29 @@ func TestImports(t *testing.T) {
 		for _, arrow := range arrows {
 			if !used[pkg][arrow] {
 				t.Errorf("nothing uses the arrow from %s to %q", pkg, arrow)
+			}
+		}
+	}
+}
+
+// TestEngineImports keeps gVisor and nftables out of the engine, the filter, and all packages that they import.
+func TestEngineImports(t *testing.T) {
+	files := slices.DeleteFunc(sourceFiles(t), func(f sourceFile) bool { return strings.HasSuffix(f.path, "_test.go") })
+	reached := []string{"vpn", "vpn/filter"}
+	for i := 0; i < len(reached); i++ {
+		for _, f := range files {
+			if f.pkg != reached[i] {
+				continue
+			}
+			for _, name := range f.imports {
+				if !slices.Contains(reached, name) {
+					reached = append(reached, name)
+				}
+			}
+			for _, name := range f.foreign {
+				if strings.HasPrefix(name, "gvisor.dev/") || strings.Contains(name, "/nftables") {
+					t.Errorf("%s imports %s, which the engine must not depend on", f.path, name)
+				}
 			}
 		}
 	}

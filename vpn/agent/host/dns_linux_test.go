@@ -73,7 +73,7 @@ func TestKernelResolvConfFile(t *testing.T) {
 			t.Error(content)
 		}
 		m.write(resolvConf, cafe)
-		h.repair(false)
+		m.repair(h)
 		m.checkServers(h, "100.64.0.1", "192.168.1.99")
 		m.write(resolvConf, m.read(resolvConf)+"options edns0\n")
 		must(t, h.Close())
@@ -190,7 +190,7 @@ func TestKernelFakeResolved(t *testing.T) {
 			must(t, h.Apply(s))
 			got := ""
 			for len(calls) > 0 {
-				got += strings.TrimPrefix(<-calls, fmt.Sprint(h.index)) + ";"
+				got += strings.TrimPrefix(<-calls, fmt.Sprint(h.dns.linkIndex)) + ";"
 			}
 			if got != want {
 				t.Errorf("calls: %q, want %q", got, want)

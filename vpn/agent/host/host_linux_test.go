@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
 	"runtime"
 	"strings"
 	"sync/atomic"
@@ -18,6 +19,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/internal/netmon"
+	"gatemesh/vpn/host/nft"
 )
 
 func fullTunnel() Settings {
@@ -71,14 +75,16 @@ func TestKernelRoutes(t *testing.T) {
 func TestKernelApplyIsQuiet(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		h := m.open(branchRouter())
-		events, err := subscribe()
+		network, err := netmon.Subscribe(netmon.Network)
+		must(t, err)
+		tables, err := netmon.Subscribe(netmon.Nftables)
 		must(t, err)
 		for range 100 { // the kernel's own messages about new links end at some time
 			must(t, h.Apply(branchRouter()))
-			if changed, err := events.wait(t.Context(), time.Now().Add(settleTime)); !changed {
-				must(t, err)
+			if !network.Changed() && !tables.Changed() {
 				return
 			}
+			time.Sleep(settleTime)
 		}
 		t.Error("each Apply changes the host, so Run would never rest")
 	})
@@ -117,15 +123,15 @@ func TestKernelBranchRouter(t *testing.T) {
 			m.checkForwarded(m.wan, m.wan, "192.168.1.9", "100.64.0.2", 0) // no reset reveals the address
 		}
 		check()
-		must(t, replaceTable(nil)) // as a reload of the host's firewall does
-		h.repair(false)
+		must(t, nft.Remove(tableName)) // as a reload of the host's firewall does
+		m.repair(h)
 		check()
 		conn := new(nftables.Conn)
-		conn.FlushChain(forwardChain)
+		conn.FlushChain(&nftables.Chain{Table: &nftables.Table{Family: nftables.TableFamilyINet, Name: tableName}, Name: "forward"})
 		must(t, conn.Flush())
-		h.repair(false)
+		m.repair(h)
 		check()
-		if !h.firewall.plan.installed() {
+		if !h.host.Result().Table.InPlace() {
 			t.Error("an intact table would be replaced at each check")
 		}
 
@@ -142,7 +148,7 @@ func TestKernelBranchRouter(t *testing.T) {
 
 func TestKernelRouterStaysRouter(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		must(t, writeSysctls(sysctls{ipv4Forwarding: "1", ipv6Forwarding: "1"}))
+		m.setSysctls(map[string]string{"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1"})
 		h := m.open(branchRouter())
 		m.checkForwarded(m.wan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
 		for range 2 {
@@ -155,7 +161,7 @@ func TestKernelRouterStaysRouter(t *testing.T) {
 
 func TestKernelRouterKeepsTunnelClosed(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		must(t, writeSysctls(sysctls{ipv4Forwarding: "1", ipv6Forwarding: "1"}))
+		m.setSysctls(map[string]string{"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1"})
 		h := m.open(Settings{})
 		for _, s := range []Settings{fullTunnel(), branchRouter()} {
 			must(t, h.Apply(s))
@@ -172,7 +178,7 @@ func TestKernelBranchLinkDown(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		h := m.open(branchRouter())
 		m.ip("link set lan down")
-		h.repair(true)
+		m.repair(h)
 		m.checkForwarded(h.Device(), m.wan, "10.1.0.1", "10.20.0.9", 0)
 		m.checkForwarded(m.wan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
 		if !strings.Contains(fmt.Sprint(h.warnings), "10.20.0.0/16") {
@@ -185,7 +191,7 @@ func TestKernelCrashAndFlush(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		before := m.state()
 		m.crash(m.open(branchRouter()))
-		must(t, replaceTable(nil))
+		must(t, nft.Remove(tableName))
 		h, err := Open(Config{})
 		must(t, err)
 		m.crash(h)
@@ -202,7 +208,7 @@ func (m machine) blockNftables() {
 	m.t.Cleanup(func() { conn.Close() })
 	const owner = 2 // NFT_TABLE_F_OWNER
 	table, err := netlink.MarshalAttributes([]netlink.Attribute{
-		{Type: unix.NFTA_TABLE_NAME, Data: []byte(nftTable.Name + "\x00")}, {Type: unix.NFTA_TABLE_FLAGS, Data: []byte{0, 0, 0, owner}},
+		{Type: unix.NFTA_TABLE_NAME, Data: []byte(tableName + "\x00")}, {Type: unix.NFTA_TABLE_FLAGS, Data: []byte{0, 0, 0, owner}},
 	})
 	must(m.t, err)
 	message := func(kind netlink.HeaderType, data ...byte) netlink.Message {
@@ -219,10 +225,10 @@ func (m machine) blockNftables() {
 func TestKernelWithoutNftables(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		m.blockNftables()
-		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "2"}))
+		m.setSysctls(map[string]string{"ipv4/conf/all/rp_filter": "2"})
 		h := m.open(fullTunnel())
 		m.checkRoutes("203.0.113.1", DefaultName)
-		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "1"}))
+		m.setSysctls(map[string]string{"ipv4/conf/all/rp_filter": "1"})
 		if err := h.Apply(fullTunnel()); err == nil || !strings.Contains(err.Error(), "rp_filter=2") {
 			t.Errorf("got %v, want an error with a hint", err)
 		}
@@ -233,7 +239,7 @@ func TestKernelWithoutNftables(t *testing.T) {
 
 func TestKernelCrash(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		must(t, writeSysctls(sysctls{"ipv4/conf/wan/rp_filter": "1", "ipv6/conf/lan/forwarding": "1"}))
+		m.setSysctls(map[string]string{"ipv4/conf/wan/rp_filter": "1", "ipv6/conf/lan/forwarding": "1"})
 		before := m.state()
 		s := branchRouter()
 		s.DNS = addresses("10.1.0.53")
@@ -244,7 +250,7 @@ func TestKernelCrash(t *testing.T) {
 			t.Errorf("a second client: %v", err)
 		}
 		m.crash(h)
-		must(t, writeSavedCopy(nil)) // the table alone is enough
+		must(t, os.Remove(recordPath())) // the table alone is enough
 		m.checkRoutes("10.1.0.1", "wan")
 		m.checkForwarded(m.lan, m.wan, "10.20.0.9", "203.0.113.1", 0)
 
@@ -271,7 +277,7 @@ func TestKernelManyNetworks(t *testing.T) {
 func TestKernelResolverGoesRoundTunnel(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		m.write(resolvConf, "nameserver 203.0.113.53\n")
-		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "1"}))
+		m.setSysctls(map[string]string{"ipv4/conf/all/rp_filter": "1"})
 		h := m.open(fullTunnel())
 		background(t, func(context.Context) error {
 			found, err := h.Resolver().LookupNetIP(context.Background(), "ip4", "vpn.example.")
@@ -298,7 +304,7 @@ func TestKernelResolverGoesRoundTunnel(t *testing.T) {
 
 func TestKernelWithoutIPv6(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		m.write(sysctlDir+"ipv6/conf/default/disable_ipv6", "1")
+		m.write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
 		m.open(fullTunnel())
 		m.checkRoutes("203.0.113.1", DefaultName)
 	})
@@ -316,7 +322,7 @@ func TestKernelNoPermission(t *testing.T) {
 		if after, err := describeNetwork(""); err != nil || fmt.Sprint(after) != fmt.Sprint(before) {
 			t.Errorf("without privileges: %q, %v; want %q", after, err, before)
 		}
-		_, err = subscribe()
+		_, err = netmon.Subscribe(netmon.Network)
 		must(t, err)
 	})
 }

@@ -18,6 +18,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/vpn/host"
 )
 
 const (
@@ -109,6 +110,19 @@ func (m machine) open(s Settings) *Host {
 	return h
 }
 
+// setSysctls writes settings below /proc/sys/net.
+func (m machine) setSysctls(values map[string]string) {
+	for key, value := range values {
+		m.write("/proc/sys/net/"+key, value)
+	}
+}
+
+// repair does what Run does after a change.
+func (m machine) repair(h *Host) {
+	h.host.Check()
+	h.checked()
+}
+
 // crash does what the kernel does for a killed process.
 func (m machine) crash(h *Host) {
 	_ = h.Device().Close() // wireguard-go may report an error if a link changes meanwhile, but closes the device
@@ -136,8 +150,8 @@ func (m machine) state() string {
 			lines = append(lines, line)
 		}
 	}
-	_, err = os.Stat(savedCopyPath())
-	return fmt.Sprint(err == nil, lines, string(rules6), len(tables), readSysctls(), m.read(resolvConf))
+	_, err = os.Stat(recordPath())
+	return fmt.Sprint(err == nil, lines, string(rules6), len(tables), host.ReadSysctls(), m.read(resolvConf))
 }
 
 // checkRoutes takes pairs of the arguments of "ip route get" and the expected interface.

@@ -119,30 +119,26 @@ func FuzzResolvConf(f *testing.F) {
 }
 
 func TestPlanSysctls(t *testing.T) {
-	parse := func(text string) sysctls {
-		all := sysctls{}
-		for f := range strings.FieldsSeq(strings.NewReplacer("4/", "ipv4/conf/", "6/", "ipv6/conf/").Replace(text)) {
+	parse := func(text string) map[string]string {
+		all := map[string]string{}
+		for f := range strings.FieldsSeq(strings.NewReplacer("4/", "net/ipv4/conf/", "6/", "net/ipv6/conf/").Replace(text)) {
 			key, value, _ := strings.Cut(f, "=")
 			all[key] = value
 		}
 		return all
 	}
-	for _, c := range []struct{ name, network, current, saved, want string }{
-		{"no branch", "", "4/lan/forwarding=0 6/all/forwarding=0 4/all/src_valid_mark=0", "", ""},
-		{"strict", "", "4/wan/rp_filter=1 4/all/src_valid_mark=0", "", "4/all/src_valid_mark=1"},
-		{"loose", "", "4/wan/rp_filter=1 4/all/rp_filter=2 4/all/src_valid_mark=0", "", ""},
-		{"IPv4", "10.2.0.0/16", "4/lan/forwarding=0 4/wan/forwarding=0 4/tun/forwarding=0", "", "4/lan/forwarding=1 4/tun/forwarding=1"},
-		{"again", "10.2.0.0/16", "4/lan/forwarding=1", "4/lan/forwarding=0", "4/lan/forwarding=1"},
-		{"a router by now", "10.2.0.0/16", "4/all/forwarding=1 4/lan/forwarding=1", "4/lan/forwarding=0", ""},
-		{"IPv6", "fd20::/48", "6/all/forwarding=0 6/wan/forwarding=0 6/wan/accept_ra=1 6/lan/accept_ra=0", "", "6/all/forwarding=1 6/wan/accept_ra=2"},
-		{"new link", "fd20::/48", "6/all/forwarding=1 6/new/forwarding=1 6/new/accept_ra=1", "6/all/forwarding=0", "6/all/forwarding=1 6/new/accept_ra=2"},
-		{"an IPv6 router", "fd20::/48", "6/all/forwarding=1 6/wan/forwarding=1 6/wan/accept_ra=1", "", ""},
+	for _, c := range []struct{ name, network, current, want string }{
+		{"no branch", "", "4/lan/forwarding=0 6/all/forwarding=0 4/all/src_valid_mark=0", ""},
+		{"strict", "", "4/wan/rp_filter=1 4/all/src_valid_mark=0", "4/all/src_valid_mark=1"},
+		{"loose", "", "4/wan/rp_filter=1 4/all/rp_filter=2 4/all/src_valid_mark=0", ""},
+		{"IPv4", "10.2.0.0/16", "4/lan/forwarding=0 4/wan/forwarding=0 4/tun/forwarding=0", "4/lan/forwarding=1 4/tun/forwarding=1"},
+		{"IPv6", "fd20::/48", "6/all/forwarding=0", "6/all/forwarding=1"},
 	} {
 		var branch []branchLink
 		for _, p := range prefixes(c.network) {
 			branch = append(branch, branchLink{p, "lan"})
 		}
-		if got := planSysctls(ownSysctls(parse(c.current), parse(c.saved)), "tun", branch); !reflect.DeepEqual(got, parse(c.want)) {
+		if got := planSysctls(parse(c.current), "tun", branch); !reflect.DeepEqual(got, parse(c.want)) {
 			t.Errorf("%s: %v", c.name, got)
 		}
 	}

@@ -1,4 +1,4 @@
-package kernel
+package nft
 
 import (
 	"bytes"
@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/google/nftables"
@@ -14,9 +15,9 @@ import (
 	"github.com/google/nftables/userdata"
 	"github.com/google/nftables/xt"
 	"github.com/mdlayher/netlink"
+	"go4.org/netipx"
+	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
-
-	"gatemesh/vpn/packet"
 )
 
 // rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected batch.
@@ -59,7 +60,8 @@ func (s *ruleset) forwardChains() []*nftables.Chain {
 	chains, err := s.conn.ListChains()
 	s.fail("chains", err)
 	return slices.DeleteFunc(chains, func(c *nftables.Chain) bool {
-		if familyNames[c.Table.Family] == "" || isGatewayTable(c.Table) || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
+		isGateway := c.Table.Family == nftables.TableFamilyINet && strings.HasPrefix(c.Table.Name, GatewayPrefix)
+		if familyNames[c.Table.Family] == "" || isGateway || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
 			return true
 		}
 		table, err := s.conn.ListTableOfFamily(c.Table.Name, c.Table.Family)
@@ -135,17 +137,17 @@ func hasComment(r *nftables.Rule, text string) bool {
 // device packets that agree with those fields.
 type probe struct {
 	devices  netip.Prefix
-	tunnel   port // the gateway's interface
-	uplink   port // the other interface
+	tunnel   Port // the gateway's interface
+	uplink   Port // the other interface
 	protocol byte // 0: any
 	reply    bool // a reply to a device; otherwise the first packet from a device
-	routed   bool // untracked by conntrack, see Networks.Routed
+	routed   bool // untracked by conntrack
 }
 
-// port identifies a network interface. Zero fields are unknown.
-type port struct {
-	name  string
-	index int
+// Port identifies a network interface. Zero fields are unknown.
+type Port struct {
+	Name  string
+	Index int
 }
 
 // match says whether a condition holds for the packets of a probe.
@@ -248,7 +250,7 @@ func (p probe) load(b *registers, e expr.Any) bool {
 		b.put(offsetOf(e.Register), value, known)
 	case *expr.Payload:
 		var value, known []byte
-		if h, end := p.header(), e.Offset+e.Len; e.Base == expr.PayloadBaseNetworkHeader && end <= packet.IPv6Header {
+		if h, end := p.header(), e.Offset+e.Len; e.Base == expr.PayloadBaseNetworkHeader && end <= ipv6.HeaderLen {
 			value, known = h.value[e.Offset:end], h.known[e.Offset:end]
 		}
 		b.put(offsetOf(e.DestRegister), value, known)
@@ -273,14 +275,14 @@ func (p probe) meta(key expr.MetaKey) []byte {
 		in, out = out, in
 	}
 	switch {
-	case key == expr.MetaKeyIIFNAME && in.name != "":
-		return interfaceName(in.name)
-	case key == expr.MetaKeyOIFNAME && out.name != "":
-		return interfaceName(out.name)
-	case key == expr.MetaKeyIIF && in.index != 0:
-		return native32(uint32(in.index))
-	case key == expr.MetaKeyOIF && out.index != 0:
-		return native32(uint32(out.index))
+	case key == expr.MetaKeyIIFNAME && in.Name != "":
+		return interfaceName(in.Name)
+	case key == expr.MetaKeyOIFNAME && out.Name != "":
+		return interfaceName(out.Name)
+	case key == expr.MetaKeyIIF && in.Index != 0:
+		return native32(uint32(in.Index))
+	case key == expr.MetaKeyOIF && out.Index != 0:
+		return native32(uint32(out.Index))
 	case key == expr.MetaKeyNFPROTO:
 		return []byte{byte(p.family()), 0, 0, 0}
 	case key == expr.MetaKeyL4PROTO && p.protocol != 0:
@@ -298,7 +300,7 @@ func (p probe) header() (h registers) {
 	if p.protocol != 0 {
 		h.put(protocol, []byte{p.protocol}, nil)
 	}
-	devices := ipNet(p.devices.Masked())
+	devices := netipx.PrefixIPNet(p.devices.Masked())
 	if p.reply {
 		address += len(devices.IP)
 	}

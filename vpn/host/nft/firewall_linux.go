@@ -1,42 +1,34 @@
-package kernel
+package nft
 
 import (
 	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
-	"regexp"
 	"slices"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"github.com/google/nftables/xt"
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
-// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a pool if it
-// drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may accept some of these
-// connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees iptables-nft but not
-// iptables-legacy. It needs CAP_NET_ADMIN.
-func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
-	return blockingChains(name, pools, false)
-}
+// GatewayPrefix starts the names of the gateways' tables, which are no part of the host's firewall.
+const GatewayPrefix = "gatemesh"
 
-func blockingChains(name string, pools []netip.Prefix, routed bool) (chains []string, err error) {
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one of the pools
+// from the tunnel to all uplinks of that pool. routed asks about flows that conntrack does not track.
+func BlockingChains(tunnel Port, pools []netip.Prefix, uplinks func(pool netip.Prefix) []Port, routed bool) (chains []string, err error) {
 	s, err := openRuleset()
 	if err != nil {
 		return nil, err
 	}
 	defer s.close()
-	tunnel, forward := portOf(name), s.forwardChains()
+	forward := s.forwardChains()
 	for _, pool := range pools {
-		ways, err := uplinks(pool.Addr().Is4(), name)
-		if err != nil {
-			return nil, err
-		}
+		ways := uplinks(pool)
 		for _, c := range forward {
-			passes := func(uplink port) bool {
+			passes := func(uplink Port) bool {
 				p := probe{devices: pool, tunnel: tunnel, uplink: uplink, protocol: unix.IPPROTO_TCP, routed: routed}
 				there, _ := s.drops(c, p, false)
 				p.reply = true
@@ -54,61 +46,26 @@ func blockingChains(name string, pools []netip.Prefix, routed bool) (chains []st
 	return chains, nil
 }
 
-func portOf(name string) port {
-	if link, err := netlink.LinkByName(name); err == nil {
-		return port{name, link.Attrs().Index}
-	}
-	return port{name: name}
+// Opening lists the source prefixes that the host's firewall must accept from the tunnel.
+type Opening struct {
+	Tracked   []netip.Prefix
+	Untracked []netip.Prefix // for flows that conntrack does not track
 }
 
-// guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like accept
-// packets to these bridges even if the firewall is otherwise closed.
-var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr|lx[cd]br|incusbr)`)
-
-// uplinks returns the interfaces by which packets from the tunnel may leave the host, for IPv4 or IPv6.
-func uplinks(v4 bool, tunnel string) (ways []port, err error) {
-	names, err := linkNames()
-	if err != nil {
-		return nil, err
-	}
-	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
-	if err != nil {
-		return nil, fmt.Errorf("list addresses: %w", err)
-	}
-	for _, a := range addresses {
-		p := port{names[a.LinkIndex], a.LinkIndex}
-		if (a.IP.To4() != nil) == v4 && a.IP.IsGlobalUnicast() && p.name != tunnel && p.name != "lo" &&
-			!guestBridge.MatchString(p.name) && !slices.Contains(ways, p) {
-			ways = append(ways, p)
-		}
-	}
-	return ways, nil
-}
-
-// ensureFirewall implements Config.OpenFirewall. Failing to open the firewall does not fail the setup; the error is stored in
-// t.notOpened.
-func (t *Dataplane) ensureFirewall(c Config) (changed bool, _ error) {
-	if c.OpenFirewall {
-		changed, t.notOpened = openFirewall(c)
-	}
-	return changed, nil
-}
-
-// openFirewall adds accept rules for packets from the tunnel, and their replies, to each chain that would drop them. A separate
+// Open adds accept rules for packets from the tunnel, and their replies, to each chain that would drop them. A separate
 // table would not work, because any chain can drop a packet that another chain has accepted.
-func openFirewall(cfg Config) (changed bool, err error) {
+func (o Opening) Open(tunnel Port) (changed bool, err error) {
 	s, err := openRuleset()
 	if err != nil {
 		return false, err
 	}
 	defer s.close()
-	tracked, untracked := cfg.sources()
-	ways := directions(portOf(cfg.Name))
+	ways := directions(tunnel)
 	for _, c := range s.forwardChains() {
 		for _, p := range ways {
-			pools := tracked
+			pools := o.Tracked
 			if p.routed {
-				pools = untracked
+				pools = o.Untracked
 			}
 			opened, failure := s.openChain(c, p, pools)
 			changed, err = changed || (opened && failure == nil), cmp.Or(err, failure)
@@ -117,8 +74,8 @@ func openFirewall(cfg Config) (changed bool, err error) {
 	return changed, cmp.Or(err, s.err)
 }
 
-// directions returns a probe for each rule that openFirewall may add to a chain.
-func directions(tunnel port) []probe {
+// directions returns a probe for each rule that Opening.Open may add to a chain.
+func directions(tunnel Port) []probe {
 	return []probe{
 		{tunnel: tunnel},
 		{tunnel: tunnel, reply: true},
@@ -161,15 +118,15 @@ func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (o
 	return own < 0, s.accept(c, p, 0)
 }
 
-// closeFirewall removes the rules of openFirewall.
-func closeFirewall(name string) error {
+// CloseFirewall removes the rules of Opening.Open.
+func CloseFirewall(name string) error {
 	s, err := openRuleset()
 	if err != nil {
 		return err
 	}
 	defer s.close()
 	for _, c := range s.forwardChains() {
-		for _, p := range directions(port{name: name}) {
+		for _, p := range directions(Port{Name: name}) {
 			err = cmp.Or(err, s.remove(c, p.comment()))
 		}
 	}
@@ -180,19 +137,19 @@ func closeFirewall(name string) error {
 func (p probe) comment() string {
 	switch {
 	case p.routed && p.reply:
-		return "gatemesh: routed to " + p.tunnel.name
+		return "gatemesh: routed to " + p.tunnel.Name
 	case p.routed:
-		return "gatemesh: routed from " + p.tunnel.name
+		return "gatemesh: routed from " + p.tunnel.Name
 	case p.reply:
-		return "gatemesh: replies to " + p.tunnel.name
+		return "gatemesh: replies to " + p.tunnel.Name
 	}
-	return "gatemesh: from " + p.tunnel.name
+	return "gatemesh: from " + p.tunnel.Name
 }
 
 // accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of which it is
 // inserted. A handle of 0 appends the rule.
 func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
-	name, comment := p.tunnel.name, p.comment()
+	name, comment := p.tunnel.Name, p.comment()
 	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
 		return err
 	}
@@ -256,4 +213,25 @@ func (s *ruleset) commit(c *nftables.Chain) error {
 		return fmt.Errorf("change chain %s: %w", chainName(c), err)
 	}
 	return nil
+}
+
+// DescribeFirewall lists the host's forward chains, and the accept rules that [Opening.Open] has added for an interface.
+func DescribeFirewall(name string) (lines []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	for _, c := range s.forwardChains() {
+		rules := s.rules(c.Table, c.Name)
+		lines = append(lines, fmt.Sprintf("chain %s has %d rules", chainName(c), len(rules)))
+		for i, r := range rules {
+			for _, p := range directions(Port{Name: name}) {
+				if hasComment(r, p.comment()) {
+					lines = append(lines, fmt.Sprintf("\trule %d accepts, %s", i+1, p.comment()))
+				}
+			}
+		}
+	}
+	return lines, s.err
 }

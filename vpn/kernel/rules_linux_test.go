@@ -16,6 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/vpn/host"
+	"gatemesh/vpn/host/nft"
 )
 
 var update = flag.Bool("update", false, "write the rules in testdata/gatemesh.nft")
@@ -54,16 +56,16 @@ func goldenTable(t *testing.T) (declaration, rules string) {
 	return declaration + "\n}\n", rules
 }
 
-func (l ruleList) script() string {
+func script(l nft.Rules) string {
 	var b strings.Builder
 	for _, r := range l {
-		fmt.Fprintf(&b, "add rule inet gatemesh0 %s %s comment %q\n", r.chain, r.text, r.comment)
+		fmt.Fprintf(&b, "add rule inet gatemesh0 %s\n", r)
 	}
 	return b.String()
 }
 
 // everyRule returns the rules for a host that needs every kind.
-func everyRule() ruleList {
+func everyRule() nft.Rules {
 	c := Config{
 		Name: "gatemesh0", Addresses: mustPrefixes("100.64.0.1/10 fd00:1::1/64"), Masquerade: mustPrefixes("100.64.0.0/10 fd00:1::/64"),
 		Outside: mustPrefixes("100.100.0.0/17"), Port: 51820,
@@ -79,19 +81,17 @@ func everyRule() ruleList {
 	}
 	links := hostLinks{
 		bridges:   []string{"docker0", "virbr0", `odd"name`},
-		guests:    []guest{{"docker0", "ipv4"}, {"virbr0", "ipv4"}, {"virbr0", "ipv6"}},
-		addresses: map[string][]netip.Addr{"eth0": {netip.MustParseAddr("192.0.2.1")}},
+		guests:    []host.Attachment{{Link: "docker0", Family: "ipv4"}, {Link: "virbr0", Family: "ipv4"}, {Link: "virbr0", Family: "ipv6"}},
+		addresses: map[string][]netip.Prefix{"eth0": mustPrefixes("192.0.2.1/24")},
 	}
-	changes := []sysctlChange{
-		{"net/ipv4/ip_forward", "0", "1"}, {"net/ipv4/conf/eth1/forwarding", "1", "1"}, {"net/ipv6/conf/all/forwarding", "0", "1"},
-	}
-	return slices.Concat(replyRules(), transitRules(ForwardAuto, changes, links, "boot"), guestRules(links), otherExitRules(c.Networks, links),
-		tunnelRules(c), flowRules(c, flowLimits{8192, 32768}))
+	c.Forwarding = ForwardAuto
+	changes := []host.Change{{Key: "net/ipv4/ip_forward"}, {Key: "net/ipv4/conf/eth1/forwarding"}, {Key: "net/ipv6/conf/all/forwarding"}}
+	return c.rules(changes, links, flowLimits{8192, 32768})
 }
 
 func TestGoldenTable(t *testing.T) {
 	declaration, want := goldenTable(t)
-	got := everyRule().script()
+	got := script(everyRule())
 	if *update {
 		if err := os.WriteFile("testdata/gatemesh.nft", []byte(declaration+got), 0o644); err != nil {
 			t.Fatal(err)
@@ -113,17 +113,18 @@ func scattered(n int) (prefixes []netip.Prefix) {
 
 // The kernel has the same table from our messages as from the program nft and the texts of the rules.
 func TestTableEqualsItsText(t *testing.T) {
-	var edges ruleList
+	var edges nft.Rules
 	for _, prefixes := range []string{
 		"0.0.0.0/0 ::/0", "10.0.0.1/32 fd00::1/128", "10.1.2.3/9 fd00::1/7", "0.0.0.0/0 10.0.0.0/8 ::/0 fd00::/8",
 		"0.0.0.0/8 255.0.0.0/8 ::/16 ffff::/16", "10.0.0.0/8 10.1.0.0/16 11.0.0.0/8 12.0.0.0/8 10.0.0.0/8", "10.0.0.1/32 10.0.0.3/32",
 	} {
-		for _, f := range ipFamilies {
-			edges.add("inner", "edge", f.in(saddr, mustPrefixes(prefixes)), f.notIn(daddr, mustPrefixes(prefixes)), drop)
+		for _, f := range nft.Families {
+			edges.Add("inner", "edge", f.In(nft.Source, mustPrefixes(prefixes)), f.NotIn(nft.Destination, mustPrefixes(prefixes)), nft.Drop)
 		}
 	}
+	edges.Add("inner", "marks", nft.MarkFlow(7), nft.MarkPacket(7))
 	branches := Config{Name: "gatemesh0", Networks: Networks{ByDevice: slices.Collect(slices.Chunk(scattered(512), 4))}}
-	for name, rules := range map[string]ruleList{
+	for name, rules := range map[string]nft.Rules{
 		"every rule":    everyRule(),
 		"edges":         edges,
 		"many elements": tunnelRules(Config{Name: "gatemesh0", Networks: Networks{Routed: scattered(2500)}}),
@@ -132,17 +133,17 @@ func TestTableEqualsItsText(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			enterNamespace(t)
 			declaration, _ := goldenTable(t)
-			runNft(t, declaration+rules.script())
+			runNft(t, declaration+script(rules))
 			want := runNft(t, "list ruleset")
 			runNft(t, "flush ruleset")
-			n := newNAT("gatemesh0")
-			if err := n.install(rules); err != nil {
+			table := newTable("gatemesh0", rules)
+			if err := table.Install(); err != nil {
 				t.Fatal(err)
 			}
 			if diff := cmp.Diff(want, runNft(t, "list ruleset")); diff != "" {
 				t.Errorf("-nft +netlink:\n%.4000s", diff)
 			}
-			if !n.holds(rules) {
+			if !table.InPlace() {
 				t.Error("the table is not recognized when it is read back")
 			}
 		})
@@ -151,21 +152,20 @@ func TestTableEqualsItsText(t *testing.T) {
 
 func TestRefusedTableChangesNothing(t *testing.T) {
 	enterNamespace(t)
-	n := newNAT("gatemesh0")
-	if err := n.install(everyRule()); err != nil {
+	if err := newTable("gatemesh0", everyRule()).Install(); err != nil {
 		t.Fatal(err)
 	}
 	before := runNft(t, "list ruleset")
-	one := func(chain string, terms ...term) (l ruleList) { l.add(chain, "bad", terms...); return l }
+	one := func(chain string, terms ...nft.Term) (l nft.Rules) { l.Add(chain, "bad", terms...); return l }
 	invalid := []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 33)}
-	for name, rules := range map[string]ruleList{
-		"first rule":            slices.Concat(one("inner", jump("missing")), everyRule()),
-		"last rule":             slices.Concat(everyRule(), one("missing", drop)),
-		"more errors than fit":  slices.Repeat(one("missing", drop), 5000),
-		"only the whole is bad": slices.Concat(everyRule(), one("inner", masquerade)), // NAT in a chain that a filter jumps to
-		"invalid prefix":        one("inner", ipFamilies[0].in(saddr, invalid), accept),
+	for name, rules := range map[string]nft.Rules{
+		"first rule":            slices.Concat(one("inner", nft.Jump("missing")), everyRule()),
+		"last rule":             slices.Concat(everyRule(), one("missing", nft.Drop)),
+		"more errors than fit":  slices.Repeat(one("missing", nft.Drop), 5000),
+		"only the whole is bad": slices.Concat(everyRule(), one("inner", nft.Masquerade)), // NAT in a chain that a filter jumps to
+		"invalid prefix":        one("inner", nft.Families[0].In(nft.Source, invalid), nft.Accept),
 	} {
-		err := n.install(rules)
+		err := newTable("gatemesh0", rules).Install()
 		if err == nil || strings.Contains(err.Error(), "\n") || errors.Is(err, ErrUnsupported) {
 			t.Errorf("%s: error %q, want one line that is not ErrUnsupported", name, err)
 		}
@@ -176,10 +176,10 @@ func TestRefusedTableChangesNothing(t *testing.T) {
 			t.Fatalf("%s: the table has changed", name)
 		}
 	}
-	if err := errors.Join(checkNftables(), n.checkFlowRules()); err != nil || runNft(t, "list ruleset") != before {
+	if err := errors.Join(checkNftables(), checkRules(flowRules(Config{Name: "gatemesh0"}, flowLimits{1, 1}))); err != nil || runNft(t, "list ruleset") != before {
 		t.Errorf("the checks fail or change the ruleset: %v", err)
 	}
-	if n.replacement(one("missing", drop)).check() == nil {
+	if checkRules(one("missing", nft.Drop)) == nil {
 		t.Error("a bad rule passes the check")
 	}
 }
@@ -187,37 +187,24 @@ func TestRefusedTableChangesNothing(t *testing.T) {
 // The kernel answers a missing chain as it answers a missing module, with ENOENT.
 func TestCheckReportsUnsupported(t *testing.T) {
 	enterNamespace(t)
-	for want, r := range map[unix.Errno]term{unix.ENOENT: jump("missing"), unix.EOPNOTSUPP: jump("output")} {
-		var rules ruleList
-		rules.add("inner", "bad", r)
+	for want, r := range map[unix.Errno]nft.Term{unix.ENOENT: nft.Jump("missing"), unix.EOPNOTSUPP: nft.Jump("output")} {
+		var rules nft.Rules
+		rules.Add("inner", "bad", r)
 		if err := checkRules(rules); !errors.Is(err, ErrUnsupported) || !errors.Is(err, want) {
-			t.Errorf("%s: error %v, want ErrUnsupported and %v", r.text, err, want)
-		}
-	}
-}
-
-func TestEnsureAdoptsTable(t *testing.T) {
-	enterNamespace(t)
-	rules, n := everyRule(), newNAT("gatemesh0")
-	if err := newNAT("gatemesh0").install(rules); err != nil {
-		t.Fatal(err)
-	}
-	for _, rules := range []ruleList{rules, rules[1:]} {
-		if damaged, err := n.ensure(Config{}, rules); damaged || err != nil || len(n.written) != len(rules) {
-			t.Errorf("damaged %v, error %v, %d of %d rules are known", damaged, err, len(n.written), len(rules))
+			t.Errorf("%s: error %v, want ErrUnsupported and %v", rules, err, want)
 		}
 	}
 }
 
 func TestDescribeTable(t *testing.T) {
 	enterNamespace(t)
-	if err := newNAT("gatemesh0").install(everyRule()); err != nil {
+	if err := newTable("gatemesh0", everyRule()).Install(); err != nil {
 		t.Fatal(err)
 	}
 	runNft(t, `flush chain inet gatemesh0 output; add rule inet gatemesh0 output ip saddr 10.77.7.7 drop comment "theirs"`)
 	runNft(t, `add chain inet gatemesh0 added { type filter hook forward priority 0; policy drop; }
 		add table inet other; add chain inet other elsewhere`)
-	lines, err := describeTable(Status{Interface: "gatemesh0", RuleTexts: everyRule().texts()})
+	lines, err := newTable("gatemesh0", everyRule()).Describe()
 	got := strings.Join(lines, "\n")
 	for _, want := range []string{
 		"oifname != gatemesh0 masquerade # NAT", ", 0 packets", "chain inner\n", "chain added, policy drop",

@@ -1,4 +1,4 @@
-package kernel
+package host
 
 import (
 	"errors"
@@ -7,11 +7,11 @@ import (
 )
 
 func TestRepairs(t *testing.T) {
-	table := []string{"nft table"}
+	table := []Part{PartTable}
 	for _, test := range []struct {
 		name    string
 		every   time.Duration
-		changed []string
+		changed []Part
 		err     error
 		fault   int // at which look it begins; 0: never
 	}{

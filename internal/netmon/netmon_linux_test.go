@@ -1,8 +1,10 @@
-package loop
+package netmon
 
 import (
+	"errors"
 	"net"
 	"runtime"
+	"slices"
 	"testing"
 
 	"github.com/vishvananda/netlink"
@@ -11,7 +13,7 @@ import (
 	"gatemesh/internal/testenv"
 )
 
-func TestHostChanged(t *testing.T) {
+func TestChanged(t *testing.T) {
 	runtime.LockOSThread() // for good: the thread ends with the test
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 		testenv.Missing(t, "this test needs a network namespace: %v", err)
@@ -20,7 +22,7 @@ func TestHostChanged(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := WatchHost()
+	h := Poll()
 	defer h.Close()
 	if h.Changed() {
 		t.Error("changed at once")
@@ -35,5 +37,30 @@ func TestHostChanged(t *testing.T) {
 		if first, second := h.Changed(), h.Changed(); !first || second {
 			t.Errorf("after %d addresses: %v, then %v", addresses, first, second)
 		}
+	}
+}
+
+func TestListen(t *testing.T) {
+	testenv.NeedKernel(t)
+	runtime.LockOSThread() // for good: the thread ends with the test
+	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
+		t.Fatal(err)
+	}
+	m, err := Subscribe(Links)
+	if err != nil {
+		t.Fatal(err)
+	}
+	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
+	if err := errors.Join(netlink.LinkSetUp(lo), netlink.LinkSetDown(lo)); err != nil {
+		t.Fatal(err)
+	}
+	var got []Event
+	m.Listen(func(e Event) {
+		if got = append(slices.Compact(got), e); !e.Up {
+			m.Close()
+		}
+	})
+	if want := []Event{{Link: 1, Up: true}, {Link: 1}}; !slices.Equal(got, want) {
+		t.Errorf("events %v, want %v", got, want)
 	}
 }

@@ -1,0 +1,258 @@
+package host
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
+	"go4.org/netipx"
+	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/host"
+	"gatemesh/vpn/host/nft"
+)
+
+// tableName is the client's nft table. Only one client can run per network namespace, because this table and routeTable are shared.
+const tableName = "gmconnect"
+
+// One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries the main
+// table.
+const (
+	routeTable   = 0x676d63 // "gmc"
+	socketMark   = 0x676d63
+	rulePriority = 5300
+)
+
+var policyRules = []host.PolicyRule{
+	{Family: unix.AF_INET, Priority: rulePriority, NotMark: socketMark, Table: routeTable},
+	{Family: unix.AF_INET6, Priority: rulePriority, NotMark: socketMark, Table: routeTable},
+}
+
+var (
+	ipv6Forwarding = host.ForwardingKey("ipv6")
+	srcValidMark   = host.LinkKey("ipv4", "all", "src_valid_mark")
+)
+
+// effective returns s, without IPv6 addresses if the interface cannot have any.
+func (s Settings) effective(state host.State) Settings {
+	if !state.HasIPv6() {
+		s.Addresses = nft.IPv4.Select(s.Addresses)
+	}
+	return s
+}
+
+// plan is the client's host.Planner.
+func (s Settings) plan(state host.State) host.Plan {
+	s = s.effective(state)
+	n := networkOf(state.Network, state.Interface)
+	branch, _ := planBranch(s.Networks, s.Claimed, n)
+	p := host.Plan{MTU: s.MTU, Addresses: s.Addresses, Rules: policyRules, Sysctls: planSysctls(state.Sysctls, state.Interface, branch)}
+	p.Table = planTable(state.Interface, s.Addresses, branch, n.bridges, state.ChangesFor(p))
+	routes, _ := planRoutes(s, localPrefixes(s, n))
+	if state.Sysctls[ipv6Forwarding] == "" { // the kernel lacks IPv6
+		p.Rules = p.Rules[:1]
+		maps.DeleteFunc(routes, func(to netip.Prefix, _ int) bool { return to.Addr().Is6() })
+	}
+	for to, kind := range routes {
+		r := netlink.Route{Table: routeTable, Dst: netipx.PrefixIPNet(to), Type: kind}
+		if kind == unix.RTN_UNICAST {
+			r.LinkIndex = state.Index
+		}
+		p.Routes = append(p.Routes, host.Route{Route: r})
+	}
+	if p.Sysctls[srcValidMark] != "" && slices.Contains(s.Routes, netip.PrefixFrom(netip.IPv4Unspecified(), 0)) {
+		// With a default route through the tunnel but unmarked replies, the kernel would drop the gateway's replies, and the host
+		// would have no network at all.
+		p.RoutesNeed = srcValidMark
+	} else if len(s.Networks) == 0 { // only branch routers require nftables
+		p.Optional = []host.Part{host.PartTable, host.PartSysctls}
+	}
+	return p
+}
+
+// routePlan is the tunnel's routing table: it maps each destination to a route type, such as unix.RTN_UNICAST.
+type routePlan map[netip.Prefix]int
+
+// planRoutes returns the tunnel's routing table. The second result lists the routes that were left out because they lie within a
+// local prefix.
+//
+// A local prefix inside a tunnel route becomes a throw route, which continues the lookup in the main table. If the device has no
+// address of a route's IP family, the route gets the type "unreachable", so that its traffic does not leak outside the tunnel.
+func planRoutes(s Settings, local []netip.Prefix) (plan routePlan, omitted []netip.Prefix) {
+	plan = routePlan{}
+	for _, route := range s.Routes {
+		if anyCovers(local, route) {
+			omitted = append(omitted, route)
+			continue
+		}
+		plan[route] = unix.RTN_UNICAST
+		if !s.hasFamilyOf(route.Addr()) {
+			plan[route] = unix.RTN_UNREACHABLE
+		}
+		for _, l := range slices.Concat(local, linkScoped) {
+			if covers(route, l) {
+				plan[l] = unix.RTN_THROW
+			}
+		}
+	}
+	return plan, omitted
+}
+
+// branchLink is an interface that leads to all or part of a branch router's network.
+type branchLink struct {
+	network netip.Prefix
+	link    string
+}
+
+// planBranch returns the interfaces that lead to each network, and the networks to which no interface leads. A route that is
+// wider than the network is used only if it is an attached subnet or lies within a claimed prefix. Other wide routes, such as
+// the default route, are assumed to lead to the uplink.
+func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
+	for _, network := range networks {
+		var names []string
+		for _, r := range n.routes {
+			inside := r.to.Bits() > 0 && (covers(network, r.to) || anyCovers(claimed, r.to))
+			if r.to.Overlaps(network) && (inside || n.attached(r)) {
+				names = append(names, r.link)
+			}
+		}
+		if len(names) == 0 {
+			missing = append(missing, network)
+		}
+		slices.Sort(names)
+		for _, link := range slices.Compact(names) {
+			links = append(links, branchLink{network, link})
+		}
+	}
+	return links, missing
+}
+
+// planSysctls returns the settings that the tunnel needs, given the current values. IPv4 forwarding depends on the incoming
+// interface, so it is enabled only for the tunnel and the branch's links. IPv6 forwarding has one global setting.
+func planSysctls(current map[string]string, tunnel string, branch []branchLink) map[string]string {
+	want := map[string]string{}
+	for _, b := range branch {
+		if b.network.Addr().Is6() {
+			want[ipv6Forwarding] = "1"
+		} else {
+			want[host.LinkKey("ipv4", b.link, "forwarding")], want[host.LinkKey("ipv4", tunnel, "forwarding")] = "1", "1"
+		}
+	}
+	if strictReversePath(current) {
+		want[srcValidMark] = "1" // rp_filter must see the mark on replies to the tunnel's sockets
+	}
+	return want
+}
+
+// strictReversePath reports whether any interface uses strict reverse path filtering (RFC 3704, section 2.2).
+func strictReversePath(values map[string]string) bool {
+	for key, value := range values {
+		if _, _, name := host.SplitKey(key); name == "rp_filter" && value == "1" {
+			return values[host.LinkKey("ipv4", "all", "rp_filter")] != "2"
+		}
+	}
+	return false
+}
+
+var chains = []nftables.Chain{
+	nft.BaseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle),
+	nft.BaseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
+	nft.BaseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter),
+}
+
+// planTable returns the client's nft table. changes are the kernel settings that the client has changed.
+func planTable(tunnel string, addresses []netip.Prefix, branch []branchLink, bridges []string, changes []host.Change) nft.Table {
+	var l nft.Rules
+	// Copy the mark of WireGuard's own packets to their replies. For an unmarked reply, the reverse path filter would find the route
+	// through the tunnel, and would drop the reply because it arrived on another interface.
+	l.Add("output", "remember the mark", nft.MarkFlow(socketMark))
+	l.Add("prerouting", "mark replies", nft.MarkPacket(socketMark))
+	for _, f := range nft.Families {
+		l.Add("prerouting", "tunnel address from outside", nft.InLink.Match(nft.IsNot, tunnel), nft.InLink.Match(nft.IsNot, "lo"),
+			f.In(nft.Destination, addresses), nft.Counter, nft.Drop)
+	}
+	if len(branch) == 0 {
+		bridges = nil // no rule would drop their frames
+	}
+	return nft.Table{Chains: chains, Rules: slices.Concat(l, tunnelRules(tunnel, branch), transitRules(bridges, changes))}
+}
+
+func fromLink(name string) nft.Term { return nft.InLink.Match(nft.Is, name) }
+func toLink(name string) nft.Term   { return nft.OutLink.Match(nft.Is, name) }
+
+// tunnelRules permit forwarding between the tunnel and the branch's networks, and drop all other packets that are forwarded from or
+// to the tunnel.
+//
+// There is deliberately no rule that accepts established connections. If the branch's link went down, such a rule would let
+// their packets leave by the default route.
+func tunnelRules(tunnel string, branch []branchLink) (l nft.Rules) {
+	l.Add("forward", "clamp MSS", fromLink(tunnel), nft.TCPSyn, nft.ClampToRoute)
+	l.Add("forward", "clamp MSS", toLink(tunnel), nft.TCPSyn, nft.ClampToRoute)
+	for _, b := range branch {
+		network := []netip.Prefix{b.network}
+		for _, f := range nft.Families {
+			l.Add("forward", "to the branch", fromLink(tunnel), toLink(b.link), f.In(nft.Destination, network), nft.Accept)
+			l.Add("forward", "from the branch", fromLink(b.link), toLink(tunnel), f.In(nft.Source, network), nft.Accept)
+		}
+	}
+	l.Add("forward", "not to the branch", fromLink(tunnel), nft.Counter, nft.Drop)
+	l.Add("forward", "not from the branch", toLink(tunnel), nft.Counter, nft.Drop)
+	return l
+}
+
+// transitRules drop the packets that the host forwards only because of the changes.
+func transitRules(bridges []string, changes []host.Change) (l nft.Rules) {
+	for _, name := range bridges { // with br_netfilter, bridged frames pass the forward hook too
+		l.Add("forward", "bridged", fromLink(name), toLink(name), nft.Accept)
+	}
+	for _, c := range changes {
+		switch family, link, name := host.SplitKey(c.Key); {
+		case family == "ipv4" && name == "forwarding":
+			l.Add("forward", "not a router", nft.IPv4.Any(), fromLink(link), nft.Counter, nft.Drop)
+		case name == "force_forwarding":
+			l.Add("forward", "forwarded before", nft.IPv6.Any(), fromLink(link), nft.Accept)
+		}
+	}
+	if host.HasKey(changes, ipv6Forwarding) {
+		l.Add("forward", "not a router", nft.IPv6.Any(), nft.Counter, nft.Drop)
+	}
+	return l
+}
+
+// networkOf converts the host's links, addresses and main table. It skips the interface whose name is in the ignore parameter.
+func networkOf(from host.Network, ignore string) network {
+	n := newNetwork()
+	n.links, n.bridges = from.Names(), from.Bridges()
+	maps.DeleteFunc(n.links, func(_ int, name string) bool { return name == ignore })
+	for _, a := range from.Addresses {
+		if name, ok := n.links[a.LinkIndex]; ok {
+			n.addresses[name] = append(n.addresses[name], hostAddress{host.PrefixOf(a.IPNet), a.Flags&unix.IFA_F_TENTATIVE != 0})
+		}
+	}
+	for _, r := range from.Routes {
+		to, hops := host.PrefixOf(r.Dst), r.MultiPath
+		if r.Table != unix.RT_TABLE_MAIN || r.Type != unix.RTN_UNICAST || !to.IsValid() || (to.Addr().Is6() && to.Addr().IsLinkLocalUnicast()) {
+			continue
+		}
+		if len(hops) == 0 {
+			hops = []*netlink.NexthopInfo{{LinkIndex: r.LinkIndex, Gw: r.Gw, Via: r.Via, Flags: r.Flags}}
+		}
+		for _, hop := range hops {
+			if name, ok := n.links[hop.LinkIndex]; ok && hop.Flags&unix.RTNH_F_LINKDOWN == 0 {
+				n.routes = append(n.routes, hostRoute{to, nextHop(hop), name, r.Priority})
+			}
+		}
+	}
+	return n
+}
+
+func nextHop(hop *netlink.NexthopInfo) netip.Addr {
+	ip := hop.Gw
+	if via, ok := hop.Via.(*netlink.Via); ok { // an IPv4 route through an IPv6 router
+		ip = via.Addr
+	}
+	a, _ := netipx.FromStdIP(ip)
+	return a
+}

@@ -1,0 +1,118 @@
+package host
+
+import (
+	"maps"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/vpn/host/nft"
+)
+
+// inNamespace moves the test into an empty network namespace.
+func inNamespace(t *testing.T) {
+	testenv.NeedKernel(t)
+	t.Parallel()
+	runtime.LockOSThread() // for good: the thread ends with the test
+	must(t, unix.Unshare(unix.CLONE_NEWNET))
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// owner is a Host and its interface.
+type owner struct {
+	*Host
+	t *testing.T
+}
+
+func openOwner(t *testing.T, name string, p Plan) owner {
+	t.Helper()
+	must(t, netlink.LinkAdd(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: name}, Mode: netlink.TUNTAP_MODE_TUN}))
+	h, err := Open(Config{Interface: name, Table: "test-" + name, Shared: "test-"}, func(State) Plan { return p })
+	must(t, err)
+	t.Cleanup(h.unsubscribe)
+	return owner{h, t}
+}
+
+// crash does what the kernel does for a killed process.
+func (o owner) crash() { must(o.t, netlink.LinkDel(o.link())) }
+
+func (o owner) close() {
+	must(o.t, o.Close())
+	o.crash()
+}
+
+func expectHost(t *testing.T, when, forwarding, tables string) {
+	t.Helper()
+	saved, err := readSaved("")
+	must(t, err)
+	values := ReadSysctls()
+	got := values[ForwardingKey("ipv4")] + values[ForwardingKey("ipv6")]
+	if names := strings.Join(slices.Sorted(maps.Keys(saved)), " "); got != forwarding || names != tables {
+		t.Errorf("%s: forwarding %s and tables %q, want %s and %q", when, got, names, forwarding, tables)
+	}
+}
+
+func TestLastingTable(t *testing.T) {
+	inNamespace(t)
+	p := Plan{Lasting: Lasting{Table: nft.Table{Name: "lasting"}}}
+	o := openOwner(t, "a", p)
+	expectHost(t, "after Open", "00", "test-a")
+	o.close()
+	expectHost(t, "after Close", "00", "lasting")
+	openOwner(t, "a", p).crash()
+	expectHost(t, "after a restart", "00", "test-a")
+
+	must(t, netlink.LinkAdd(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: "a"}, Mode: netlink.TUNTAP_MODE_TUN}))
+	bad := p
+	bad.Table.Rules.Add("missing", "bad", nft.Drop)
+	if _, err := Open(Config{Interface: "a", Table: "test-a"}, func(State) Plan { return bad }); err == nil {
+		t.Fatal("a bad table is accepted")
+	}
+	expectHost(t, "after a crash and a failed start", "00", "lasting")
+	must(t, Clean(Config{Shared: "test-"}, func(State) Plan { return p }, func() error { return nil }))
+	expectHost(t, "after Clean", "00", "")
+}
+
+// A setting stays for as long as an owner needs it, whichever owner has changed it.
+func TestOwnersShareChanges(t *testing.T) {
+	inNamespace(t)
+	four := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1"}}
+	both := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1", ForwardingKey("ipv6"): "1"}}
+	a, b := openOwner(t, "a", both), openOwner(t, "b", four)
+	b.Check()
+	expectHost(t, "with both", "11", "test-a test-b")
+	a.close()
+	b.Check()
+	expectHost(t, "after the first has left", "10", "test-b")
+	openOwner(t, "c", both).close() // before b has seen its table
+	expectHost(t, "after a third has left", "10", "test-b")
+	b.close()
+	expectHost(t, "after the last has left", "00", "")
+}
+
+func TestTableInPlaceIsAdopted(t *testing.T) {
+	inNamespace(t)
+	table := nft.Table{Name: "test", Chains: []nftables.Chain{{Name: "c"}}}
+	table.Rules.Add("c", "first", nft.Drop)
+	table.Rules.Add("c", "second", nft.Accept)
+	must(t, table.Install())
+	h := newHost(Config{}, nil)
+	for range 2 {
+		if damaged, err := h.setTable(table, Plan{}); damaged || err != nil || len(h.table.Rules) != len(table.Rules) {
+			t.Errorf("damaged %v, error %v, %d of %d rules are known", damaged, err, len(h.table.Rules), len(table.Rules))
+		}
+		table.Rules = table.Rules[1:]
+	}
+}

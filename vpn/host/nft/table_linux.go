@@ -1,0 +1,246 @@
+package nft
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+)
+
+// Table is a whole table of the family inet.
+type Table struct {
+	Name   string
+	Chains []nftables.Chain
+	Sets   []Set
+	Rules  Rules
+}
+
+// BaseChain returns a chain with a hook, whose policy is accept.
+func BaseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority) nftables.Chain {
+	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
+}
+
+// Set describes an nftables set, without its elements.
+type Set struct {
+	Name    string
+	KeyType nftables.SetDatatype
+	Flags   uint32        // such as unix.NFT_SET_EVAL
+	Size    int           // maximum number of elements
+	Timeout time.Duration // element timeout; 0 means none
+}
+
+// Rule is a rule of a Table.
+type Rule struct {
+	chain   string
+	comment string // identifies the rule when it is read back
+	text    string // all terms in nft syntax
+	terms   []Term
+}
+
+// String formats the rule as in "add rule inet TABLE ...".
+func (r Rule) String() string { return fmt.Sprintf("%s %s comment %q", r.chain, r.text, r.comment) }
+
+// Rules are the rules of all chains of a table.
+type Rules []Rule
+
+// Add appends a rule, unless one of the terms matches against an empty set. The rule's comment consists of the purpose argument
+// and a hash of the rule's text.
+func (l *Rules) Add(chain, purpose string, terms ...Term) {
+	var texts []string
+	for _, t := range terms {
+		if t.text == "" {
+			return
+		}
+		texts = append(texts, t.text)
+	}
+	text := strings.Join(texts, " ")
+	*l = append(*l, Rule{chain, fmt.Sprintf("%s %.4x", purpose, sha256.Sum256([]byte(text))), text, terms})
+}
+
+// textsByComment maps the comment of each rule to its text.
+func (l Rules) textsByComment() map[string]string {
+	texts := make(map[string]string, len(l))
+	for _, r := range l {
+		texts[r.comment] = r.text
+	}
+	return texts
+}
+
+// Install atomically creates or replaces the table. If the kernel rejects it, the old table stays.
+func (t Table) Install() error {
+	switch err := t.replacement().commit(); {
+	case errors.Is(err, unix.ENOENT):
+		return fmt.Errorf("write nft table %s: %w (the kernel may lack a module, such as nft_fib_inet or nft_masq)", t.Name, err)
+	case errors.Is(err, unix.EMSGSIZE):
+		return fmt.Errorf("write nft table %s: %w (raise net.core.wmem_max on the host)", t.Name, err)
+	case err != nil:
+		return fmt.Errorf("write nft table %s: %w", t.Name, err)
+	}
+	return nil
+}
+
+// Check is a dry run of Install. It returns the kernel's error as it is.
+func (t Table) Check() error { return t.replacement().check() }
+
+func (t Table) replacement() *batch {
+	b := &batch{table: t.Name}
+	b.deleteTable()
+	b.addTable()
+	for _, s := range t.Sets {
+		b.addSet(s)
+	}
+	for _, c := range t.Chains {
+		b.addChain(c)
+	}
+	for _, r := range t.Rules {
+		b.addRule(r)
+	}
+	return b
+}
+
+// Remove deletes a table. It is no error if there is none, or if the name is empty.
+func Remove(name string) error {
+	if name == "" {
+		return nil
+	}
+	b := batch{table: name}
+	b.deleteTable()
+	if err := b.commit(); err != nil {
+		return fmt.Errorf("delete nft table %s: %w", name, err)
+	}
+	return nil
+}
+
+// InPlace reports whether the kernel's table is active and has exactly these rules. Rules are compared by their comments.
+func (t Table) InPlace() bool {
+	s, err := openRuleset()
+	if err != nil {
+		return false
+	}
+	defer s.close()
+	table, err := s.conn.ListTableOfFamily(t.Name, nftables.TableFamilyINet)
+	if err != nil || table.Flags != 0 { // dormant, or owned by another program
+		return false
+	}
+	same := func(h *nftables.Rule, r Rule) bool { return hasComment(h, r.comment) }
+	for _, c := range t.Chains {
+		chain, err := s.conn.ListChain(table, c.Name)
+		if err != nil || (c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept)) {
+			return false
+		}
+		want := slices.DeleteFunc(slices.Clone(t.Rules), func(r Rule) bool { return r.chain != c.Name })
+		if !slices.EqualFunc(s.rules(table, c.Name), want, same) {
+			return false
+		}
+	}
+	return true
+}
+
+// Comments returns an entry for each table whose name has the prefix, with the comments of the rules in one chain of that table.
+func Comments(prefix, chain string) (map[string][]string, error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	tables, err := s.conn.ListTablesOfFamily(nftables.TableFamilyINet)
+	if err != nil {
+		return nil, fmt.Errorf("list nft tables: %w", err)
+	}
+	all := map[string][]string{}
+	for _, t := range tables {
+		if !strings.HasPrefix(t.Name, prefix) {
+			continue
+		}
+		all[t.Name] = nil
+		for _, r := range s.rules(t, chain) { // none if the chain is missing
+			all[t.Name] = append(all[t.Name], commentOf(r))
+		}
+	}
+	return all, nil
+}
+
+// commentOf returns the comment of a rule that this package has written, and arbitrary bytes for other rules.
+func commentOf(r *nftables.Rule) string {
+	const header = 2 // size of the type and length bytes
+	return string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))
+}
+
+// Counted returns the sum of the packet counters in a chain, or 0 if the chain cannot be read.
+func Counted(table, chain string) (packets uint64) {
+	s, err := openRuleset()
+	if err != nil {
+		return 0
+	}
+	defer s.close()
+	for _, r := range s.rules(&nftables.Table{Family: nftables.TableFamilyINet, Name: table}, chain) {
+		for _, e := range r.Exprs {
+			if c, ok := e.(*expr.Counter); ok {
+				packets += c.Packets
+			}
+		}
+	}
+	return packets
+}
+
+// Describe returns the chains and rules that the kernel has under the name of t. It can show only the rules that t has too.
+func (t Table) Describe() (lines []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	table, err := s.conn.ListTableOfFamily(t.Name, nftables.TableFamilyINet)
+	if err != nil {
+		return nil, fmt.Errorf("read nft table %s: %w", t.Name, err)
+	}
+	if table.Flags != 0 {
+		lines = append(lines, "the table is dormant, or owned by another program")
+	}
+	texts := t.Rules.textsByComment()
+	found, err := s.conn.ListChainsOfTableFamily(table.Family)
+	s.fail("chains", err)
+	for _, c := range found {
+		if c.Table.Name != table.Name {
+			continue
+		}
+		lines = append(lines, "chain "+c.Name+describePolicy(c.Policy))
+		for _, r := range s.rules(table, c.Name) {
+			lines = append(lines, "\t"+describeRule(r, texts))
+		}
+	}
+	return lines, s.err
+}
+
+func describePolicy(p *nftables.ChainPolicy) string {
+	switch {
+	case p == nil: // not a base chain
+		return ""
+	case *p == nftables.ChainPolicyAccept:
+		return ", policy accept"
+	}
+	return ", policy drop"
+}
+
+// describeRule formats a rule and its counter. It strips quotes, because quoted text in logs marks untrusted input.
+func describeRule(r *nftables.Rule, texts map[string]string) string {
+	comment := commentOf(r)
+	text, ok := texts[comment]
+	if !ok {
+		return "a rule that this gateway has not written"
+	}
+	line := strings.ReplaceAll(text, `"`, "") + " # " + comment
+	for _, e := range r.Exprs {
+		if c, ok := e.(*expr.Counter); ok {
+			line += fmt.Sprintf(", %d packets", c.Packets)
+		}
+	}
+	return line
+}

@@ -1,0 +1,196 @@
+package kernel
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+
+	"github.com/vishvananda/netlink"
+	"go4.org/netipx"
+	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/host"
+)
+
+// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
+// as a pool, either the devices or the overlapping networks would be unreachable. Default routes and the /1 routes that other
+// VPNs set are ignored. If `own` is not empty, the interface with that name is ignored too.
+func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
+	routes, names, err := otherRoutes(own)
+	if err != nil {
+		return nil, err
+	}
+	var uses []Use
+	var found []netip.Prefix
+	for _, local := range []bool{false, true} { // skip host addresses inside a route that is already listed
+		for _, r := range routes {
+			dst, ok := routeOverlap(r, prefix)
+			if !ok || (r.Type == unix.RTN_LOCAL) != local || (local && withinAny(dst.Addr(), found)) {
+				continue
+			}
+			found = append(found, dst)
+			uses = append(uses, Use{dst, routeText(r, dst, names)})
+		}
+	}
+	return uses, nil
+}
+
+// otherRoutes returns the host's routes and a map from interface index to name. It omits routes in bypass tables, and routes of
+// the interface whose name is in the `own` parameter.
+func otherRoutes(own string) ([]netlink.Route, map[int]string, error) {
+	n, err := host.ReadNetwork()
+	names := n.Names()
+	return slices.DeleteFunc(n.Routes, func(r netlink.Route) bool {
+		isIP := r.Family == netlink.FAMILY_V4 || r.Family == netlink.FAMILY_V6
+		return !isIP || isBypassTable(r.Table) || (own != "" && names[r.LinkIndex] == own)
+	}), names, err
+}
+
+// routeOverlap returns r's destination and reports whether the route conflicts with the given prefix.
+func routeOverlap(r netlink.Route, prefix netip.Prefix) (netip.Prefix, bool) {
+	dst := host.PrefixOf(r.Dst)
+	if dst.Bits() <= 1 || !dst.Overlaps(prefix) {
+		return dst, false
+	}
+	switch r.Type {
+	case unix.RTN_BROADCAST, unix.RTN_ANYCAST, unix.RTN_MULTICAST:
+		return dst, false
+	}
+	return dst, true
+}
+
+func withinAny(a netip.Addr, prefixes []netip.Prefix) bool {
+	for _, p := range prefixes {
+		if p.Contains(a) {
+			return true
+		}
+	}
+	return false
+}
+
+// routeText formats a route like `ip route`.
+func routeText(r netlink.Route, dst netip.Prefix, names map[int]string) string {
+	text := dst.String()
+	if r.Type == unix.RTN_LOCAL {
+		text = "own address " + dst.Addr().String()
+	} else if r.Type != unix.RTN_UNICAST {
+		text += " type " + strconv.Itoa(r.Type)
+	}
+	if len(r.Gw) > 0 {
+		text += " via " + r.Gw.String()
+	}
+	if name := names[r.LinkIndex]; name != "" {
+		text += " dev " + name
+	}
+	if r.Table != unix.RT_TABLE_MAIN && r.Table != unix.RT_TABLE_LOCAL {
+		text += " table " + strconv.Itoa(r.Table)
+	}
+	return text
+}
+
+// NextHops returns the IPv4 next hops of all routing tables. It skips the interface whose name is in the `own` parameter. A next
+// hop with the "onlink" flag can lie outside all of the host's networks.
+func NextHops(own string) (all []Use, err error) {
+	routes, _, err := otherRoutes(own)
+	for _, r := range routes {
+		if r.Family != netlink.FAMILY_V4 {
+			continue
+		}
+		all = appendUse(all, "next hop", r.Gw)
+		for _, hop := range r.MultiPath {
+			all = appendUse(all, "next hop", hop.Gw)
+		}
+	}
+	return all, err
+}
+
+// OnLinkRoutes returns the destinations that the host reaches without a router, in all routing tables. It leaves out tunnels
+// and other point-to-point interfaces, whose routes never name a router.
+func OnLinkRoutes() (all []netip.Prefix, err error) {
+	routes, _, err := otherRoutes("")
+	if err != nil {
+		return nil, err
+	}
+	interfaces, err := net.Interfaces()
+	if err != nil {
+		return nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	shared := map[int]bool{}
+	for _, i := range interfaces {
+		shared[i.Index] = i.Flags&net.FlagBroadcast != 0
+	}
+	for _, r := range routes {
+		if dst := host.PrefixOf(r.Dst); dst.IsValid() && isOnLink(r) && shared[r.LinkIndex] {
+			all = append(all, dst)
+		}
+	}
+	return all, nil
+}
+
+// LinkAround returns the interface whose subnet contains p. Neighbours on that interface would try to resolve p's addresses by
+// ARP or neighbour discovery. LinkAround ignores tunnels, and returns the zero Link if there is no such interface.
+func LinkAround(p netip.Prefix) (Link, error) {
+	subnets, err := hostSubnets("")
+	for _, s := range subnets {
+		i, err := net.InterfaceByName(s.name)
+		if err != nil || i.Flags&net.FlagBroadcast == 0 || s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
+			continue
+		}
+		all, _ := host.ReadSysctl("net/ipv4/conf/all/proxy_arp")
+		own, _ := host.ReadSysctl("net/ipv4/conf/" + s.name + "/proxy_arp")
+		return Link{Name: s.name, ProxyARP: p.Addr().Is4() && (all == "1" || own == "1")}, nil
+	}
+	return Link{}, err
+}
+
+func isOnLink(r netlink.Route) bool {
+	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
+}
+
+// Peers returns the remote addresses of the host's connected TCP and UDP sockets, limited to the given prefix. On error it
+// returns a partial result, because the kernel may lack just one of the modules tcp_diag and udp_diag.
+func Peers(within netip.Prefix) (all []Use, err error) {
+	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
+		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
+			sockets, failure := host.Dump("connections", func() ([]*netlink.Socket, error) { return list(family) })
+			err = cmp.Or(err, failure)
+			for _, s := range sockets {
+				peer := s.ID.Destination
+				if s.State == netlink.TCP_ESTABLISHED && netipx.PrefixIPNet(within).Contains(peer) && !peer.Equal(s.ID.Source) {
+					all = appendUse(all, "connected peer", peer)
+				}
+			}
+		}
+	}
+	return all, err
+}
+
+// ReadHostUse returns the addresses that the host uses. It reads all routing tables and the connections that the kernel can
+// list. It skips the interface whose name is in the `own` parameter.
+func ReadHostUse(own string) (h HostUse, err error) {
+	routes, names, err := otherRoutes(own)
+	h.Local = nameServers()
+	for _, r := range routes {
+		h.Local = appendUse(h.Local, "next hop", r.Gw)
+		for _, hop := range r.MultiPath {
+			h.Local = appendUse(h.Local, "next hop", hop.Gw)
+		}
+		dst := host.PrefixOf(r.Dst)
+		if _, counts := routeOverlap(r, dst); !counts {
+			continue
+		}
+		if u := (Use{dst, routeText(r, dst, names)}); isOnLink(r) || r.Type == unix.RTN_LOCAL {
+			h.Local = append(h.Local, u)
+		} else {
+			h.Remote = append(h.Remote, u)
+		}
+	}
+	for _, unspecified := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+		peers, _ := Peers(netip.PrefixFrom(unspecified, 0))
+		h.Peers = append(h.Peers, peers...)
+	}
+	return h, err
+}
