@@ -56,6 +56,8 @@ type Gateway struct {
 	TCP string
 
 	Ephemeral bool // the gateway's data directory is not persistent
+
+	Left bool // the gateway has left the cluster, and its name is free; not stored, and set only by [Store.Gateways]
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
@@ -219,8 +221,8 @@ func parseTime(s string) time.Time {
 
 func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-// EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
-// effects.
+// EditGateway applies edit to a gateway's record in one transaction. Preferences follow a change of the name. edit may be called
+// several times, and must have no side effects.
 func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
@@ -234,13 +236,17 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 		return err
 	}
 	g := gatewayOf(n, e)
+	was := g.Name
 	edit(&g)
 	for _, c := range gatewayTable.columns {
 		if err := checkLength("gateway's "+c.name, len(c.get(&g)), 4<<10); err != nil {
 			return err
 		}
 	}
-	return gatewayTable.put(t, n[:], g)
+	if err := gatewayTable.put(t, n[:], g); err != nil {
+		return err
+	}
+	return t.renamePreferred(was, g.Name)
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
@@ -268,10 +274,14 @@ func (s *Store) Gateways() ([]Gateway, error) {
 				return nil
 			}
 			_, removed := v.removed[gateway.ID(id)]
-			if _, evicted := v.evicted[gateway.ID(id)]; !evicted && !removed {
-				gs = append(gs, gatewayOf(gateway.ID(id), e))
+			if _, evicted := v.evicted[gateway.ID(id)]; evicted || removed {
+				return nil
 			}
-			return nil
+			g := gatewayOf(gateway.ID(id), e)
+			left, err := v.departed(txn, g.Node)
+			g.Left = left
+			gs = append(gs, g)
+			return err
 		})
 	})
 	slices.SortFunc(gs, func(a, b Gateway) int {
@@ -327,8 +337,8 @@ func gatewayOf(n gateway.ID, e *entity) Gateway {
 	return g
 }
 
-// FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. It
-// returns an error that wraps ErrNotFound, or an *AmbiguousError.
+// FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. A member
+// takes precedence over a gateway of the same name that has left. FindGateway returns an error that wraps ErrNotFound, or an *AmbiguousError.
 func (s *Store) FindGateway(nameOrID string) (Gateway, error) {
 	all, err := s.Gateways()
 	if err != nil {
@@ -342,6 +352,9 @@ func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 	named := func(g Gateway) bool { return g.Name == nameOrID }
 	begins := func(g Gateway) bool { return strings.HasPrefix(g.Node.String(), nameOrID) }
 	found := filter(all, named)
+	if members := filter(found, func(g Gateway) bool { return !g.Left }); len(members) > 0 {
+		found = members
+	}
 	if len(found) == 0 && len(nameOrID) >= minPrefix {
 		found = filter(all, begins)
 	}

@@ -136,21 +136,18 @@ func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Pref
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }
 
-// ChangeGateway edits a gateway and, if its name changes, updates the preferences that name it.
-func (s *Store) ChangeGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
-	return s.update(ctx, func(t *tx) error {
-		var was, is string
-		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil || was == is {
-			return err
-		}
-		return t.editPreferences(func(all Preferences) Preferences {
-			for i := range all {
-				if all[i].Gateway == was {
-					all[i].Gateway = is
-				}
+// renamePreferred makes the preferences for a gateway's former name follow it to its new name.
+func (t *tx) renamePreferred(was, is string) error {
+	if was == is || was == "" || is == "" {
+		return nil
+	}
+	return t.editPreferences(func(all Preferences) Preferences {
+		for i := range all {
+			if all[i].Gateway == was {
+				all[i].Gateway = is
 			}
-			return all
-		})
+		}
+		return all
 	})
 }
 

@@ -25,11 +25,17 @@ import (
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
 func (n *Node) open() (err error) {
-	if err := checkData(n.cfg.Data); err != nil {
+	lost, err := checkData(&n.cfg)
+	if err != nil {
 		return err
 	}
 	if err := checkOwner(n.cfg.Data, serviceUser); err != nil {
 		return err
+	}
+	if lost&datadir.LostKey != 0 {
+		if err := datadir.DiscardIdentity(n.cfg.Data); err != nil {
+			return unwritable(err)
+		}
 	}
 	if err := datadir.Create(n.cfg.Data); err != nil {
 		return unwritable(err)
@@ -83,29 +89,40 @@ func (n *Node) resetRemovedEphemeral() error {
 	return nil
 }
 
-// checkData returns an error with a hint if this version cannot use the data directory. It changes nothing.
-func checkData(dir string) error {
+// checkData returns an error with a hint if the gateway cannot start from its data directory. Otherwise it returns the losses that the
+// flags make up for. It changes nothing.
+func checkData(cfg *Config) (datadir.Loss, error) {
+	const forget = "start once with `gatemesh up --forget-eviction`, which writes a new one"
+	dir := cfg.Data
+	lost, member, err := datadir.Check(dir)
 	var path *fs.PathError
-	switch err := datadir.Check(dir); {
-	case err == nil:
-		return nil
+	switch {
 	case errors.Is(err, datadir.ErrOlderBuild):
-		return api.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
+		return 0, api.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
 			"data directory %s was %w", dir, err)
 	case errors.Is(err, datadir.ErrNewerVersion):
-		return api.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
+		return 0, api.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
 	case errors.As(err, &path):
-		return unwritable(err)
-	default:
-		return api.Hintf(damageHint, "data directory %s: %w", dir, err)
+		return 0, unwritable(err)
+	case err != nil:
+		return 0, api.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget, "data directory %s: %w", dir, err)
+	case lost&datadir.LostKey != 0 && cfg.Replace == "":
+		ref := "NAME"
+		if !member.IsZero() {
+			ref = member.String()
+		}
+		return 0, api.Hintf("keep the store; put back a copy of that file, or continue with a new key: `gatemesh up --replace "+ref+"`",
+			"data directory %s: %s is missing, damaged or another gateway's", dir, datadir.IdentityFile)
+	case lost&datadir.LostState != 0 && !cfg.ForgetEviction: // the file may have recorded an eviction
+		return 0, api.Hintf("keep the store; put back a copy of that file, or "+forget, "data directory %s: state.json is missing", dir)
+	case lost&datadir.LostStore != 0 && cfg.Key == nil && cfg.Token == nil && cfg.Login == nil:
+		return 0, membership.ErrLostStore
 	}
+	return lost, nil
 }
 
 // serviceUser is the user in the systemd unit.
 const serviceUser = "gatemesh"
-
-const damageHint = "nothing was changed; restore a backup, or move the directory away. " +
-	"If you then start with --key or --join, the data is copied from the other gateways"
 
 // openStore loads the gateway's identity key and opens the store.
 func (n *Node) openStore() (err error) {
@@ -154,7 +171,7 @@ func (n *Node) explainStore(err error) error {
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
 	case errors.As(err, &damage):
-		return api.Hintf(damageHint, "%w", err)
+		return api.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+membership.LostStoreHint, "%w", err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	}
@@ -171,7 +188,8 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 		return nil, err
 	}
 	all := []api.Check{doctor.CheckDirectory(cfg.Data)}
-	if e, ok := errors.AsType[*api.Error](checkData(cfg.Data)); ok && all[0].Result == api.OK {
+	_, unusable := checkData(&cfg)
+	if e, ok := errors.AsType[*api.Error](unusable); ok && all[0].Result == api.OK {
 		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
 	}
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
@@ -265,12 +283,8 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 
 // admitRestored makes the gateway a member of the restored cluster.
 func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
-	public, now := n.key.Public().(ed25519.PublicKey), n.cfg.Now()
-	err := n.store.Admit(ctx, cluster.Admission{
-		Key: public, Name: n.cfg.Name, Sponsor: n.self, At: now, Statement: cluster.SignAdmission(n.key, id, public, now),
-	})
-	if err != nil {
-		return fmt.Errorf("admit restored gateway: %w", err)
+	if err := membership.AdmitSelf(ctx, n.store, n.key, id, n.cfg.Name, n.cfg.Now()); err != nil {
+		return err
 	}
 	c, ok, err := membership.LoadCluster(n.store, n.self)
 	if err == nil && (!ok || c.ID != id) {

@@ -131,7 +131,7 @@ func New(cfg Config) (*Node, error) {
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
-		BootstrapExpect: cfg.BootstrapExpect, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
+		BootstrapExpect: cfg.BootstrapExpect, Replace: cfg.Replace, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool,
 		// These callbacks are not called before Run.
@@ -486,7 +486,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	}
 	var g errgroup.Group
 	g.Go(func() error { n.sessions.Reconnect(ctx); return nil })
-	n.membership.ReplaceAtStart(ctx, n.cfg.Replace)
+	n.membership.ReplaceAtStart(ctx)
 	return g.Wait()
 }
 

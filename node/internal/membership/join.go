@@ -26,8 +26,13 @@ import (
 //	--key ──► LAN ──► members? ──► these ──────────────► joined
 //	            └───► none, and this gateway is first ─► created
 //	nothing ───────────────────────────────────────────► created
+//
+// A gateway that has been a member and has lost its store only joins. An empty cluster in its place would hide the loss.
 func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.AddrPort, err error) {
 	if err := m.checkEvicted(); err != nil {
+		return c, nil, err
+	}
+	if err := m.replaceLostKey(ctx); err != nil {
 		return c, nil, err
 	}
 	c, ok, err := LoadCluster(m.store, m.self)
@@ -73,14 +78,20 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 // joinTarget if this gateway is to create the cluster.
 func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 	e := entry{members: m.joinTargets, ask: m.askForCluster, token: m.cfg.Token, giveUp: mismatch, hint: portHint}
+	mayCreate := m.cfg.Dir.State().Member.IsZero()
 	switch {
 	case m.cfg.Token != nil:
-	case m.cfg.Key == nil:
+	case m.cfg.Key == nil && mayCreate:
 		return joinTarget{}, nil
-	case m.cfg.BootstrapExpect > 0:
+	case m.cfg.Key == nil:
+		return joinTarget{}, ErrLostStore
+	case m.cfg.BootstrapExpect > 0 && mayCreate:
 		return m.bootstrap(ctx, e)
 	case m.cfg.Join == "":
 		e.members, e.election, e.giveUp = m.membersOnLAN, winsIfAlone, final // anybody can replay an announcement
+	}
+	if !mayCreate {
+		e.election, e.hint = nil, "this gateway has lost its store, and creates no cluster: "+LostStoreHint
 	}
 	ctx, stop := m.limitRevertibleJoin(ctx)
 	defer stop()
@@ -91,6 +102,13 @@ func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 	}
 	return member, err
 }
+
+// LostStoreHint says how a member without a store goes on.
+const LostStoreHint = "start with --key and --join to copy the data from another gateway; " +
+	"if there is none, restore a backup into an empty data directory, or start with an empty one"
+
+// ErrLostStore means that the gateway has been a member, that its store is empty, and that no flag names a cluster to join.
+var ErrLostStore = api.Hintf("put the store back, or "+LostStoreHint, "this gateway has been a member of a cluster, but its store is gone")
 
 const portHint = "members listen on TCP port 7946 unless --join specifies another"
 
@@ -305,7 +323,7 @@ func checkSameCluster(partial string, id []byte) error {
 }
 
 // finishJoin records that this gateway is a member.
-func (m *Manager) finishJoin() error { return m.cfg.Dir.Apply(datadir.FinishJoin) }
+func (m *Manager) finishJoin() error { return m.cfg.Dir.Apply(datadir.FinishJoin(m.self)) }
 
 // storeIsEmpty reports whether the store holds no cluster data. A store that cannot be read counts as not empty.
 func (m *Manager) storeIsEmpty() bool {

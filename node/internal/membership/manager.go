@@ -70,6 +70,8 @@ type Config struct {
 	// BootstrapExpect lets the gateways listed in Join create the cluster. They do so once this many of them answer and none is
 	// a member yet. Zero disables bootstrapping.
 	BootstrapExpect int
+	// Replace is the name or ID of a dead gateway whose place this gateway takes, or "".
+	Replace string
 	// Ephemeral marks a gateway whose data directory is not persistent.
 	Ephemeral bool
 	// Resolve looks up the host names in Join and in the public addresses of members, as [net.Resolver.LookupNetIP] does. It may block.

@@ -1,7 +1,9 @@
 package membership
 
 import (
+	"cmp"
 	"context"
+	"crypto/ed25519"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -167,35 +169,118 @@ func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs 
 	return all[0].Name, nil
 }
 
-// ReplaceAtStart makes this gateway replace the member whose name or ID is ref, unless that member turns out to be alive. It
+// ReplaceAtStart makes this gateway replace the member that Config.Replace names, unless that member turns out to be running. It
 // acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a service's settings.
-// A failure is logged, and the gateway keeps running.
-func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
-	if ref == "" {
+// A failure is logged, and the gateway keeps running. Without Config.Replace, it only logs a member that seems to need replacing.
+func (m *Manager) ReplaceAtStart(ctx context.Context) {
+	if m.cfg.Replace == "" {
+		m.suggestReplace(ctx)
 		return
 	}
-	old, err := findOther(m.store, m.self, ref)
+	old, err := findOther(m.store, m.self, m.cfg.Replace)
 	if !m.cluster.Joined {
 		if err != nil {
 			return // replaced at an earlier start
 		}
 		err = errors.New("--replace works only when a gateway first joins a cluster; reset this gateway and join again")
 	}
-	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
-		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {
-			err = errors.New("the gateway to replace is alive")
-		}
-	}
-	if err == nil && len(m.Alive()) == 1 {
-		err = errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
+	if err == nil {
+		err = m.confirmDead(ctx, old.Node)
 	}
 	if err == nil {
-		err = m.store.ReplaceGateway(cluster.WithActor(ctx, cluster.Actor{Name: "up --replace"}), old.Node, inherit)
+		err = m.store.ReplaceGateway(cluster.WithActor(ctx, replaceActor), old.Node, inherit)
 	}
 	switch {
 	case err == nil:
 		m.log.Info("gateway replaced", "gateway", old.Name, "id", old.Node)
 	case ctx.Err() == nil:
-		m.log.Error("gateway not replaced", "gateway", ref, "err", err)
+		m.log.Error("gateway not replaced", "gateway", m.cfg.Replace, "err", err)
 	}
+}
+
+var replaceActor = cluster.Actor{Name: "up --replace"}
+
+// confirmDead returns nil if this gateway has no link to a member for replaceWait, but is linked to others. Gossip does not count: it
+// goes on reporting a dead gateway for a while.
+func (m *Manager) confirmDead(ctx context.Context, id gateway.ID) error {
+	for end := time.Now().Add(replaceWait); time.Now().Before(end); {
+		if err := loop.Sleep(ctx, replacePoll); err != nil {
+			return err
+		}
+		if m.Running()[id] {
+			return errors.New("the gateway to replace is alive")
+		}
+	}
+	if len(m.Running()) == 1 {
+		return errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
+	}
+	return nil
+}
+
+// suggestReplace logs a dead member that had the name or address of this newcomer. The newcomer is then probably that gateway, rebuilt.
+// It is not replaced unasked, because hosts at different sites may share a name and a private address.
+func (m *Manager) suggestReplace(ctx context.Context) {
+	if !m.cluster.Joined {
+		return
+	}
+	others, err := otherMembers(m.store, m.self)
+	if err != nil {
+		m.log.Error("read gateways", "err", err)
+	}
+	for _, g := range others {
+		alike := g.Name == cmp.Or(m.cfg.Flags.Name, m.defaultName()) || slices.Contains(g.Mesh, m.mesh.Addr())
+		if alike && !g.Ephemeral && m.confirmDead(ctx, g.Node) == nil {
+			m.log.Warn("a member with this gateway's name or address is down, and its networks stay with it", "gateway", g.Name,
+				"hint", "if this host replaces it, run `gatemesh gateway reset --force` here, and join again with `--replace "+g.Name+"`")
+			return
+		}
+	}
+}
+
+// replaceLostKey handles a store that belongs to another key than this gateway's. If Config.Replace names the store's gateway, this
+// gateway takes its place, and goes on like a gateway that was restored from a backup.
+func (m *Manager) replaceLostKey(ctx context.Context) error {
+	s := m.cfg.Dir.State()
+	filling := s.Join != nil || (s.Restored != "" && s.Member.IsZero())
+	if m.cfg.Replace == "" || filling || s.Member == m.self || m.storeIsEmpty() {
+		return nil
+	}
+	if _, member, err := LoadCluster(m.store, m.self); member || err != nil {
+		return err
+	}
+	old, err := findOther(m.store, m.self, m.cfg.Replace)
+	if err != nil {
+		return err
+	}
+	c, ok, err := LoadCluster(m.store, old.Node)
+	switch {
+	case err != nil:
+		return fmt.Errorf("read the cluster's settings: %w", err)
+	case !ok:
+		return errPartialJoin
+	case !s.Member.IsZero() && old.Node != s.Member:
+		return api.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
+	}
+	ctx = cluster.WithActor(ctx, replaceActor)
+	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, c.ID, old.Name, m.cfg.Now()); err != nil {
+		return err
+	}
+	if err := m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self)); err != nil {
+		return err
+	}
+	m.log.Warn("this gateway has a new key, and takes the place of its former identity", "gateway", old.Name, "id", old.Node)
+	return m.store.ReplaceGateway(ctx, old.Node, inherit)
+}
+
+// AdmitSelf makes the holder of identity a member of the cluster whose data is in the store. Other members accept it only after it
+// has proven the cluster key to one of them.
+func AdmitSelf(ctx context.Context, store *cluster.Store, identity ed25519.PrivateKey, clusterID [16]byte, name string, now time.Time) error {
+	public := identity.Public().(ed25519.PublicKey)
+	err := store.Admit(ctx, cluster.Admission{
+		Key: public, Name: name, Sponsor: gateway.IDOf(public), At: now, Statement: cluster.SignAdmission(identity, clusterID, public, now),
+	})
+	if err != nil {
+		return fmt.Errorf("admit restored gateway: %w", err)
+	}
+	return nil
 }

@@ -168,21 +168,21 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 }
 
 // chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later
-// change to it. The second choice is the previous name. The last choice is the host name, with a suffix if another gateway
+// change to it. The second choice is the previous name. The last choice is the default name, with a suffix if another member
 // already has that name.
 func (m *Manager) chooseName() error {
 	gateways, err := m.store.Gateways()
 	if err != nil {
 		return fmt.Errorf("read gateways: %w", err)
 	}
-	name := Hostname()
+	name := m.defaultName()
 	var mine cluster.Gateway
 	for _, g := range gateways {
 		switch {
 		case g.Node == m.self:
 			mine = g
-		case g.Name == name:
-			name += "-" + m.self.String()[:4]
+		case g.Name == name && !g.Left:
+			name = name[:min(len(name), maxName-5)] + "-" + m.self.String()[:4]
 		}
 	}
 	switch {
@@ -197,6 +197,11 @@ func (m *Manager) chooseName() error {
 	m.name = merged.Name
 	return nil
 }
+
+// defaultName returns the name that the gateway had before its last reset, or else the host name.
+func (m *Manager) defaultName() string { return cmp.Or(m.cfg.Dir.State().Name, Hostname()) }
+
+const maxName = 63 // length of a gateway name in bytes
 
 // Hostname returns the host name, converted to a valid gateway name.
 func Hostname() string {
@@ -373,7 +378,7 @@ func (m *Manager) watchMeshPublic(ctx context.Context) error {
 
 // CheckName returns an *api.Error if name is not a valid gateway name. "" is invalid.
 func CheckName(name string) error {
-	if name == "" || len(name) > 63 || strings.ContainsFunc(name, InvalidInName) {
+	if name == "" || len(name) > maxName || strings.ContainsFunc(name, InvalidInName) {
 		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%q is not a valid gateway name", name)
 	}
 	return nil

@@ -176,7 +176,7 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
-	err = s.store.ChangeGateway(ctx, g.Node, func(g *cluster.Gateway) {
+	err = s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) {
 		if c.NoNAT != nil {
 			g.NoNAT = noNAT
 		}
@@ -215,7 +215,7 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 			return err
 		}
 		for _, other := range all {
-			if other.Node != g.Node && other.Name == *c.Name {
+			if other.Node != g.Node && !other.Left && other.Name == *c.Name {
 				return api.Errorf(api.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
 					other.Node, other.Name)
 			}

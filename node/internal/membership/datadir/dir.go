@@ -3,7 +3,7 @@
 //	node.key       Ed25519 seed of its identity; a gateway that loses it is a new gateway
 //	store/         replicated data, see package cluster
 //	history/       events and traffic, see package history; it may be deleted
-//	state.json     the version of the directory, and the [State]: pending membership changes
+//	state.json     the version of the directory, and the [State]: who has been a member, and pending membership changes
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
 //	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
@@ -28,6 +28,7 @@ package datadir
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/ecdh"
 	"crypto/ed25519"
 	"crypto/hkdf"
@@ -45,6 +46,7 @@ import (
 	"sync"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/private"
 )
 
@@ -54,7 +56,7 @@ const (
 )
 
 // ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote no version into
-// state.json, or no state.json at all.
+// state.json.
 var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
 // ErrNewerVersion means that state.json has a newer version than this program supports.
@@ -75,23 +77,84 @@ type wireState struct {
 	State
 }
 
-// Check returns an error, such as [ErrOlderBuild], if this version cannot use a data directory. The directory may be missing.
-// Check changes nothing and needs no lock.
-func Check(path string) error {
-	if exists(filepath.Join(path, StoreDir)) && !exists(filepath.Join(path, stateFile)) {
-		return ErrOlderBuild
-	}
-	_, err := readState(path)
-	return err
+// Loss is a set of parts that a data directory once had, and lacks now.
+type Loss uint8
+
+// The parts that can be lost.
+const (
+	LostKey   Loss = 1 << iota // node.key is missing, damaged or another gateway's, but its store is there
+	LostState                  // state.json is missing, but the store is there
+	LostStore                  // the gateway has been a member, and has no store
+)
+
+// contents says what a data directory holds. The parts are created in the order state, key, store.
+type contents struct {
+	state  bool
+	member bool // the state names a member, and no reset is moving the files
+	key    bool // a valid key, and that of the member if there is one
+	store  bool
 }
 
-// Create creates a data directory with an empty state, unless state.json exists. Call it before the store is created.
+// loss tells lost parts from the parts that a first start has not created yet.
+func (c contents) loss() (l Loss) {
+	used := c.member || (!c.state && (c.key || c.store))
+	switch {
+	case !used:
+		return 0
+	case !c.store:
+		return LostStore
+	}
+	if !c.key {
+		l |= LostKey
+	}
+	if !c.state {
+		l |= LostState
+	}
+	return l
+}
+
+// Check returns what a data directory has lost, and the ID of the member that it belongs to, or zero if that is unknown. It returns an
+// error, such as [ErrOlderBuild], if this version cannot use the directory. The directory may be missing. Check changes nothing and
+// needs no lock.
+func Check(path string) (Loss, gateway.ID, error) {
+	// Read in the reverse order of creation, so that another process's first start does not look like a loss.
+	files, err1 := os.ReadDir(filepath.Join(path, StoreDir))
+	id, err2 := readID(path)
+	c := contents{store: len(files) > 0 || (err1 != nil && !errors.Is(err1, fs.ErrNotExist)), state: exists(filepath.Join(path, stateFile))}
+	s, err := readState(path)
+	if err := cmp.Or(err, err2); err != nil {
+		return 0, gateway.ID{}, err
+	}
+	c.member = !s.Member.IsZero() && s.Reset == nil
+	c.key = !id.IsZero() && (!c.member || id == s.Member)
+	return c.loss(), s.Member, nil
+}
+
+// readID returns the ID of the key in a data directory, or zero if the key is missing or damaged.
+func readID(dir string) (gateway.ID, error) {
+	b, _, err := readSmall(filepath.Join(dir, IdentityFile))
+	if err != nil && !errors.Is(err, errTooLarge) {
+		return gateway.ID{}, fmt.Errorf("read identity: %w", err)
+	}
+	seed, damaged := parseSeed(string(b))
+	if damaged != nil {
+		return gateway.ID{}, nil
+	}
+	return gateway.IDOf(ed25519.NewKeyFromSeed(seed).Public().(ed25519.PublicKey)), nil
+}
+
+// Create creates a data directory and its state, unless state.json exists. Call it before the key and the store are created. A key that
+// exists already counts as that of a member.
 func Create(path string) error {
 	file := filepath.Join(path, stateFile)
 	if err := private.MakeDir(path); err != nil || exists(file) {
 		return err
 	}
-	b, err := State{}.encode()
+	id, err := readID(path)
+	if err != nil {
+		return err
+	}
+	b, err := State{Member: id}.encode()
 	if err == nil {
 		err = atomicfile.Create(file, b)
 	}
@@ -99,6 +162,15 @@ func Create(path string) error {
 		return nil // another process was faster
 	}
 	return err
+}
+
+// DiscardIdentity renames the gateway's key file, if there is one, so that [Identity] creates a new key.
+func DiscardIdentity(dir string) error {
+	path := filepath.Join(dir, IdentityFile)
+	if err := os.Rename(path, path+".discarded"); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
 }
 
 // Open reads the state of a data directory. Only the process that holds the store's lock may call it.
@@ -162,13 +234,15 @@ func (d *Dir) State() State {
 	return d.state
 }
 
-// Apply performs a transition. The new state is durable when Apply returns; after an error the state is unchanged.
-func (d *Dir) Apply(t Transition) error {
+// Apply performs transitions as one step. The new state is durable when Apply returns; after an error the state is unchanged.
+func (d *Dir) Apply(transitions ...Transition) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	next := d.state
-	if err := t(&next); err != nil {
-		return err
+	for _, t := range transitions {
+		if err := t(&next); err != nil {
+			return err
+		}
 	}
 	if err := next.check(); err != nil {
 		return err

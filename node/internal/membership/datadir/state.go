@@ -10,11 +10,17 @@ import (
 	"time"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/gateway"
 )
 
 // State is a gateway's persistent membership state. The zero value means that nothing is pending. The values behind its pointers
 // must not be modified; a [Transition] replaces them.
 type State struct {
+	// Member is the ID with which the gateway has been a member of a cluster, or zero. It tells a lost store or key from a first start.
+	Member gateway.ID `json:"member,omitzero"`
+	// Name is the name that the gateway had before its last reset. It replaces the host name as the default; "" if there is none.
+	Name string `json:"name,omitempty"`
+
 	Reset    *Reset    `json:"reset,omitempty"`
 	Eviction *Eviction `json:"eviction,omitempty"`
 	// Restored is when the gateway was restored from a backup, in RFC 3339. It is cleared when a member of the cluster has
@@ -63,6 +69,7 @@ type Reset struct {
 	// If Revert is set, the reset restores the data in Saved, and Seed and Target are ignored.
 	Revert bool `json:"revert,omitempty"`
 
+	Name     string   `json:"name,omitempty"`    // copied to the next State unless Revert is set
 	Standby  bool     `json:"standby,omitempty"` // copied to the next State if Target is set
 	Reverted Reverted `json:"reverted,omitzero"` // copied to the next State if Revert is set
 }
@@ -120,10 +127,12 @@ func BeginJoin(j Join) Transition {
 	}
 }
 
-// FinishJoin forgets the join: the gateway is a member.
-func FinishJoin(s *State) error {
-	s.Join = nil
-	return nil
+// FinishJoin forgets the join, if there is one: the gateway is a member with the given ID.
+func FinishJoin(member gateway.ID) Transition {
+	return func(s *State) error {
+		s.Join, s.Member = nil, member
+		return nil
+	}
 }
 
 // Evict records that the gateway was evicted or removed from its cluster.
@@ -189,7 +198,7 @@ func RecordMerge(m Merge) Transition {
 
 // afterReset returns the state of the new gateway after the pending reset.
 func (s State) afterReset() State {
-	next := State{Merge: s.Merge}
+	next := State{Name: s.Reset.Name, Merge: s.Merge}
 	if r := s.Reset; r.Target != (Target{}) {
 		next.Join, next.Adopted, next.Standby = &Join{Target: r.Target, Revert: r.Saved}, r.Saved, r.Standby
 	}
@@ -198,7 +207,7 @@ func (s State) afterReset() State {
 
 // beforeReset returns the state that a reset saves with the gateway's data.
 func (s State) beforeReset() State {
-	saved := State{Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
+	saved := State{Member: s.Member, Name: s.Name, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}

@@ -1,8 +1,10 @@
 package datadir
 
 import (
+	"crypto/ed25519"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/gateway"
 )
 
 var (
@@ -54,7 +57,7 @@ func TestTransitions(t *testing.T) {
 	}{
 		{"nothing", nil, Stable},
 		{"a join", []Transition{join}, Joining},
-		{"a join that ends", []Transition{join, FinishJoin}, Stable},
+		{"a join that ends", []Transition{join, FinishJoin(gateway.ID{1})}, Stable},
 		{"a backup", []Transition{BeginRestore(then)}, Restored},
 		{"a backup, admitted", []Transition{BeginRestore(then), FinishRestore}, Stable},
 		{"a merge", []Transition{RecordMerge(Merge{"ab", then})}, Stable},
@@ -155,21 +158,38 @@ func TestUnknownField(t *testing.T) {
 	same(t, open(t, dir).State(), State{Eviction: &Eviction{At: then}})
 }
 
+// TestCheck has every combination of a state, a key and a store.
 func TestCheck(t *testing.T) {
-	for name, c := range map[string]struct {
-		files map[string]string
-		want  error
+	own, identity := NewSeed()
+	other, _ := NewSeed()
+	member := fmt.Sprintf(`{"version":1,"member":"%s"`, gateway.IDOf(identity.Public().(ed25519.PublicKey)))
+	const both = LostKey | LostState
+	keys := [4]string{"", "damaged", other, own}
+	for _, c := range []struct {
+		state                   string
+		withoutStore, withStore [len(keys)]Loss
 	}{
-		"empty":              {nil, nil},
-		"this version":       {map[string]string{"store/1": "a", stateFile: `{"version":1}`}, nil},
-		"without a version":  {map[string]string{"store/1": "a", stateFile: `{"phase":"stable","markers":true}`}, ErrOlderBuild},
-		"without state.json": {map[string]string{"store/1": "a"}, ErrOlderBuild},
+		{"", [4]Loss{0, 0, LostStore, LostStore}, [4]Loss{both, both, LostState, LostState}},
+		{`{"version":1}`, [4]Loss{}, [4]Loss{}}, // not a member yet: nothing can be lost
+		{member + "}", [4]Loss{LostStore, LostStore, LostStore, LostStore}, [4]Loss{LostKey, LostKey, LostKey, 0}},
+		{member + `,"reset":{"saved":"before"}}`, [4]Loss{}, [4]Loss{}}, // an interrupted reset has moved some parts
 	} {
-		dir := t.TempDir()
-		lay(t, dir, c.files)
-		if err := Check(dir); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", name, err)
+		for i, key := range keys {
+			for store, want := range map[string]Loss{"": c.withoutStore[i], "a": c.withStore[i]} {
+				dir := t.TempDir()
+				files := map[string]string{stateFile: c.state, IdentityFile: key, "store/1": store}
+				maps.DeleteFunc(files, func(_, content string) bool { return content == "" })
+				lay(t, dir, files)
+				if got, _, err := Check(dir); got != want || err != nil {
+					t.Errorf("state %q, key %d, store %q: lost %03b, %v; want %03b", c.state, i, store, got, err, want)
+				}
+			}
 		}
+	}
+	dir := t.TempDir()
+	lay(t, dir, map[string]string{"store/1": "a", stateFile: `{"phase":"stable","markers":true}`})
+	if _, _, err := Check(dir); !errors.Is(err, ErrOlderBuild) {
+		t.Errorf("without a version: %v", err)
 	}
 }
 
@@ -180,8 +200,8 @@ func TestCreate(t *testing.T) {
 		t.Fatal(err)
 	}
 	lay(t, dir, map[string]string{"store/1": "a"})
-	if err := Check(dir); err != nil {
-		t.Error(err)
+	if lost, _, err := Check(dir); lost != 0 || err != nil {
+		t.Error(lost, err)
 	}
 	apply(t, open(t, dir), Evict(Eviction{At: then}))
 	if err := Create(dir); err != nil {

@@ -1,0 +1,142 @@
+package node_test
+
+import (
+	"net/netip"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/nodetest"
+)
+
+// withExit runs a subtest with the gateways a, b and c. c is the exit of a network, and is preferred for a tag.
+func withExit(t *testing.T, name string, test func(f *fleet, a, b, c *nodetest.Gateway)) {
+	withFleet(t, name, 3, 0, func(f *fleet) {
+		ctx, a := f.t.Context(), f.gateways[0]
+		succeeds(a.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
+		succeeds(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c"}))
+		time.Sleep(time.Second)
+		test(f, a, f.gateways[1], f.last())
+	})
+}
+
+// wantExit fails unless the cluster of withExit has three members again, and g has the given name, the network and the preference.
+func wantExit(f *fleet, g *nodetest.Gateway, name string) {
+	f.t.Helper()
+	ctx, a := f.t.Context(), f.gateways[0]
+	f.WaitReady(30*time.Second, a, f.gateways[1], g)
+	store, _ := node.Inside(a.Node)
+	members, networks := succeeds(store.Members()), succeeds(store.Networks())
+	if found, err := store.FindGateway(name); err != nil || found.Node != meshID(g) || len(members) != 3 {
+		f.t.Errorf("%q is %+v, %v; the members are %+v", name, found, err, members)
+	}
+	if via := networks[0].Via; len(via) != 1 || via[0] != meshID(g) {
+		f.t.Errorf("the exits are %v", via)
+	}
+	if p := succeeds(a.ShowPolicy(ctx)).Preferences; len(p) != 1 || p[0].Prefer != name {
+		f.t.Errorf("the preferences are %+v", p)
+	}
+}
+
+func unnamed(c *node.Config) { c.Name = "" }
+
+func TestRebuiltGateway(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]string{"": "c", "d": "d"} {
+		withExit(t, "replaces the dead one at once, as "+want, func(f *fleet, a, _, c *nodetest.Gateway) {
+			c.Disconnect() // so that gossip goes on reporting it
+			rebuilt := f.Gateway(4, name)
+			rebuilt.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "c" })
+			f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced")+f.Logged("gateway not replaced") > 0 })
+			wantExit(f, rebuilt, want)
+		})
+	}
+	withExit(t, "is told of --replace", func(f *fleet, _, _, c *nodetest.Gateway) {
+		c.Kill()
+		c.Reconnect()
+		rebuilt := f.Gateway(3, "rebuilt") // at the same address
+		rebuilt.Start(unnamed)
+		f.Wait("the advice", 30*time.Second, func() bool { return f.Logged("--replace c`") == 1 })
+		succeeds(rebuilt.ResetGateway(f.t.Context(), api.Reset{Force: true}))
+		_ = rebuilt.Ended(time.Minute) // it has left
+		rebuilt.Start(unnamed, func(cfg *node.Config) { cfg.Replace = "c" })
+		f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced") == 1 })
+		wantExit(f, rebuilt, "c")
+	})
+}
+
+func TestGatewayKeepsItsName(t *testing.T) {
+	t.Parallel()
+	withExit(t, "and its preferences after up --name", func(f *fleet, _, _, c *nodetest.Gateway) {
+		c.Stop()
+		c.Start(func(cfg *node.Config) { cfg.Name = "berlin" })
+		wantExit(f, c, "berlin")
+	})
+	for _, name := range []string{membership.Hostname(), "berlin"} {
+		withFleet(t, "after a reset", 2, 0, func(f *fleet) {
+			ctx, a, b := f.t.Context(), f.gateways[0], f.last()
+			succeeds(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name}))
+			time.Sleep(time.Second)
+			succeeds(b.ResetGateway(ctx, api.Reset{Force: true}))
+			_ = b.Ended(time.Minute) // it has left
+			b.Start(unnamed)
+			f.WaitReady(15*time.Second, a, b)
+			if g, err := a.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}); err != nil || g.ID != meshID(b).String() {
+				f.t.Errorf("%q is %+v, %v", name, g, err)
+			}
+		})
+	}
+}
+
+func TestMemberLosesFiles(t *testing.T) {
+	t.Parallel()
+	lose := func(f *fleet, g *nodetest.Gateway, name string) {
+		g.Stop()
+		noError(f.t, os.RemoveAll(filepath.Join(g.Dir(), name)))
+	}
+	for name, expect := range map[string]int{"store, on the LAN": 0, "store, with --bootstrap-expect": 1} {
+		withExit(t, name, func(f *fleet, a, b, c *nodetest.Gateway) {
+			join := func(g *nodetest.Gateway) func(*node.Config) {
+				return func(cfg *node.Config) {
+					if expect > 0 {
+						cfg.Join, cfg.BootstrapExpect = g.Addr.String(), expect
+					}
+				}
+			}
+			was := meshID(c)
+			lose(f, c, datadir.StoreDir)
+			f.Net.Cut(addrs(c.Addr), addrs(a.Addr, b.Addr))
+			c.Start(join(c))
+			wantNoCluster(f.t, "without a member in reach", c)
+			c.Stop()
+			c.Start(func(cfg *node.Config) { cfg.Key = nil }) // the store exists now, and is empty
+			wantNoCluster(f.t, "without flags", c)
+			c.Kill() // it has resumed its join, or has refused to start
+			c.Reconnect()
+			f.Net.Heal(addrs(c.Addr), addrs(a.Addr, b.Addr))
+			c.Start(unnamed, join(a))
+			wantExit(f, c, "c")
+			if meshID(c) != was {
+				f.t.Error("it is another gateway")
+			}
+		})
+	}
+	withExit(t, "key", func(f *fleet, _, _, c *nodetest.Gateway) {
+		was := meshID(c)
+		lose(f, c, datadir.IdentityFile)
+		if err := failure(f.World, c, func(cfg *node.Config) { cfg.Replace = "a" }); !failsWith(err, "belongs to gateway "+was.String()) {
+			f.t.Errorf("in the place of another gateway: %v", err)
+		}
+		c.Start(unnamed, func(cfg *node.Config) { cfg.Key, cfg.Replace = nil, was.String() })
+		wantExit(f, c, "c")
+		c.Stop()
+		c.Start(unnamed)
+		wantExit(f, c, "c")
+	})
+}
