@@ -55,14 +55,15 @@ type entry struct {
 
 	token    *JoinToken    // the token that ask proves; nil for the cluster key
 	giveUp   severity      // the least severity of a failure that ends the attempts
-	maxPause time.Duration // the longest pause between two rounds; zero means joinRetryPause
+	maxPause time.Duration // the pause between rounds doubles from joinRetryPause up to this; zero keeps it constant
 	hint     string        // logged with failures
 }
 
 // enter asks members in rounds until one admits the gateway, and returns that member. It returns the zero joinTarget if the gateway
 // has won e.election.
 func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
-	for logged := map[string]bool{}; ; {
+	backoff, logged := loop.Backoff{Min: joinRetryPause, Max: max(joinRetryPause, e.maxPause)}, map[string]bool{}
+	for pause := backoff.Min; ; pause = backoff.Next(pause) {
 		r := e.try(ctx)
 		if i := slices.Index(r.results, nil); i >= 0 {
 			return r.targets[i], nil
@@ -82,7 +83,7 @@ func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
 			}
 			m.log.Warn("cannot join the cluster yet, retrying", "err", err, "hint", hint)
 		}
-		if err := loop.Sleep(ctx, cmp.Or(e.maxPause, joinRetryPause)); err != nil {
+		if err := loop.Sleep(ctx, pause); err != nil {
 			return joinTarget{}, err
 		}
 	}

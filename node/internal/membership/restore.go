@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// readmitPause is how long a restored gateway waits before it retries the members listed in its backup.
+// readmitPause is the longest time that a restored gateway waits before it retries the members listed in its backup.
 const readmitPause = 5 * time.Second
 
 // checkRestoreComplete returns an error if a restore into the data directory was interrupted. It is called only if the
