@@ -69,7 +69,7 @@ func (s *Service) checkGateways() (all []api.Check) {
 
 // problem returns the problem of an absent gateway. self is the name of the reporting gateway.
 func (g absentGateway) problem(self string) api.Check {
-	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %s`", g.name)
+	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s", g.name)
 	switch {
 	case g.crashed:
 		return problem.GatewayDown.About(g.name, g.name+" is not running", "start it; "+remove)
