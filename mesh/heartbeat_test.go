@@ -98,6 +98,36 @@ func TestHeartbeatsCarryPayload(t *testing.T) {
 	})
 }
 
+// Config.Observe stays up to date while the events wait for their handler.
+func TestObserveDoesNotWaitForEvents(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var last atomic.Pointer[mesh.Event]
+		release := make(chan struct{})
+		g := startCluster(t, meshtest.NewNetwork(1), 2, func(c *mesh.Config) {
+			if c.Name == "g1" {
+				c.Events = func(mesh.Event) { <-release }
+				c.Observe = func(e mesh.Event) { last.Store(&e) }
+			}
+		})
+		want := func(what string, ok func(mesh.Event) bool) {
+			t.Helper()
+			within(t, 5*time.Second, what, func() bool { return last.Load() != nil && ok(*last.Load()) })
+		}
+		want("synced", func(e mesh.Event) bool { return e.Member.Synced })
+		later := time.Now().Add(time.Second)
+		want("heard", func(e mesh.Event) bool { return e.Member.Heard.After(later) })
+		g[1].net.Vanish(g[1].host)
+		want("silent", func(e mesh.Event) bool { return e.Member.Status == mesh.Failed && !e.Member.Exited })
+		g[1].net.Return(g[1].host)
+		g[1].kill()
+		want("refused, which has no event", func(e mesh.Event) bool { return e.Member.Exited })
+		g[0].mesh.Block(g[1].id())
+		want("forgotten", func(e mesh.Event) bool { return e.Kind == mesh.Forgotten })
+		close(release)
+		closeAll(g[0])
+	})
+}
+
 // Up comes first and alternates with Down. There are no events of unlinked peers.
 func TestOrderOfEvents(t *testing.T) {
 	bubble(t, func(t *testing.T) {

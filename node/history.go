@@ -32,7 +32,7 @@ type eventRecorder struct {
 
 func (n *Node) openHistory() {
 	n.history = &eventRecorder{self: n.self, History: history.New(history.Config{
-		Self: n.self, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
+		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
 		Now: n.cfg.Now, Log: n.log,
 	})}
 	n.onClose("history", n.history.Close)

@@ -118,6 +118,7 @@ func New(cfg Config) (*Node, error) {
 		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
 	}
 	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewEvents(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
+	n.peers = &peers.Tracker{Now: cfg.Now}
 	n.runCtx, n.endRun = context.WithCancel(context.Background())
 	n.onClose("run", func() error { n.endRun(); return nil })
 	if err := n.open(); err != nil {
@@ -125,7 +126,6 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.openHistory()
 	n.pool, n.host = newPoolRouter(n.store, n.log), network.NewHost(n.self, n.store, n.log)
-	n.peers = &peers.Tracker{Now: cfg.Now}
 	n.newProbers()
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
@@ -133,7 +133,7 @@ func New(cfg Config) (*Node, error) {
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
 		BootstrapExpect: cfg.BootstrapExpect, Replace: cfg.Replace, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
-		CheckPool: n.checkFirstPool,
+		CheckPool: n.checkFirstPool, Peers: n.peers,
 		// These callbacks are not called before Run.
 		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error {
 			return n.access.AuthorizeJoin(ctx, from, c, permitted)

@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
@@ -28,6 +29,7 @@ type reconciler struct {
 	store      *cluster.Store
 	engine     *vpn.Gateway
 	mesh       *mesh.Mesh
+	peers      *peers.Tracker
 	sessions   *session.Manager
 	membership *membership.Manager
 	events     *service.Events
@@ -37,11 +39,11 @@ type reconciler struct {
 	instances atomic.Bool                // members, their states or settings have changed
 }
 
-func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
+func newReconciler(n *Node, engine *vpn.Gateway, links *mesh.Mesh) *reconciler {
 	engine.SetGatewayDown(true) // until countInstances has seen all gateways
 	return &reconciler{
-		self: n.self, store: n.store, engine: engine, mesh: peers, sessions: n.sessions, membership: n.membership, events: n.events,
-		log: n.log, devices: loop.NewPending[cluster.Key](),
+		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions, membership: n.membership,
+		events: n.events, log: n.log, devices: loop.NewPending[cluster.Key](),
 	}
 }
 
@@ -110,9 +112,9 @@ func (r *reconciler) countInstances() {
 		r.mesh.EndSingleGateway()
 	}
 	var members []cluster.Instance
-	running := r.membership.Running()
+	view := r.peers.View()
 	for _, a := range admissions {
-		if id := gateway.IDOf(a.Key); running[id] {
+		if id := gateway.IDOf(a.Key); id == r.self || view.Of(id).Linked() {
 			members = append(members, cluster.Instance{Node: id, At: a.At, Limit: a.Limit})
 		}
 	}

@@ -39,7 +39,7 @@ var mayImport = map[string][]string{
 	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
-	"node/internal/monitor/history":        {"node/internal/problem", "node/api", "cluster", "mesh", "vpn"},
+	"node/internal/monitor/history":        {"node/internal/peers", "node/internal/problem", "node/api", "cluster", "mesh", "vpn"},
 	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
 	"node/internal/membership/datadir":     {},
 	"node/internal/monitor/metrics":        {"node/internal/problem", "node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
@@ -76,7 +76,7 @@ var mayImport = map[string][]string{
 	"node/internal/admin/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/directory/directorytest": {"node/api"},
 
-	"node/internal/membership": {"node/internal/problem", "node/api", "node/internal/admin/access", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
+	"node/internal/membership": {"node/internal/peers", "node/internal/problem", "node/api", "node/internal/admin/access", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
 	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/meshtest", "vpn/vpntest"},
 	"node/api/agefile":         {"node/api"},
 	"node/api/wgquick":         {"node/api"},

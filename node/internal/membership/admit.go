@@ -161,19 +161,20 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	if m.cfg.Starting != nil && m.cfg.Starting() {
 		return errors.New("the member has just started and does not know yet how many gateways are running") // not a RefusedError, so the newcomer retries
 	}
-	linked, peers, running := m.Running(), m.mesh.Members(), 0
+	view, running := m.cfg.Peers.View(), 0
 	var joined time.Time
 	if i := slices.IndexFunc(all, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == m.self }); i >= 0 {
 		joined = all[i].At
 	}
 	for _, a := range all {
-		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
+		g := view.Of(gateway.IDOf(a.Key))
+		wasLinked := g.Alive() || g.Down()
 		// A member that this gateway was never linked to may be starting. Assume so only if the member was admitted after this
 		// gateway, because an earlier member may have run and stopped before this gateway joined. A member that this gateway
 		// admitted is certainly later. For other members, compare the admission times, although they come from different clocks.
 		later := a.Sponsor == m.self || !a.At.Before(joined)
 		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
-		if linked[gateway.IDOf(a.Key)] || starting {
+		if g.ID == m.self || g.Linked() || starting {
 			running++
 		}
 	}

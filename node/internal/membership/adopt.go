@@ -319,7 +319,7 @@ func (h *adoptionHandler) info() (adoptionInfo, error) {
 	admitted, err := m.store.Admissions()
 	return adoptionInfo{
 		Name: m.Self().Name, Version: m.cfg.Version, Cluster: m.cluster.ID[:], Devices: m.store.CountDevices(),
-		Gateways: len(admitted), Connected: len(m.Alive()) - 1, Key: h.nextKey.Public().(ed25519.PublicKey),
+		Gateways: len(admitted), Connected: m.othersAlive(), Key: h.nextKey.Public().(ed25519.PublicKey),
 	}, err
 }
 

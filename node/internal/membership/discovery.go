@@ -18,7 +18,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -123,7 +122,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 			}
 		}
 		m.noteDuplicates(seen)
-		alone := len(unlinked) == 0 && len(m.Alive()) == 1
+		alone := len(unlinked) == 0 && m.othersAlive() == 0
 		if (alone || time.Since(began) > mergeWait) && m.mergeIntoOlder(ctx) {
 			return nil
 		}
@@ -136,7 +135,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 			return nil
 		case <-m.scanDue:
 			changed = time.Now()
-		case <-time.After(scanPause(searching, time.Since(changed), len(m.Alive()))):
+		case <-time.After(scanPause(searching, time.Since(changed), 1+m.othersAlive())):
 		}
 	}
 }
@@ -167,9 +166,9 @@ func (m *Manager) unlinkedMembers() []gateway.ID {
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
-	peers := m.mesh.Members()
+	view := m.cfg.Peers.View()
 	return slices.DeleteFunc(members, func(n gateway.ID) bool {
-		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool { return p.Linked && p.ID == n })
+		return n == m.self || view.Of(n).Linked()
 	})
 }
 
@@ -391,11 +390,10 @@ func (m *Manager) withoutDirectLink() []gateway.ID {
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
-	peers := m.mesh.Members()
+	view := m.cfg.Peers.View()
 	return slices.DeleteFunc(members, func(n gateway.ID) bool {
-		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool {
-			return p.ID == n && p.Linked && p.Relay == gateway.ID{}
-		})
+		g := view.Of(n)
+		return n == m.self || (g.Linked() && g.Relay.IsZero())
 	})
 }
 

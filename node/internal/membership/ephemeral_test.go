@@ -8,6 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 )
 
 func TestEphemeralOverdue(t *testing.T) {
@@ -34,7 +35,7 @@ func TestEphemeralOverdue(t *testing.T) {
 		"absent since before this start": {[]other{{absent: time.Hour, unknown: true}, alive, alive}, false},
 	} {
 		var members []cluster.Admission
-		var peers []mesh.Member
+		var view peers.View
 		for i, o := range append(c.others, alive) { // the last is this gateway
 			key := ed25519.PublicKey(append(make([]byte, 31), byte(i)))
 			a := cluster.Admission{Key: key, At: now.Add(-30 * day)}
@@ -48,10 +49,13 @@ func TestEphemeralOverdue(t *testing.T) {
 			if o.unknown {
 				p.Key = nil
 			}
-			members, peers = append(members, a), append(peers, p)
+			members = append(members, a)
+			if i < len(c.others) {
+				view = view.After(now, peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: p}})
+			}
 		}
-		self := len(c.others)
-		if got := overdue(peers[0].ID, peers[self].ID, members, peers[:self], now); got != c.want {
+		first, self := gateway.IDOf(members[0].Key), gateway.IDOf(members[len(c.others)].Key)
+		if got := overdue(first, self, members, view, now); got != c.want {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}

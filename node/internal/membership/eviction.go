@@ -15,6 +15,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/peers"
 )
 
 // No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it
@@ -143,13 +144,13 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 
 // evaluateEviction updates Silenced and returns whether this gateway was evicted, as far as it knows now.
 func (m *Manager) evaluateEviction() (evicted bool) {
-	members := m.mesh.Members()
+	linked := m.cfg.Peers.View().Linked()
 	m.eviction.mu.Lock()
 	defer m.eviction.mu.Unlock()
 	m.dropNonMembers(m.eviction.refusals)
 	connected := 0
-	for _, peer := range members {
-		if _, refuses := m.eviction.refusals[peer.ID]; peer.Linked && !refuses {
+	for _, peer := range linked {
+		if _, refuses := m.eviction.refusals[peer.ID]; !refuses {
 			connected++
 		}
 	}
@@ -279,22 +280,16 @@ const (
 )
 
 // overdue reports whether the ephemeral member n has been absent for so long that this gateway (self) should remove it.
-func overdue(n, self gateway.ID, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
-	byNode := map[gateway.ID]mesh.Member{self: {Status: mesh.Alive}}
-	for _, p := range peers {
-		byNode[p.ID] = p
-	}
-	absent := byNode[n]
-	// A nil Key means that n has not been linked since this gateway started. The length of its absence is then unknown, so it is not
-	// overdue.
-	if absent.Key == nil || absent.Status == mesh.Alive || now.Sub(absent.Since) < ephemeralTimeout {
+func overdue(n, self gateway.ID, members []cluster.Admission, view peers.View, now time.Time) bool {
+	absent := view.Of(n)
+	// If n has not been linked since this gateway started, the length of its absence is unknown, so it is not overdue.
+	if !absent.Down() || now.Sub(absent.Since) < ephemeralTimeout {
 		return false
 	}
 	alive, silent := 0, 0
 	for _, a := range members {
-		p, known := byNode[gateway.IDOf(a.Key)]
-		switch {
-		case !known || p.Status != mesh.Alive:
+		switch id := gateway.IDOf(a.Key); {
+		case id != self && !view.Of(id).Alive():
 			silent++
 		case a.At.Add(maxClockSkew).Before(absent.Since): // skip newer members: the other side of a partition cannot count them
 			alive++
@@ -313,13 +308,13 @@ func (m *Manager) removeEphemeral(ctx context.Context) error {
 			m.log.Error("read gateways", "err", err)
 			continue
 		}
-		alive, peers := m.Alive(), m.mesh.Members()
+		view := m.cfg.Peers.View()
 		for _, g := range gateways {
-			if !g.Ephemeral || alive[g.Node] || m.Silenced() || m.store.Refusal() != nil {
+			if !g.Ephemeral || g.Node == m.self || view.Of(g.Node).Alive() || m.Silenced() || m.store.Refusal() != nil {
 				continue
 			}
 			left, _ := m.store.Departed(g.Node) // the next check retries
-			if !left && !overdue(g.Node, m.self, members, peers, time.Now()) {
+			if !left && !overdue(g.Node, m.self, members, view, time.Now()) {
 				continue
 			}
 			if err := m.store.RemoveGateway(ctx, g.Node); err == nil {

@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -142,9 +141,10 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	if !slices.Contains(members, m.self) {
 		return nil
 	}
-	alive := m.Alive()
+	view := m.cfg.Peers.View()
+	alive := func(id gateway.ID) bool { return id == m.self || view.Of(id).Alive() }
 	lowest := !slices.ContainsFunc(members, func(id gateway.ID) bool {
-		return alive[id] && bytes.Compare(id[:], m.self[:]) < 0
+		return alive(id) && id.Compare(m.self) < 0
 	})
 	kinds := r.KindsToReplace()
 	if len(kinds) > 0 && (lowest || late) && !m.Silenced() {
@@ -166,7 +166,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		remove = append(remove, r.Undeleted...)
 	}
 	for _, kind := range cluster.KeyKinds {
-		step := cluster.NextRotationStep(&r, kind, m.self, members, func(id gateway.ID) bool { return alive[id] })
+		step := cluster.NextRotationStep(&r, kind, m.self, members, alive)
 		if len(step.Accept) == 0 {
 			continue
 		}
@@ -178,7 +178,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		s := cluster.KeyStatus{Uses: step.Use}
 		for _, k := range step.Accept {
 			s.Accepts = append(s.Accepts, k.ID)
-			mine := step.Accept[0].By == m.self || !alive[step.Accept[0].By]
+			mine := step.Accept[0].By == m.self || !alive(step.Accept[0].By)
 			if slices.Contains(step.Remove, k.ID) && (mine || late) {
 				remove = append(remove, k)
 			}

@@ -42,6 +42,7 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/peers"
 )
 
 // Config configures a Manager. Its functions may be called concurrently and must not block.
@@ -50,6 +51,7 @@ type Config struct {
 	Dir      *datadir.Dir       // the opened data directory
 	Identity ed25519.PrivateKey // the gateway's own key
 	Store    *cluster.Store     // the caller must run and close the store
+	Peers    *peers.Tracker     // how the other gateways are
 	Listen   string             // [host]:port of the mesh
 	Version  string             // of this program
 	Network  mesh.Network       // nil: the host's network
@@ -247,28 +249,8 @@ func (m *Manager) Members() ([]gateway.ID, error) {
 	return out, err
 }
 
-// Alive returns the gateways that are up, this one included.
-func (m *Manager) Alive() map[gateway.ID]bool {
-	out := map[gateway.ID]bool{m.self: true}
-	for _, peer := range m.mesh.Members() {
-		if peer.Status == mesh.Alive {
-			out[peer.ID] = true
-		}
-	}
-	return out
-}
-
-// Running returns this gateway and the linked gateways. Unlike Alive, it ignores gossip. For a few seconds, gossip may report a
-// stopped gateway as alive to a gateway that has just joined.
-func (m *Manager) Running() map[gateway.ID]bool {
-	out := map[gateway.ID]bool{m.self: true}
-	for _, peer := range m.mesh.Members() {
-		if peer.Linked {
-			out[peer.ID] = true
-		}
-	}
-	return out
-}
+// othersAlive returns the number of other gateways that are alive.
+func (m *Manager) othersAlive() int { return len(m.cfg.Peers.View().Where(peers.Gateway.Alive)) }
 
 // KnownAddresses implements [mesh.Config.KnownAddrs]: it returns every address at which another member was ever seen.
 func (m *Manager) KnownAddresses() []netip.AddrPort {

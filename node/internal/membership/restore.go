@@ -207,11 +207,11 @@ func (m *Manager) confirmDead(ctx context.Context, id gateway.ID) error {
 		if err := loop.Sleep(ctx, replacePoll); err != nil {
 			return err
 		}
-		if m.Running()[id] {
+		if m.cfg.Peers.Of(id).Linked() {
 			return errors.New("the gateway to replace is alive")
 		}
 	}
-	if len(m.Running()) == 1 {
+	if len(m.cfg.Peers.View().Linked()) == 0 {
 		return errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
 	}
 	return nil

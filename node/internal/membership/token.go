@@ -22,6 +22,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 )
 
 // The text form of a join token is gmt1-, then base32 of the payload, its MAC and a four-byte checksum. The MAC key is derived
@@ -350,8 +351,8 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 		add(m.self, net.JoinHostPort(host, strconv.Itoa(int(own.Port()))))
 	}
 	others := 0
-	for _, peer := range m.mesh.Members() {
-		if peer.Status == mesh.Alive && useful(peer.Addr) && others < maxOtherMembers {
+	for _, peer := range m.cfg.Peers.View().Where(peers.Gateway.Alive) {
+		if useful(peer.Addr) && others < maxOtherMembers {
 			add(peer.ID, peer.Addr.String())
 			others++
 		}

@@ -258,8 +258,7 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 		return cluster.Gateway{}, err
 	}
 	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool { _, ok := removed[g.Node]; return ok })
-	alive := s.membership.Alive()
-	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return alive[g.Node] })
+	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return g.Node == s.self || s.peers.Of(g.Node).Alive() })
 	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, cluster.ErrNotFound) {
 		return g, err
 	}

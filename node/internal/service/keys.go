@@ -29,13 +29,14 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 	if err != nil {
 		return api.KeyRing{}, err
 	}
-	online := s.membership.Alive()
+	view := s.peers.View()
+	online := func(id gateway.ID) bool { return id == s.self || view.Of(id).Alive() }
 	out := api.KeyRing{Gateway: s.membership.Self().Name, Keys: []api.Key{}, Status: []api.KeyStatus{}}
 	for _, kind := range cluster.KeyKinds {
-		t := cluster.NextRotationStep(&r, kind, s.self, members, func(m gateway.ID) bool { return online[m] })
+		t := cluster.NextRotationStep(&r, kind, s.self, members, online)
 		status := api.KeyStatus{Kind: string(kind), Rotating: len(t.Accept) > 1, WaitingFor: []api.KeyWait{}}
 		for _, m := range t.WaitsFor {
-			status.WaitingFor = append(status.WaitingFor, api.KeyWait{Name: names[m], ID: m.String(), Online: online[m]})
+			status.WaitingFor = append(status.WaitingFor, api.KeyWait{Name: names[m], ID: m.String(), Online: online(m)})
 		}
 		out.Status = append(out.Status, status)
 		state := api.KeyNew

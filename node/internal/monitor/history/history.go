@@ -33,6 +33,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
@@ -53,13 +54,13 @@ type Config struct {
 	// Spare returns how many bytes may still be written to the volume. If the result is negative, the history frees that many
 	// bytes.
 	Spare func() int64
+	View  func() peers.View
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
 }
 
 // Mesh is the part of [mesh.Mesh] that replicates the history.
 type Mesh interface {
-	Members() []mesh.Member
 	mesh.Sender
 	mesh.Caller
 }
@@ -152,7 +153,7 @@ func (h *History) Flush(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
 	var calls sync.WaitGroup
-	for _, m := range h.mesh.Members() {
+	for _, m := range h.cfg.View().Linked() {
 		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) }) // queued last, so a reply means that the records arrived
 	}
 	calls.Wait()

@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -49,7 +50,7 @@ func gateways(t testing.TB, n int) (list []*testGateway) {
 
 func (g *testGateway) open() {
 	g.History = New(Config{
-		Self: g.id, Dir: g.dir, Log: slog.New(slog.DiscardHandler),
+		Self: g.id, Dir: g.dir, View: g.view, Log: slog.New(slog.DiscardHandler),
 		Limits: func() Limits { g.mu.Lock(); defer g.mu.Unlock(); return g.limits },
 		Spare:  func() int64 { return g.volume.Load() - g.Size() },
 		Now:    func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
@@ -88,14 +89,15 @@ func (g *testGateway) kill() {
 	g.dir = dir
 }
 
-func (g *testGateway) Members() (members []mesh.Member) {
+func (g *testGateway) view() (v peers.View) {
 	g.all.Range(func(id, _ any) bool {
 		if id != g.id {
-			members = append(members, mesh.Member{ID: id.(gateway.ID), Linked: true})
+			member := mesh.Member{ID: id.(gateway.ID), Key: []byte{1}, Status: mesh.Alive, Linked: true}
+			v = v.After(time.Now(), peers.Observed{Event: mesh.Event{Kind: mesh.Up, Member: member}})
 		}
 		return true
 	})
-	return members
+	return v
 }
 
 func (g *testGateway) Send(to gateway.ID, kind string, payload []byte) error {

@@ -90,10 +90,8 @@ func (h *History) fetchLater(from gateway.ID, tries int) {
 }
 
 func (h *History) fetchFromAll() {
-	for _, m := range h.mesh.Members() {
-		if m.Linked {
-			h.fetchLater(m.ID, fetchTries)
-		}
+	for _, m := range h.cfg.View().Linked() {
+		h.fetchLater(m.ID, fetchTries)
 	}
 }
 
@@ -107,7 +105,7 @@ func (h *History) sendLoop(ctx context.Context) error {
 }
 
 func (h *History) broadcast(message []byte) {
-	for _, m := range h.mesh.Members() {
+	for _, m := range h.cfg.View().Linked() {
 		_ = kindRecords.Send(h.mesh, m.ID, message) // on failure the peer fetches the records later
 	}
 }
@@ -195,8 +193,8 @@ func (h *History) fetchLoop(ctx context.Context) error {
 // one file fails, the remaining files are still fetched.
 func (h *History) fetch(ctx context.Context, from gateway.ID) (failed error) {
 	third := map[gateway.ID]bool{}
-	for _, m := range h.mesh.Members() {
-		third[m.ID] = m.Linked && m.ID != from
+	for _, m := range h.cfg.View().Linked() {
+		third[m.ID] = m.ID != from
 	}
 	for before := (dayFileID{Day: dayOf(h.cfg.Now()) + 2}); ; {
 		page, err := call(ctx, h.mesh, from, kindList, before)
