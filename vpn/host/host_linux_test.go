@@ -94,6 +94,7 @@ func TestOwnersShareChanges(t *testing.T) {
 	b.Check()
 	expectHost(t, "with both", "11", "test-a test-b")
 	a.close()
+	expectHost(t, "before the second has noticed", "11", "test-b") // no gap
 	b.Check()
 	expectHost(t, "after the first has left", "10", "test-b")
 	openOwner(t, "c", both).close() // before b has seen its table
