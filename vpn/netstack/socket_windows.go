@@ -124,7 +124,7 @@ func sendEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 	if windows.Handle(handle) == windows.InvalidHandle {
 		return nil, false
 	}
-	defer icmpCloseHandbinary.LittleEndian.Call(handle)
+	defer icmpCloseHandle.Call(handle)
 	reply := make([]byte, len(payload)+echoSlack)
 	data, buffer := unsafe.Pointer(unsafe.SliceData(payload)), unsafe.Pointer(&reply[0])
 	if dst.Is6() {
