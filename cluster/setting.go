@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -459,4 +460,11 @@ func (t *tx) setDirectories(bySetting map[string]Directory) error {
 		}
 	}
 	return nil
+}
+
+// GatewayPort returns the UDP port of gateways that have none of their own.
+func (s *Store) GatewayPort() (uint16, error) {
+	text, err := s.AdminSetting(SettingGatewayPort)
+	port, _ := parsePort(text) // replicated values are not validated
+	return cmp.Or(port, defaultDevicePort), err
 }

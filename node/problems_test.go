@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
@@ -150,5 +151,87 @@ func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
 		raise()
 		time.Sleep(5 * time.Second)
 		f.wantAssessment(true, "", a)
+	})
+}
+
+// wantProblem checks a problem's text in a gateway's status; "" stands for no such problem.
+func (f *fleet) wantProblem(g *nodetest.Gateway, k *problem.Kind, text string) {
+	f.t.Helper()
+	if got := f.problemNamed(g, k.Code); !strings.Contains(got, text) || (got == "") != (text == "") {
+		f.t.Errorf("%s at %s: %q, want %q", k.Code, g.Name, got, text)
+	}
+}
+
+func TestPoolProblems(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "two gateways hand out the last address", 2, 0, func(f *fleet) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
+		succeeds(a.ChangeSettings(ctx, map[string]string{"pool": "10.77.0.0/29"}))
+		for i := range 4 {
+			f.Enrol(a, fmt.Sprint("d", i))
+		}
+		time.Sleep(time.Second)
+		f.wantProblem(b, problem.PoolNearlyFull, "")
+		b.Disconnect()
+		f.Enrol(a, "first")
+		f.wantProblem(a, problem.PoolNearlyFull, "5 of the 5 addresses in the pool 10.77.0.0/29")
+		time.Sleep(time.Second)
+		f.Enrol(b, "loser")
+		b.Reconnect()
+		f.Wait("the loser is named", time.Minute, func() bool { return f.problemNamed(a, problem.DeviceWithoutAddress.Code) != "" })
+		time.Sleep(5 * time.Second)
+		for _, g := range f.gateways {
+			f.wantProblem(g, problem.DeviceWithoutAddress, "device loser has lost its address")
+		}
+		succeeds(a.ChangeSettings(ctx, map[string]string{"pool": "10.78.0.0/24"}))
+		f.Wait("a new address", 5*time.Minute, func() bool { return f.problemNamed(a, problem.DeviceWithoutAddress.Code) == "" })
+		f.wantProblem(a, problem.PoolNearlyFull, "")
+	})
+}
+
+func TestConflictIsAProblem(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "both sides rename a device", 2, 0, func(f *fleet) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
+		f.Enrol(a, "phone")
+		time.Sleep(time.Second)
+		f.wantProblem(a, problem.Conflict, "")
+		b.Disconnect()
+		for _, g := range f.gateways {
+			succeeds(g.ChangeDevice(ctx, "phone", api.DeviceChange{Name: new("phone-" + g.Name)}))
+		}
+		b.Reconnect()
+		f.Wait("the conflict", time.Minute, func() bool { return len(succeeds(a.ListConflicts(ctx))) > 0 })
+		f.wantProblem(a, problem.Conflict, `conflict about device "phone-`)
+		succeeds(a.ResolveConflict(ctx, succeeds(a.ListConflicts(ctx))[0].ID, api.Resolution{Take: api.TakeWinner}))
+		f.wantProblem(a, problem.Conflict, "")
+	})
+}
+
+func TestChangeOfGatewayPort(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "until the files are renewed", 1, 0, func(f *fleet) {
+		ctx, a := f.t.Context(), f.last()
+		restart := func() {
+			a.Stop()
+			a.Start(func(c *node.Config) { c.Listen = "" })
+			f.WaitReady(10*time.Second, a)
+		}
+		doctorFails := func() bool {
+			return slices.ContainsFunc(succeeds(a.Doctor(ctx)), func(c api.Check) bool { return c.Result == api.Fail })
+		}
+		restart()
+		f.Enrol(a, "phone")
+		f.wantProblem(a, problem.FilesOldPort, "")
+		set := succeeds(a.ChangeSettings(ctx, map[string]string{"gateway-port": "4500"}))
+		if !strings.Contains(fmt.Sprint(set.Warnings), "(up to 1)") || !doctorFails() {
+			f.t.Errorf("doctor passes, or there is no warning: %+v", set)
+		}
+		f.wantProblem(a, problem.FilesOldPort, "1 device will be locked out")
+		restart()
+		f.wantProblem(a, problem.FilesOldPort, "1 device cannot connect: gateway-port is 4500")
+		if succeeds(a.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
+			f.t.Errorf("after the renewal: %+v", status(f.t, a).Problems)
+		}
 	})
 }

@@ -259,10 +259,14 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 
 		return err
 	})
-	for _, warning := range out.Warnings {
+	printWarnings(c, out.Warnings)
+	return out, err
+}
+
+func printWarnings(c *cli.Context, warnings []string) {
+	for _, warning := range warnings {
 		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
 	}
-	return out, err
 }
 
 func configDiff(c *cli.Context) error {
@@ -459,6 +463,7 @@ func clusterSet(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
+		printWarnings(c, out.Warnings)
 		return printChanges(c, out.Changes)
 	})
 }

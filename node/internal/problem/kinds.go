@@ -272,6 +272,18 @@ var (
 		Code: "devices-stranded", Scope: Cluster, Critical: true, Category: "tunnels",
 		Summary: "configuration files list a former gateway but no running one",
 	})
+	FilesOldPort = declare(Kind{
+		Code: "files-old-port", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "configuration files have a port that the gateways no longer use, or will not use after a restart",
+	})
+	DeviceWithoutAddress = declare(Kind{
+		Code: "device-without-address", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a device has lost its address to another device, and has not been given a new one",
+	})
+	PoolNearlyFull = declare(Kind{
+		Code: "pool-nearly-full", Scope: Cluster, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "few addresses are left for new devices", Threshold: Threshold{90, 100, "% used"},
+	})
 	DevicesDependent = declare(Kind{
 		Code: "devices-dependent", Scope: Cluster, Category: "tunnels", AlertAfter: time.Hour, Quiet: true, Follows: true,
 		Summary: "devices depend on one gateway",

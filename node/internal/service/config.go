@@ -171,7 +171,7 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 	}
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // without Force, the write checks the branches again
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
-	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), owned.warnings
+	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), append(s.portWarnings(settings), owned.warnings...)
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -450,7 +450,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 		return out, deviceError("", err)
 	}
 	s.log.Info("settings changed", "changes", len(changes))
-	out.Changes = changes
+	out.Changes, out.Warnings = changes, s.portWarnings(settings)
 	return out, nil
 }
 

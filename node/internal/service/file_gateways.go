@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -202,21 +203,26 @@ func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) boo
 	return d.Enabled && gateways.strands(*d.File) && !s.sessions.Expired(d.Device)
 }
 
-// strandedCount is the number of stranded devices whose files name a former gateway.
-type strandedCount struct {
+// deviceCount caches the number of devices whose files have some fault. Counting reads every device.
+type deviceCount struct {
 	cached[int]
 	some atomic.Bool // the last count was nonzero, so device changes may lower it
 }
 
-// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another problem.
-// Counting reads every device, so the count is cached until the gateways change.
-func (s *Service) checkStranded() []api.Check {
-	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
-	if s.stranded.some.Load() {
-		state[1] = s.changes.read().devices
+// of returns the result of count. It calls count again only if state has changed, or if devices has changed while the number is
+// not zero. It returns 0 if count fails; other checks report store errors.
+func (c *deviceCount) of(state any, devices uint64, count func() (int, error)) int {
+	if !c.some.Load() {
+		devices = 0
 	}
-	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
-	s.stranded.some.Store(n > 0)
+	n, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, count)
+	c.some.Store(n > 0)
+	return n
+}
+
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another problem.
+func (s *Service) checkStranded() []api.Check {
+	n := s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.countStranded)
 	return problem.DevicesStranded.If(n > 0, "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
 		"%s cannot connect any more: %s a former gateway but no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
 }
@@ -234,6 +240,73 @@ func (s *Service) countStranded() (n int, err error) {
 		}
 	}
 	return n, err
+}
+
+// hasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
+// port is the cluster's gateway-port.
+func (all fileGateways) hasOldPort(f cluster.DeviceFile, names cluster.DNS, port uint16) bool {
+	host, inFile, err := membership.SplitPort(f.Endpoint)
+	if err != nil || !all.byEndpoint(f.Endpoint).Node.IsZero() {
+		return false
+	}
+	if names.PublicName != "" && host == names.PublicName {
+		return inFile != names.PublicPort
+	}
+	ip, _ := netip.ParseAddr(host)
+	return inFile != port && slices.ContainsFunc(all, func(g fileGateway) bool {
+		publicHost, publicPort, _ := membership.SplitPort(g.Public)
+		return publicPort == port && ((g.Node == f.Gateway && publicHost == host) || slices.Contains(g.Virtual, ip))
+	})
+}
+
+// usesFile reports whether a device may connect, and has a configuration file instead of our own client.
+func (s *Service) usesFile(d *cluster.DeviceRecord) bool {
+	return d.Enabled && d.File.Client == nil && !s.sessions.Expired(d.Device)
+}
+
+// checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway restarts.
+func (s *Service) checkFilePorts() []api.Check {
+	port, err := s.store.GatewayPort()
+	if err != nil {
+		return problem.Failed("files", err)
+	}
+	version, running := s.changes.read(), s.running.Load().Engine.Port()
+	pending := s.cfg.Listen == "" && running != port
+	state := version
+	if !pending { // new files have the right port
+		state.devices = 0
+	}
+	n := s.oldPorts.of(state, version.devices, func() (int, error) {
+		gateways, err1 := s.fileGateways()
+		names, err2 := s.store.DNS(nil)
+		return len(s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
+			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
+			willBeOld := pending && (inFile == running || d.File.Imported)
+			return (willBeOld || gateways.hasOldPort(*d.File, names, port)) && s.usesFile(d)
+		})), cmp.Or(err1, err2)
+	})
+	effect := "cannot connect"
+	if pending {
+		effect = "will be locked out when the gateways restart"
+	}
+	return problem.FilesOldPort.If(n > 0, oldPortHint, "%s %s: gateway-port is %d, and %s another port",
+		countDevices(n), effect, port, byNumber(n, "its file has", "their files have"))
+}
+
+const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +
+	"a new file with `gatemesh device file NAME`"
+
+// portWarnings returns a warning if changed settings move the port to which the files of devices send.
+func (s *Service) portWarnings(changed map[string][]byte) []string {
+	if _, ok := changed[cluster.SettingGatewayPort]; !ok {
+		return nil
+	}
+	n := len(s.store.DevicesWhere(s.usesFile))
+	if n == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("gateways without --listen change their port when they restart; that locks out the devices whose files have "+
+		"the old port (up to %d) until they get new files; `gatemesh doctor` counts them", n)}
 }
 
 func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {

@@ -15,7 +15,7 @@ import (
 func (s *Service) watch() {
 	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames)
 	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
-		s.checkConflicts)
+		s.checkFilePorts, s.checkConflicts)
 	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
 }
 

@@ -122,7 +122,8 @@ type Service struct {
 	collector     *diagnostics.Collector
 
 	hostNames         hostNames
-	stranded          strandedCount
+	stranded          deviceCount
+	oldPorts          deviceCount
 	changes           storeChanges
 	load              loadHistory
 	overview          cached[api.Overview]

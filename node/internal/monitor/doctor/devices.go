@@ -33,6 +33,48 @@ func (d *Doctor) checkDevices() []api.Check {
 	return all
 }
 
+const largerPoolHint = "remove devices that are no longer needed, or choose a larger pool with `gatemesh cluster set pool PREFIX`"
+
+// checkPool warns if devices have percent of the addresses from which new devices get theirs.
+func (d *Doctor) checkPool(percent int) []api.Check {
+	pool, err := d.cfg.Store.Pool()
+	if err != nil {
+		return problem.Failed("pool", err)
+	}
+	prefix := pool.Prefixes[0]
+	size := int64(1)<<(32-prefix.Bits()) - 3 // without the network's, the gateways' and the broadcast address
+	isFull := func(used int64) bool { return 100*used >= int64(percent)*size }
+	if !isFull(2 * int64(d.cfg.Store.CountDevices())) { // spares the scan; few devices have more than one IPv4 address
+		return nil
+	}
+	var used int64
+	for _, device := range d.cfg.Store.Devices() {
+		for _, a := range device.Addresses {
+			if prefix.Contains(a) {
+				used++
+			}
+		}
+	}
+	return problem.PoolNearlyFull.If(isFull(used), largerPoolHint, "devices have %d of the %d addresses in the pool %s", used, size, prefix)
+}
+
+// checkAddresses reports the devices that were given an address which another gateway had given to another device. Such a device
+// gets a new address within seconds, unless the pool is full.
+func (d *Doctor) checkAddresses() (all []api.Check) {
+	claims, err := d.cfg.Store.AddressConflicts()
+	if err != nil {
+		return problem.Failed("addresses", err)
+	}
+	for _, c := range claims {
+		if !c.Keeps {
+			all = append(all, problem.DeviceWithoutAddress.About(c.Name,
+				fmt.Sprintf("device %s has lost its address %s to another device, and has no new address yet", c.Name, c.Address),
+				fmt.Sprintf("if the pool is full, %s; then give the device a new file with `gatemesh device file %s`", largerPoolHint, c.Name)))
+		}
+	}
+	return all
+}
+
 // checkBranches reports the networks behind devices that are not routed.
 func (d *Doctor) checkBranches() (all []api.Check) {
 	for _, b := range d.cfg.Store.Branches() {

@@ -80,13 +80,14 @@ function change(s: Setting) {
     {
       submit: "Save",
       async run(v, sent) {
-        await call("changeSettings", { [s.name]: entered(s, v) }, expecting({ [s.name]: s.value }, sent)).catch(e => {
+        const change = { [s.name]: entered(s, v) }
+        const applied = await call("changeSettings", change, expecting({ [s.name]: s.value }, sent)).catch(e => {
           const { message, hint, code, fields } = asRefusal(e)
           // The field shows the whole value, so the message need not repeat it before it quotes the faulty entry.
           const brief = message.replace(/^setting "[^"]*" is "[^"]*"; (?=")/, "")
           throw new Refusal(brief.replace(`setting "${s.name}"`, `“${label}”`), hint, code, fields)
         })
-        return "Saved the setting."
+        return applied.warnings?.length ? `Saved the setting, but ${applied.warnings[0]}.` : "Saved the setting."
       },
     },
   )
