@@ -78,6 +78,11 @@ func (g Gateway) TCPEndpoint() string {
 	return ""
 }
 
+// HasAddress reports whether the gateway's host has an address.
+func (g Gateway) HasAddress(a netip.Addr) bool {
+	return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
+}
+
 // HasGatewayKey reports whether the gateway accepts handshakes for a key of its own.
 func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 

@@ -336,3 +336,26 @@ func withJoinedLines(v reflect.Value) reflect.Value {
 	joinLinesIn(out)
 	return out
 }
+
+// CountDevices returns "1 device" or "2 devices".
+func CountDevices(n int) string { return fmt.Sprint(n, ByNumber(n, " device", " devices")) }
+
+// ByNumber returns one if n is 1, and many otherwise.
+func ByNumber(n int, one, many string) string {
+	if n == 1 {
+		return one
+	}
+	return many
+}
+
+// Listed returns "a", "a and b", "a, b and c", "a, b and 2 more".
+func Listed(names []string) string {
+	switch n := len(names); {
+	case n < 2:
+		return strings.Join(names, "")
+	case n > 3:
+		return fmt.Sprintf("%s, %s and %d more", names[0], names[1], n-2)
+	default:
+		return strings.Join(names[:n-1], ", ") + " and " + names[n-1]
+	}
+}

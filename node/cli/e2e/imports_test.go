@@ -29,7 +29,7 @@ var mayImport = map[string][]string{
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/internal/service": {
-		"node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
+		"node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/kernel", "node/internal/monitor/diagnostics", "vpn/agent/control",
 		"node/internal/session/deviceport", "node/internal/peers",
@@ -56,6 +56,10 @@ var mayImport = map[string][]string{
 
 	"node/internal/monitor/alert": {"node/internal/problem", "node/internal/monitor/alert/notify", "node/api", "cluster", "mesh"},
 	"node/internal/problem":       {"node/api", "node/internal/peers", "mesh"},
+	"node/internal/monitor/verdict": {
+		"node/internal/problem", "node/internal/peers", "node/api", "node/internal/network", "node/internal/network/dns",
+		"node/internal/session", "node/internal/session/vip", "cluster",
+	},
 	"node/internal/monitor/doctor": {
 		"node/internal/problem", "node/internal/peers", "node/api", "node/internal/membership", "node/internal/membership/replication", "node/internal/network",
 		"node/internal/session", "node/internal/session/vip", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery",

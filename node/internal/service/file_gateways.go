@@ -224,7 +224,7 @@ func (c *deviceCount) of(state any, devices uint64, count func() (int, error)) i
 func (s *Service) checkStranded() []api.Check {
 	n := s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.countStranded)
 	return problem.DevicesStranded.If(n > 0, "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
-		"%s cannot connect any more: %s a former gateway but no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
+		"%s cannot connect any more: %s a former gateway but no running one", api.CountDevices(n), api.ByNumber(n, "its file names", "their files name"))
 }
 
 func (s *Service) countStranded() (n int, err error) {
@@ -290,7 +290,7 @@ func (s *Service) checkFilePorts() []api.Check {
 		effect = "will be locked out when the gateways restart"
 	}
 	return problem.FilesOldPort.If(n > 0, oldPortHint, "%s %s: gateway-port is %d, and %s another port",
-		countDevices(n), effect, port, byNumber(n, "its file has", "their files have"))
+		api.CountDevices(n), effect, port, api.ByNumber(n, "its file has", "their files have"))
 }
 
 const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +

@@ -296,7 +296,7 @@ func describeIncident(e history.Incident, name func(gateway.ID) string) api.Hist
 	}
 	slices.Sort(out.By)
 	s := eventTemplates[e.Kind]
-	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", listed(out.By), "DEVICES", countDevices(e.Devices)).Replace(s.text)
+	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", api.Listed(out.By), "DEVICES", api.CountDevices(e.Devices)).Replace(s.text)
 	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // prefix the gateway's name, because an alert's text says only "this gateway"
 		text = out.Gateway
 	}

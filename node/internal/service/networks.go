@@ -247,8 +247,8 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 func natProblems(n cluster.Network, gateways []cluster.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, listed(lacking)),
-				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", listed(lacking), n.Name)))
+			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, api.Listed(lacking)),
+				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", api.Listed(lacking), n.Name)))
 		}
 	}
 	return all

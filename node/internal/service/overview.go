@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -13,8 +12,8 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/peers"
-	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
 
@@ -56,13 +55,13 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		}
 		return []api.Check{unknownProblems(name(n))}
 	}
-	hosts := hostsOf(living, name, problemsOf)
-	v := assess(model{o.Status.Gateway, hosts, absent, slices.Concat(devices.needs, in.needs())})
-	o.Connections = in.assessConnections(hosts, problemsOf)
-	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
-		v.because += "; devices return when the load balancer's health check has failed"
+	verdict.Assess(verdict.Cluster{
+		Self: o.Status.Gateway, Living: living, Absent: absent, Devices: devices.groups, Infrastructure: in,
+		GatewayName: name, DeviceName: s.nameOfDevice, ProblemsOf: problemsOf,
+	}, &o)
+	if o.CanLoseOne && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
+		o.Because += "; devices return when the load balancer's health check has failed"
 	}
-	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
 	o.Moves, o.Conflicts = s.sessions.Moves(name), len(conflicts.all)
 	o.Problems = allProblems(o.Status, others, name)
 	rates := s.load.update(s.cfg.Now(), living, false)
@@ -74,20 +73,38 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 }
 
 // absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was listed.
-func (s *Service) absentGateways(living []session.Gateway) (absent []absentGateway, err error) {
+func (s *Service) absentGateways(living []session.Gateway) ([]peers.Gateway, error) {
 	missing, err := s.missingMembers(s.peers.View())
-	for _, g := range missing {
-		if !slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID }) {
-			absent = append(absent, absentGateway{g.Name, g.Exited(), g.Presence == peers.Refused})
-		}
+	missing = slices.DeleteFunc(missing, func(g peers.Gateway) bool {
+		return slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID })
+	})
+	slices.SortFunc(missing, func(a, b peers.Gateway) int { return cmp.Compare(a.Name, b.Name) })
+	return missing, err
+}
+
+func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
+	gateways, err1 := s.fileGateways()
+	networks, err2 := s.store.Networks()
+	names, err3 := s.store.DNS(nil)
+	in := verdict.Infrastructure{Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked()}
+	for _, g := range gateways {
+		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.alive})
 	}
-	slices.SortFunc(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })
-	return absent, err
+	for _, n := range networks {
+		in.Networks = append(in.Networks, verdict.Network{Network: n, Exits: r.Exits(n)})
+	}
+	return in, cmp.Or(err1, err2, err3)
+}
+
+// nameOfDevice returns a device's name, or its key if the device has just been removed.
+func (s *Service) nameOfDevice(k cluster.Key) string {
+	d, _ := s.store.Device(k)
+	return cmp.Or(d.Name, cluster.KeyString(k))
 }
 
 // deviceNeeds describes the device connections that depend on a single host.
 type deviceNeeds struct {
-	needs     []need
+	groups    []session.Dependency
 	dependent map[cluster.Key]bool
 }
 
@@ -98,55 +115,14 @@ func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (de
 		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
 		defer cancel()
-		for _, e := range s.sessions.HostDependencies(ctx, living) {
+		d.groups = s.sessions.HostDependencies(ctx, living)
+		for _, e := range d.groups {
 			for _, k := range e.Devices {
 				d.dependent[k] = true
 			}
-			d.needs = append(d.needs, need{
-				providers: e.Gateways, uncertain: e.Uncertain, hint: e.Hint, devices: len(e.Devices), names: s.fewNames(e.Devices),
-			})
 		}
 		return d, nil
 	})
-}
-
-// fewDevices is the maximum number of device names in a message.
-const fewDevices = 3
-
-// fewNames returns the sorted names of devices, or nil if there are more than fewDevices.
-func (s *Service) fewNames(devices []cluster.Key) (names []string) {
-	if len(devices) > fewDevices {
-		return nil
-	}
-	for _, k := range devices {
-		d, _ := s.store.Device(k) // it may just have been removed
-		names = append(names, cmp.Or(d.Name, cluster.KeyString(k)))
-	}
-	slices.Sort(names)
-	return names
-}
-
-// hostsOf groups gateways by their machine. The hosts are sorted by name.
-func hostsOf(living []session.Gateway, name func(gateway.ID) string, problemsOf func(gateway.ID) []api.Check) []host {
-	byID := map[uint64]host{}
-	for _, g := range living {
-		h := byID[g.Host]
-		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
-		if g.Takes {
-			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
-		}
-		for _, c := range problemsOf(g.Node) {
-			switch {
-			case g.Takes && problem.KindOf(c).Effect&problem.HarmsDevices != 0:
-				h.defect = cmp.Or(h.defect, api.GatewayProblem{Gateway: name(g.Node), Check: c})
-			case problem.GatewayUnknown.Is(c) && c.Subject == name(g.Node):
-				h.unknown = c
-			}
-		}
-		slices.Sort(h.gateways)
-		byID[g.Host] = h
-	}
-	return slices.SortedFunc(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
 }
 
 const (

@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 )
 
@@ -51,7 +52,7 @@ func (s *Service) checkGateways() (all []api.Check) {
 		return problem.Failed("gateways", err)
 	}
 	for _, g := range absent {
-		all = append(all, g.problem(s.membership.Self().Name))
+		all = append(all, absentProblem(g, s.membership.Self().Name))
 	}
 	for _, g := range living {
 		if _, known := others[g.Node]; !known && g.Node != s.self {
@@ -67,17 +68,17 @@ func (s *Service) checkGateways() (all []api.Check) {
 	return []api.Check{problem.Passed("gateways", "all %d are connected", len(living))}
 }
 
-// problem returns the problem of an absent gateway. self is the name of the reporting gateway.
-func (g absentGateway) problem(self string) api.Check {
-	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s", g.name)
+// absentProblem returns the problem of an absent gateway. self is the name of the reporting gateway.
+func absentProblem(g peers.Gateway, self string) api.Check {
+	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s", g.Name)
 	switch {
-	case g.crashed:
-		return problem.GatewayDown.About(g.name, g.name+" is not running", "start it; "+remove)
-	case g.stopped:
-		return problem.GatewayAbsent.About(g.name, g.name+" is not running", "start it; "+remove)
+	case g.Presence == peers.Refused:
+		return problem.GatewayDown.About(g.Name, g.Name+" is not running", "start it; "+remove)
+	case g.Exited():
+		return problem.GatewayAbsent.About(g.Name, g.Name+" is not running", "start it; "+remove)
 	}
-	return problem.GatewayDown.About(g.name,
-		fmt.Sprintf("%s cannot see %s: that gateway has failed, or the network between the two is split", self, g.name),
+	return problem.GatewayDown.About(g.Name,
+		fmt.Sprintf("%s cannot see %s: that gateway has failed, or the network between the two is split", self, g.Name),
 		"check its host and the network, or restart this gateway with --join and its new address; "+remove)
 }
 

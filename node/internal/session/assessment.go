@@ -2,7 +2,6 @@ package session
 
 import (
 	"cmp"
-	"context"
 	"maps"
 	"slices"
 	"time"
@@ -102,37 +101,24 @@ func (f failoverOptions) assessment() assessment {
 	return untried
 }
 
-// failoverOptionsOf returns the failover options of the row's device. It reads only replicated state, so all gateways get the
-// same result.
-func (m *Manager) failoverOptionsOf(row placement.Session, candidates []placement.Candidate) failoverOptions {
+// failoverOptionsOf returns the options that the row's device has after a failure. It reads only replicated state, so all gateways
+// get the same result.
+func (m *Manager) failoverOptionsOf(row placement.Session, o outage) failoverOptions {
+	entry := m.entryOf(row)
+	survives := func(id gateway.ID) bool { return o.spares(entry, id) }
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	f := failoverOptions{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
-	f.balancer = m.balancerOfRow(row)
+	f := failoverOptions{
+		gateway: !row.Proxy.IsZero() && survives(row.Owner), virtual: slices.ContainsFunc(virtual.Next, survives),
+		tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming, balancer: m.balancerOfRow(row),
+	}
 	open := m.trustedPaths(row)
-	for _, c := range candidates {
-		if c.Node != row.Entry() {
-			f.gateway, f.path = true, f.path || slices.Contains(open, c.Node)
-			f.backend = f.backend || m.BalancerOf(c.Node) == f.balancer
+	for _, id := range o.takers {
+		if survives(id) {
+			f.gateway, f.path = true, f.path || slices.Contains(open, id)
+			f.backend = f.backend || m.BalancerOf(id) == f.balancer
 		}
 	}
 	return f
-}
-
-// isDependent reports whether to warn that device k, with assessment p, depends on a single gateway. Two cases get no such warning.
-// The assessment noGateway has a warning of its own. And a device that has a live backup gateway but no NAT mapping has most likely
-// just been switched off.
-func (m *Manager) isDependent(k cluster.Key, p assessment) bool {
-	if p == untried {
-		f := m.store.DeviceFile(k)
-		return !slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool {
-			return b.Node != f.Gateway && m.lives(b.Node)
-		})
-	}
-	return p == missedPath || p.isCertainDependence()
-}
-
-func (p assessment) isCertainDependence() bool {
-	return p == noPath || p == noRoaming || p == noHealthCheck || p == noBackend
 }
 
 // UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but lacks a
@@ -150,14 +136,6 @@ func (m *Manager) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats Stat
 	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return m.lives(b.Node) && !slices.Contains(open, b.Node) })
 }
 
-// renewalNotLoaded reports whether a device lacks failover options because it has not loaded its renewed configuration file.
-func (m *Manager) renewalNotLoaded(k cluster.Key, p assessment, stats Stats) bool {
-	if p != untried {
-		return false
-	}
-	return m.UsesOlderFile(k, new(m.store.DeviceFile(k)), stats)
-}
-
 // Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. The
 // name function maps a gateway's ID to its name.
 func (m *Manager) Reach(k cluster.Key, stats Stats, name func(gateway.ID) string) *api.Reach {
@@ -166,8 +144,8 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(gateway.ID) string
 		return nil
 	}
 	candidates := m.servingCandidates()
-	p := m.failoverOptionsOf(row, candidates).assessment()
-	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, NATMappings: []string{}, Dependent: m.isDependent(k, p) || m.renewalNotLoaded(k, p, stats)}
+	p, risk := m.riskOf(row, gatewayOutage(candidates))
+	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, NATMappings: []string{}, Dependent: risk.applies(k, stats)}
 	open := m.NATMappings(k)
 	for _, n := range open {
 		r.NATMappings = append(r.NATMappings, name(n))
@@ -205,50 +183,6 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(gateway.ID) string
 	return r
 }
 
-// Dependents counts the connected devices that the failure of one gateway would cut off, either certainly or possibly. For
-// devices with renewed configuration files it must query other gateways; ctx bounds those queries.
-func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
-	candidates, now := m.servingCandidates(), m.store.Now()
-	var renewed []cluster.Key
-	for row := range m.table.Owned() {
-		switch p := m.failoverOptionsOf(row, candidates).assessment(); {
-		case !hasKeys(row, now):
-		case !m.isDependent(row.Device, p):
-			if p == untried && len(renewed) < maxAsked && m.isRenewed(row.Device) {
-				renewed = append(renewed, row.Device)
-			}
-		case p.outcome == api.CutOff:
-			certain++
-		default:
-			uncertain++
-		}
-	}
-	if len(renewed) > 0 {
-		stats := m.Stats(ctx, renewed...)
-		uncertain += len(slices.DeleteFunc(renewed, func(k cluster.Key) bool { return !m.renewalNotLoaded(k, untried, stats) }))
-	}
-	return certain, uncertain
-}
-
-func (m *Manager) isRenewed(k cluster.Key) bool {
-	return m.store.DeviceFile(k).Renewed
-}
-
-// CertainDependents returns only the first result of Dependents. It is cheaper, because it reads nothing from the store except
-// the Access records of a few devices.
-func (m *Manager) CertainDependents() (n int) {
-	candidates, now := m.servingCandidates(), m.store.Now()
-	for row := range m.table.Owned() {
-		if (row.Roaming != placement.Fixed && row.Roaming != placement.Filtered && !m.isBalanced(row)) || !hasKeys(row, now) {
-			continue
-		}
-		if m.failoverOptionsOf(row, candidates).assessment().isCertainDependence() {
-			n++
-		}
-	}
-	return n
-}
-
 // hasKeys reports whether the keys of a row's last handshake can still be used.
 func hasKeys(row placement.Session, now time.Time) bool {
 	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
@@ -259,7 +193,7 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	names, candidates := map[assessment][]string{}, m.servingCandidates()
 	for _, k := range devices {
 		row, _ := m.table.Latest(k)
-		f := m.failoverOptionsOf(row, candidates)
+		f := m.failoverOptionsOf(row, gatewayOutage(candidates))
 		p := f.assessment()
 		mustFollow := !f.virtual && !m.isBalanced(row) && m.entryOf(row) == m.self // otherwise the device can keep its endpoint
 		direct := func(c placement.Candidate) bool { return m.maySendDirectly(c.Node, row) }
@@ -318,90 +252,4 @@ func (m *Manager) Gateways() []Gateway {
 	}
 	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	return all
-}
-
-// HostDependency is a group of connected devices that depend on one host: no gateway on another host is known to reach them.
-type HostDependency struct {
-	Gateways  []gateway.ID // the devices stay connected as long as one of these is alive
-	Devices   []cluster.Key
-	Uncertain bool   // other gateways may reach the devices, but none has tried
-	Hint      string // advice for the administrator
-}
-
-const (
-	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
-	// them.
-	pathsWithin = 3 * time.Second
-	// maxAsked limits the number of devices for which HostDependencies asks the owners whether the device is switched off.
-	maxAsked = 512
-)
-
-// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. The "living" argument
-// must be the result of Gateways.
-//
-// Unlike Dependents, it includes a device that has backup gateways but no NAT mapping, because a firewall may be blocking the
-// mapping. Such a device may also just be switched off, so HostDependencies asks the owner, and omits the device if it is silent. It
-// waits for the owners for at most a second, or until ctx ends.
-func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all []HostDependency) {
-	hosts, takers := map[gateway.ID]uint64{}, []gateway.ID(nil)
-	for _, g := range living {
-		hosts[g.Node] = g.Host
-		if g.Takes {
-			takers = append(takers, g.Node)
-		}
-	}
-	add := func(k cluster.Key, gateways []gateway.ID, p assessment) {
-		e := HostDependency{Gateways: gateways, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
-		i := slices.IndexFunc(all, func(o HostDependency) bool {
-			return o.Uncertain == e.Uncertain && o.Hint == e.Hint && slices.Equal(o.Gateways, gateways)
-		})
-		if i < 0 {
-			i, all = len(all), append(all, e)
-		}
-		all[i].Devices = append(all[i].Devices, k)
-	}
-	asked, now := map[cluster.Key][]gateway.ID{}, m.store.Now()
-	for row := range m.table.Owned() {
-		host, known := hosts[m.entryOf(row)]
-		elsewhere := func(n gateway.ID) bool { h, lives := hosts[n]; return lives && h != host }
-		if !known || !m.isConnected(row, now) || !slices.ContainsFunc(takers, elsewhere) {
-			continue
-		}
-		f := failoverOptions{gateway: true, roaming: row.Roaming, balancer: m.balancerOfRow(row)}
-		f.backend = !f.balancer.Checked // with a health check, the device can move only to gateways behind the balancer
-		switch gateways, p := m.reachedBy(row, takers), f.assessment(); {
-		case slices.ContainsFunc(gateways, elsewhere):
-		case p != untried || m.isDependent(row.Device, p):
-			add(row.Device, gateways, p)
-		case now.Sub(row.Since) < pathsWithin:
-		case len(asked) == maxAsked:
-			add(row.Device, gateways, p)
-		default:
-			asked[row.Device] = gateways
-		}
-	}
-	if len(asked) > 0 {
-		stats := m.Stats(ctx, slices.Collect(maps.Keys(asked))...)
-		for k, gateways := range asked {
-			if !stats.sessions[k].Silent {
-				add(k, gateways, untried)
-			}
-		}
-	}
-	slices.SortFunc(all, func(a, b HostDependency) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
-	return all
-}
-
-// reachedBy returns the gateways that are known to reach the row's device. takers are the gateways that accept devices.
-func (m *Manager) reachedBy(row placement.Session, takers []gateway.ID) []gateway.ID {
-	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	gateways, open := append([]gateway.ID{m.entryOf(row)}, virtual.Next...), m.trustedPaths(row)
-	balancer := m.balancerOfRow(row)
-	follows := row.Roaming == placement.Follows && balancer.Address == ""
-	for _, n := range takers {
-		if vpn.IsStream(row.Endpoint) || follows || slices.Contains(open, n) || (balancer.Checked && m.BalancerOf(n) == balancer) {
-			gateways = append(gateways, n)
-		}
-	}
-	return gateways
 }

@@ -1,4 +1,4 @@
-package service
+package verdict
 
 import (
 	"strings"
@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
@@ -21,10 +22,11 @@ func TestAssess(t *testing.T) {
 	on := func(names string, devices, capacity int) host {
 		return host{nodes: nodesOf(names), gateways: strings.Fields(names), accepting: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
 	}
+	absent := func(name string, p peers.Presence) (g peers.Gateway) { g.Name, g.Presence = name, p; return g }
 	drained := func(name string, devices int) host { return host{gateways: []string{name}, devices: devices} }
 	for _, c := range []struct {
 		hosts   []host
-		absent  []absentGateway
+		absent  []peers.Gateway
 		unsafe  string // "-": none, but the assessment is no
 		because string
 	}{
@@ -37,10 +39,10 @@ func TestAssess(t *testing.T) {
 		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
 		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "no gateway would accept devices if a failed: b is drained or not ready"},
-		{[]host{on("a", 1, 10)}, []absentGateway{{name: "b", stopped: true}}, "a", "a is the only running gateway; b is down already"},
+		{[]host{on("a", 1, 10)}, []peers.Gateway{absent("b", peers.Stopped)}, "a", "a is the only running gateway; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
-			[]absentGateway{{name: "c", stopped: true}, {name: "d"}},
+			[]peers.Gateway{absent("c", peers.Stopped), absent("d", peers.Silent)},
 			"-", "a cannot see d, which may have failed or may be serving devices across a network split",
 		},
 	} {

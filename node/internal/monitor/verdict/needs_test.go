@@ -1,4 +1,4 @@
-package service
+package verdict
 
 import (
 	"net/netip"
@@ -20,12 +20,12 @@ func TestVirtualAddressAsNextHop(t *testing.T) {
 		"10.1.0.250":  {"b"},
 		"10.2.0.250":  {"a"},
 	} {
-		in := infrastructure{gateways: fileGateways{{alive: true, Gateway: cluster.Gateway{
+		in := Infrastructure{Gateways: []Member{{Alive: true, Gateway: cluster.Gateway{
 			Node: exit, Virtual: []netip.Addr{netip.MustParseAddr(virtual)},
 			Links: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), lanA, lanB},
 		}}}}
 		for name, prefix := range map[string]netip.Prefix{"a": partOfA, "b": lanB, "beyond": beyondRouter} {
-			in.networks = append(in.networks, exitNetwork{
+			in.Networks = append(in.Networks, Network{
 				cluster.Network{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{exit}, Routed: true},
 				[]api.Exit{{Rank: 1, Health: api.ExitHealthy}},
 			})

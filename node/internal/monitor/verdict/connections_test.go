@@ -1,4 +1,4 @@
-package service
+package verdict
 
 import (
 	"net/netip"
@@ -14,7 +14,7 @@ import (
 
 // connectionCase is the gateways a and b on two hosts of one LAN, which share two virtual addresses and offer one network.
 type connectionCase struct {
-	infrastructure
+	Infrastructure
 	hosts    []host
 	problems []api.Check // of gateway b
 }
@@ -24,10 +24,10 @@ func newConnectionCase() *connectionCase {
 	lan, virtual := netip.MustParsePrefix("10.99.0.0/24"), []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
 	for i, name := range []string{"a", "b"} {
 		g := cluster.Gateway{Node: ids[i], Name: name, Virtual: virtual, Links: []netip.Prefix{lan}}
-		c.gateways, c.hosts = append(c.gateways, fileGateway{alive: true, Gateway: g}), append(c.hosts, host{nodes: ids[i : i+1]})
-		c.virtual = append(c.virtual, vip.Status{Addr: virtual[i], Holder: ids[0], Next: ids[1:]})
+		c.Gateways, c.hosts = append(c.Gateways, Member{Alive: true, Gateway: g}), append(c.hosts, host{nodes: ids[i : i+1]})
+		c.Virtual = append(c.Virtual, vip.Status{Addr: virtual[i], Holder: ids[0], Next: ids[1:]})
 	}
-	c.networks = []exitNetwork{{
+	c.Networks = []Network{{
 		cluster.Network{Name: "lan", Prefixes: []netip.Prefix{lan}, Via: ids, NAT: virtual[:1]},
 		[]api.Exit{{Rank: 1, Health: api.ExitHealthy}, {Rank: 2, Health: api.ExitHealthy}},
 	}}
@@ -42,42 +42,42 @@ func TestAssessConnections(t *testing.T) {
 		all       = "open connections survive maintenance and the failure of any one gateway"
 		userspace = "open connections end if the gateway at which they leave fails, and also at a restart of b, which runs in userspace"
 	)
-	routed := func(c *connectionCase) { c.networks[0].NAT, c.networks[0].Routed = nil, true }
+	routed := func(c *connectionCase) { c.Networks[0].NAT, c.Networks[0].Routed = nil, true }
 	for name, test := range map[string]struct {
 		change     func(*connectionCase)
 		text, hint string // hint: the start of the hint; "": no hint
 	}{
 		"NAT address":    {func(*connectionCase) {}, protected, ""},
 		"routed":         {routed, protected, ""},
-		"no network":     {func(c *connectionCase) { c.networks = nil }, unprotected, "start the gateways with a free address of their LAN"},
-		"no NAT address": {func(c *connectionCase) { c.networks[0].NAT = nil }, unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250`"},
+		"no network":     {func(c *connectionCase) { c.Networks = nil }, unprotected, "start the gateways with a free address of their LAN"},
+		"no NAT address": {func(c *connectionCase) { c.Networks[0].NAT = nil }, unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250`"},
 		"no virtual address": {
-			func(c *connectionCase) { c.networks[0].NAT, c.gateways[1].Virtual = nil, nil },
+			func(c *connectionCase) { c.Networks[0].NAT, c.Gateways[1].Virtual = nil, nil },
 			unprotected, "start the network's gateways with a free address in 10.99.0.0/24",
 		},
 		"no NAT address for IPv6": {
 			func(c *connectionCase) {
-				c.networks[0].Prefixes = append(c.networks[0].Prefixes, netip.MustParsePrefix("fd99::/64"))
+				c.Networks[0].Prefixes = append(c.Networks[0].Prefixes, netip.MustParsePrefix("fd99::/64"))
 			},
 			unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250 --nat-address fd99::250`",
 		},
 		"default routes": {func(c *connectionCase) {
-			c.networks[0].Prefixes, c.networks[0].NAT = defaultRoutes[:], c.gateways[0].Virtual
+			c.Networks[0].Prefixes, c.Networks[0].NAT = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}, c.Gateways[0].Virtual
 		}, all, ""},
-		"no next holder": {func(c *connectionCase) { c.virtual[0].Next = nil }, unprotected, "start gateways on two hosts with --virtual-address 10.99.0.250/"},
-		"one exit":       {func(c *connectionCase) { c.networks[0].exits[1] = api.Exit{} }, unprotected, `network "lan" needs working gateways on two hosts`},
-		"one host":       {func(c *connectionCase) { c.hosts = []host{{nodes: c.networks[0].Via}} }, unprotected, ""},
-		"userspace":      {func(c *connectionCase) { c.gateways[1].Dataplane = "userspace" }, userspace, "start b as root with --dataplane tun"},
+		"no next holder": {func(c *connectionCase) { c.Virtual[0].Next = nil }, unprotected, "start gateways on two hosts with --virtual-address 10.99.0.250/"},
+		"one exit":       {func(c *connectionCase) { c.Networks[0].Exits[1] = api.Exit{} }, unprotected, `network "lan" needs working gateways on two hosts`},
+		"one host":       {func(c *connectionCase) { c.hosts = []host{{nodes: c.Networks[0].Via}} }, unprotected, ""},
+		"userspace":      {func(c *connectionCase) { c.Gateways[1].Dataplane = "userspace" }, userspace, "start b as root with --dataplane tun"},
 		"a full table":   {func(c *connectionCase) { c.problems = []api.Check{problem.NATNotCopied.New("", "raise")} }, unprotected, "at b: raise"},
 		"the next hop is at one gateway only": {
-			func(c *connectionCase) { routed(c); c.gateways[1].Virtual = nil },
+			func(c *connectionCase) { routed(c); c.Gateways[1].Virtual = nil },
 			unprotected, `start the gateways of network "lan" with the same --virtual-address`,
 		},
 	} {
 		c := newConnectionCase()
 		test.change(c)
 		got := c.assessConnections(c.hosts, func(id gateway.ID) []api.Check {
-			if id != c.gateways[1].Node {
+			if id != c.Gateways[1].Node {
 				return nil
 			}
 			return c.problems

@@ -1,0 +1,138 @@
+package verdict
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/problem"
+)
+
+// assessConnections says what the failure of one host would do to open connections. hosts are the live hosts. problemsOf returns
+// the problems of a live gateway.
+func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway.ID) []api.Check) api.ConnectionVerdict {
+	v := api.ConnectionVerdict{Protected: []string{}}
+	var defaults []netip.Prefix
+	for _, n := range in.Networks {
+		if step := in.stepToProtect(n, hosts, problemsOf); step != "" {
+			v.Hint = cmp.Or(v.Hint, step)
+			continue
+		}
+		v.Protected = append(v.Protected, n.Name)
+		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool { return !cluster.IsDefaultRoute(p) })...)
+	}
+	if len(in.Networks) == 0 {
+		v.Hint = "start the gateways with a free address of their LAN as --virtual-address, then run " +
+			"`gatemesh network add NAME PREFIX --via GATEWAYS --nat-address ADDRESS`"
+	}
+	var userspace []string
+	for _, g := range in.Gateways {
+		if g.Alive && !network.CanRoute(g.Gateway) {
+			userspace = append(userspace, g.Name)
+		}
+	}
+	slices.Sort(userspace)
+	v.Survive = len(v.Protected) == len(in.Networks) && len(defaults) == 2 // one for each IP version
+	v.Text = connectionsText(v, userspace)
+	if len(userspace) > 0 && !v.Survive {
+		v.Hint = "start " + api.Listed(userspace) + " as root with --dataplane tun"
+	}
+	if len(hosts) < 2 { // the step that protects the tunnels comes first
+		v.Hint = ""
+	}
+	return v
+}
+
+func connectionsText(v api.ConnectionVerdict, userspace []string) string {
+	if v.Survive {
+		return "open connections survive maintenance and the failure of any one gateway"
+	}
+	text := "open connections survive restarts and updates, but end if the gateway at which they leave fails"
+	if len(userspace) > 0 {
+		text = fmt.Sprintf("open connections end if the gateway at which they leave fails, and also at a restart of %s, which %s in userspace",
+			api.Listed(userspace), api.ByNumber(len(userspace), "runs", "run"))
+	}
+	if len(v.Protected) == 0 {
+		return text
+	}
+	var names []string
+	for _, name := range v.Protected {
+		names = append(names, strconv.Quote(name))
+	}
+	return fmt.Sprintf("open connections to %s %s survive the failure of any one gateway; other %s",
+		api.ByNumber(len(names), "network", "networks"), api.Listed(names), strings.TrimPrefix(text, "open "))
+}
+
+// stepToProtect returns what to do so that the connections to a network survive the failure of any one host, or "" if they do.
+func (in Infrastructure) stepToProtect(n Network, hosts []host, problemsOf func(gateway.ID) []api.Check) string {
+	inKernel := slices.DeleteFunc(n.providers(), func(id gateway.ID) bool { return !network.CanRoute(in.member(id).Gateway) })
+	onOneHost := func(ids []gateway.ID) bool {
+		return len(ids) == 0 || slices.ContainsFunc(hosts, need{providers: ids}.failsWithout)
+	}
+	if onOneHost(inKernel) {
+		return fmt.Sprintf("network %q needs working gateways on two hosts; see `gatemesh network show %s`", n.Name, n.Name)
+	}
+	if n.Routed {
+		if !onOneHost(slices.DeleteFunc(inKernel, func(id gateway.ID) bool { return !in.hasVirtualNextHop(n, in.member(id)) })) {
+			return ""
+		}
+		return fmt.Sprintf("start the gateways of network %q with the same --virtual-address, and make that address the LAN's next hop", n.Name)
+	}
+	for _, p := range n.Prefixes {
+		i := slices.IndexFunc(n.NAT, func(a netip.Addr) bool { return a.Is4() == p.Addr().Is4() })
+		if i < 0 {
+			return in.stepToNATAddress(n, p)
+		}
+		holders := in.holdersOf(n.NAT[i])
+		if onOneHost(holders) {
+			return fmt.Sprintf("start gateways on two hosts with --virtual-address %s/LENGTH", n.NAT[i])
+		}
+		for _, id := range holders {
+			g := in.member(id)
+			if !network.CanRoute(g.Gateway) {
+				return "start " + g.Name + " as root with --dataplane tun"
+			}
+			for _, c := range problemsOf(id) {
+				if problem.NATNotCopied.Is(c) || problem.GatewayUnknown.Is(c) {
+					return "at " + g.Name + ": " + c.Hint
+				}
+			}
+		}
+	}
+	return ""
+}
+
+// stepToNATAddress says how to give a network a NAT address for the IP version of one of its prefixes.
+func (in Infrastructure) stepToNATAddress(n Network, p netip.Prefix) string {
+	command := func(address string) string {
+		if len(n.NAT) > 0 { // the address of the other IP version
+			return fmt.Sprintf("`gatemesh network set %s --nat-address %s --nat-address %s`", n.Name, n.NAT[0], address)
+		}
+		return fmt.Sprintf("`gatemesh network set %s --nat-address %s`", n.Name, address)
+	}
+	for _, v := range in.Virtual {
+		lacks := func(id gateway.ID) bool { return !slices.Contains(in.member(id).Virtual, v.Addr) }
+		inside := func(q netip.Prefix) bool { return q.Contains(v.Addr) }
+		if v.Addr.Is4() == p.Addr().Is4() && slices.ContainsFunc(n.Prefixes, inside) && !slices.ContainsFunc(n.Via, lacks) {
+			return "run " + command(v.Addr.String())
+		}
+	}
+	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s", p, command("ADDRESS"))
+}
+
+// holdersOf returns the live gateways that hold a virtual address or can hold it.
+func (in Infrastructure) holdersOf(a netip.Addr) []gateway.ID {
+	for _, v := range in.Virtual {
+		if v.Addr == a {
+			return slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), gateway.ID.IsZero)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,209 @@
+package verdict
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/vip"
+)
+
+// Infrastructure describes what devices depend on besides the gateway that serves them. Its methods are pure.
+type Infrastructure struct {
+	Gateways []Member
+	Networks []Network
+	Virtual  []vip.Status
+	Names    cluster.DNS
+	Linked   []peers.Gateway
+}
+
+// Member is a member of the cluster.
+type Member struct {
+	cluster.Gateway
+	Alive bool
+}
+
+// member returns the member with the ID, or the zero value.
+func (in Infrastructure) member(id gateway.ID) Member {
+	if i := slices.IndexFunc(in.Gateways, func(g Member) bool { return g.Node == id }); i >= 0 {
+		return in.Gateways[i]
+	}
+	return Member{}
+}
+
+// Network is a network with the state of its exits, in the order of Via.
+type Network struct {
+	cluster.Network
+	Exits []api.Exit
+}
+
+// needs returns each part of the infrastructure with the gateways that provide it.
+func (in Infrastructure) needs() []need {
+	return slices.Concat(in.networkNeeds(), in.resolverNeeds(), in.publicNameNeeds(), in.virtualNeeds(), in.relayNeeds())
+}
+
+// living returns the IDs of the live gateways that match.
+func (in Infrastructure) living(match func(Member) bool) (nodes []gateway.ID) {
+	for _, g := range in.Gateways {
+		if g.Alive && match(g) {
+			nodes = append(nodes, g.Node)
+		}
+	}
+	return nodes
+}
+
+// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed network, is
+// included only if there is no healthy exit.
+func (n Network) providers() []gateway.ID {
+	var healthy, used []gateway.ID
+	for i, e := range n.Exits {
+		if e.Rank > 0 {
+			used = append(used, n.Via[i])
+		}
+		if e.Health == api.ExitHealthy || e.Health == api.ExitDraining {
+			healthy = append(healthy, n.Via[i])
+		}
+	}
+	if len(healthy) > 0 {
+		return healthy
+	}
+	return used
+}
+
+// networkNeeds returns one need for each network, provided by the network's exits.
+//
+// A routed network also depends on the next hop of its return route. Unless that next hop can be a virtual address, it is one
+// particular exit. The cluster cannot see the LAN's routes to tell which exit it is, so networkNeeds adds an uncertain need for each
+// exit.
+func (in Infrastructure) networkNeeds() (all []need) {
+	for _, n := range in.Networks {
+		providers := n.providers()
+		all = append(all, need{
+			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
+			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
+		})
+		if !n.Routed || slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return in.hasVirtualNextHop(n, in.member(id)) }) {
+			continue
+		}
+		for _, exit := range providers {
+			all = append(all, need{
+				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []gateway.ID{exit}, uncertain: true,
+				hint: "start the network's gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop",
+			})
+		}
+	}
+	return all
+}
+
+// hasVirtualNextHop reports whether an exit has a virtual address that the routed network n can use as its next hop. If n is on one
+// of the exit's links, the address must be on that link. If n is beyond a router, the address may be in any named network, or on a
+// link that overlaps one. The purpose of these conditions is to rule out a public virtual address, which serves devices on the
+// internet.
+func (in Infrastructure) hasVirtualNextHop(n Network, exit Member) bool {
+	linksOf := func(n Network) []netip.Prefix {
+		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool { return !slices.ContainsFunc(n.Prefixes, link.Overlaps) })
+	}
+	inside := linksOf(n)
+	if len(inside) == 0 {
+		for _, other := range in.Networks {
+			if !slices.ContainsFunc(other.Prefixes, cluster.IsDefaultRoute) {
+				inside = slices.Concat(inside, other.Prefixes, linksOf(other))
+			}
+		}
+	}
+	return slices.ContainsFunc(inside, func(p netip.Prefix) bool { return slices.ContainsFunc(exit.Virtual, p.Contains) })
+}
+
+// resolverNeeds returns a need for each domain whose resolvers all depend on gateways.
+func (in Infrastructure) resolverNeeds() (all []need) {
+	if !in.Names.Inside {
+		return nil
+	}
+	providers, independent := map[string][]gateway.ID{}, map[string]bool{}
+	for _, r := range in.Names.Resolvers {
+		nodes, depends := in.providersOf(r.Addr.Addr())
+		providers[r.Domain], independent[r.Domain] = append(providers[r.Domain], nodes...), independent[r.Domain] || !depends
+	}
+	for _, domain := range slices.Sorted(maps.Keys(providers)) {
+		if !independent[domain] {
+			all = append(all, need{
+				subject: "every resolver for " + cmp.Or(domain, "devices"), providers: providers[domain],
+				hint: "add a resolver on another host with `gatemesh dns set --resolvers`",
+			})
+		}
+	}
+	return all
+}
+
+// providersOf returns the live gateways that address a depends on. These are the gateways whose host has the address, or else
+// the exits of the network that contains it. The second result is false if neither case applies.
+func (in Infrastructure) providersOf(a netip.Addr) (nodes []gateway.ID, depends bool) {
+	has := func(g Member) bool { return g.HasAddress(a) }
+	if !a.IsLoopback() && slices.ContainsFunc(in.Gateways, has) {
+		return in.living(has), true
+	}
+	for _, n := range in.Networks {
+		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			return n.providers(), true
+		}
+	}
+	return nil, false
+}
+
+// publicNameNeeds returns the needs of the cluster's public name: its name servers, and the gateways that it can resolve to. It
+// returns nil if no gateway runs with --dns, because the name is then served externally.
+func (in Infrastructure) publicNameNeeds() []need {
+	answers := func(g Member) bool { return g.DNS != "" }
+	if in.Names.PublicName == "" || !slices.ContainsFunc(in.Gateways, answers) {
+		return nil
+	}
+	return []need{{
+		subject: "every name server of " + in.Names.PublicName, providers: in.living(answers),
+		hint: "start gateways on two hosts with `gatemesh up --dns ADDRESS:53`",
+	}, {
+		subject:   "every address of " + in.Names.PublicName,
+		providers: in.living(func(g Member) bool { return dns.LeadsTo(in.Names, g.Gateway) }),
+		hint:      "`gatemesh dns show` says why the name does not resolve to the other gateways",
+	}}
+}
+
+// virtualNeeds returns a need for each virtual address, even if only dead gateways can hold the address.
+func (in Infrastructure) virtualNeeds() (all []need) {
+	providers := map[netip.Addr][]gateway.ID{}
+	for _, g := range in.Gateways {
+		for _, a := range g.Virtual {
+			providers[a] = nil
+		}
+	}
+	for _, v := range in.Virtual {
+		providers[v.Addr] = in.holdersOf(v.Addr)
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
+		all = append(all, need{
+			subject: "virtual address " + a.String(), providers: providers[a],
+			hint: "start gateways on two hosts of that network with the same --virtual-address",
+		})
+	}
+	return all
+}
+
+// relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another gateway might
+// be able to relay.
+func (in Infrastructure) relayNeeds() (all []need) {
+	for _, m := range in.Linked {
+		if relay := m.Relay; !relay.IsZero() {
+			all = append(all, need{
+				subject: "gateway " + in.member(m.ID).Name, providers: []gateway.ID{relay}, uncertain: true,
+				hint: "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
+			})
+		}
+	}
+	return all
+}

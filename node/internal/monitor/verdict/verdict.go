@@ -1,0 +1,270 @@
+// Package verdict answers whether the cluster can lose any one gateway. It does no I/O.
+package verdict
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/session"
+)
+
+// Cluster is what one gateway knows about the cluster.
+type Cluster struct {
+	Self    string            // name of the evaluating gateway
+	Living  []session.Gateway // including the evaluating gateway
+	Absent  []peers.Gateway   // the other members, with their names
+	Devices []session.Dependency
+	Infrastructure
+
+	GatewayName func(gateway.ID) string
+	DeviceName  func(cluster.Key) string
+	// ProblemsOf returns the problems of a live gateway. If they are unknown, it returns one of the kind problem.GatewayUnknown.
+	ProblemsOf func(gateway.ID) []api.Check
+}
+
+// Assess writes the verdict to o: CanLoseOne, Unknown, Because, Hint, Losses and Connections.
+func Assess(c Cluster, o *api.Overview) {
+	hosts := hostsOf(c.Living, c.GatewayName, c.ProblemsOf)
+	v := assess(model{c.Self, hosts, c.Absent, slices.Concat(c.deviceNeeds(), c.needs())})
+	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
+	o.Connections = c.assessConnections(hosts, c.ProblemsOf)
+}
+
+// fewDevices is the maximum number of device names in a message.
+const fewDevices = 3
+
+func (c Cluster) deviceNeeds() (all []need) {
+	for _, d := range c.Devices {
+		n := need{providers: []gateway.ID{d.Gateway}, uncertain: d.Uncertain, hint: d.Hint, devices: len(d.Devices)}
+		if n.devices <= fewDevices {
+			for _, k := range d.Devices {
+				n.names = append(n.names, c.DeviceName(k))
+			}
+		}
+		all = append(all, n)
+	}
+	return all
+}
+
+// model describes what devices depend on and which gateways provide it.
+type model struct {
+	self   string // name of the evaluating gateway
+	hosts  []host
+	absent []peers.Gateway
+	needs  []need
+}
+
+// host groups the live gateways on one machine, which fail together.
+type host struct {
+	nodes    []gateway.ID
+	gateways []string
+	devices  int // number of devices served
+
+	accepting      []string           // the gateways that accept devices
+	capacity, load int                // total capacity and load of the accepting gateways, in devices
+	defect         api.GatewayProblem // a problem of one accepting gateway that harms devices; zero if there is none
+	unknown        api.Check          // says that the problems of one gateway are unknown; zero if all are known
+}
+
+// A need is something that works as long as at least one of the gateways that provide it is alive. It is either a part of the
+// infrastructure, such as a network, or the connections of some devices.
+type need struct {
+	providers []gateway.ID // the live gateways that provide the need; empty if the need has already failed
+	uncertain bool         // the need might still be met without the providers
+	hint      string       // how to add a provider
+
+	subject string   // such as `network "servers"`; "" for devices
+	devices int      // number of devices
+	names   []string // device names; nil if too many
+}
+
+// failsWithout reports whether the need is currently met and all its providers are on h.
+func (n need) failsWithout(h host) bool {
+	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p gateway.ID) bool { return !slices.Contains(h.nodes, p) })
+}
+
+// assessment answers the question "can the cluster lose any one gateway?".
+type assessment struct {
+	yes, unknown  bool // see api.Overview
+	because, hint string
+	losses        []api.Loss
+}
+
+// Outcomes of a host failure, in increasing severity.
+const (
+	fits        = iota
+	unconfirmed // would fit, but the problems of a remaining gateway are unknown
+	overloads
+	mayCutOff
+	cutsOff
+	endsService
+)
+
+// hostFailure describes the effect of one host's failure.
+type hostFailure struct {
+	outcome       int
+	cutOff        int     // number of devices
+	share         float64 // resulting utilization of the other gateways
+	because, hint string
+}
+
+// assess simulates the failure of each host and reports the worst case.
+func assess(m model) assessment {
+	var v assessment
+	var worst hostFailure
+	for i, h := range m.hosts {
+		d := m.without(i)
+		if i == 0 || cmp.Or(d.outcome-worst.outcome, d.cutOff-worst.cutOff, cmp.Compare(d.share, worst.share)) > 0 {
+			worst = d
+		}
+		for _, name := range h.gateways {
+			l := api.Loss{Gateway: name, Safe: d.outcome == fits, Devices: h.devices, CutOff: d.cutOff}
+			if !l.Safe {
+				l.Reason = d.because
+			}
+			v.losses = append(v.losses, l)
+		}
+	}
+	slices.SortFunc(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
+	v.yes, v.unknown, v.because, v.hint = worst.outcome == fits, worst.outcome == unconfirmed, worst.because, worst.hint
+	var unseen, stopped []string
+	for _, g := range m.absent {
+		if g.Exited() {
+			stopped = append(stopped, g.Name)
+		} else {
+			unseen = append(unseen, g.Name)
+		}
+	}
+	if i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 }); i >= 0 && worst.outcome < endsService {
+		v.yes, v.unknown, v.because, v.hint = false, false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
+	}
+	switch {
+	case len(unseen) > 0:
+		v.yes, v.unknown = false, false
+		v.because = fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split", m.self, api.Listed(unseen))
+		v.hint = "check the hosts and the network between them; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
+	case len(stopped) > 0:
+		v.because += fmt.Sprintf("; %s %s down already", api.Listed(stopped), api.ByNumber(len(stopped), "is", "are"))
+		if worst.outcome == endsService || worst.outcome == overloads {
+			v.hint = "start " + api.Listed(stopped) + " again"
+		}
+	}
+	return v
+}
+
+// without returns the effect of losing m.hosts[index].
+func (m model) without(index int) hostFailure {
+	h, rest := m.hosts[index], host{}
+	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
+		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)
+		rest.capacity, rest.load, rest.defect = rest.capacity+o.capacity, rest.load+o.load, cmp.Or(rest.defect, o.defect)
+		rest.unknown = cmp.Or(rest.unknown, o.unknown)
+	}
+	slices.Sort(rest.accepting)
+	dead, accepting, load := api.Listed(h.gateways), api.Listed(rest.accepting), rest.load+h.devices
+	if len(h.gateways) > 1 {
+		dead = "the host of " + dead
+	}
+	d := damage(slices.DeleteFunc(slices.Clone(m.needs), func(n need) bool { return !n.failsWithout(h) }))
+	d.share = float64(load) / float64(max(rest.capacity, 1))
+	switch {
+	case len(rest.accepting) == 0:
+		d.outcome, d.cutOff = endsService, h.devices
+		d.because, d.hint = explainOutage(h.gateways, dead, rest.gateways)
+	case d.outcome != fits:
+		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
+	case h.devices > 0 && rest.defect.Gateway != "":
+		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` there")
+		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
+	case load > rest.capacity:
+		d.outcome = overloads
+		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed", accepting, api.CountDevices(load), rest.capacity, dead)
+		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
+	case rest.unknown.Text != "":
+		d.outcome, d.because, d.hint = unconfirmed, rest.unknown.Text, rest.unknown.Hint
+	case h.devices == 0 && load == 0:
+		d.because = fmt.Sprintf("%s would have room for %s if %s failed", accepting, api.CountDevices(rest.capacity), dead)
+	default:
+		percent := (100*load + rest.capacity - 1) / rest.capacity
+		d.because = fmt.Sprintf("%s would serve %s at %d %% of %s capacity if %s failed",
+			accepting, api.CountDevices(load), percent, api.ByNumber(len(rest.accepting), "its", "their"), dead)
+	}
+	return d
+}
+
+// explainOutage explains why no gateway would accept devices. idle lists the gateways on other hosts.
+func explainOutage(gateways []string, dead string, idle []string) (because, hint string) {
+	switch {
+	case len(idle) > 0:
+		return fmt.Sprintf("no gateway would accept devices if %s failed: %s %s drained or not ready", dead, api.Listed(idle), api.ByNumber(len(idle), "is", "are")),
+			"run `gatemesh status` on those gateways to see why; to cancel a drain, run `gatemesh drain --undo`"
+	case len(gateways) > 1:
+		return api.Listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"
+	}
+	return dead + " is the only running gateway", "start a second gateway on another machine; `gatemesh token create` prints the command"
+}
+
+// damage summarizes the failed needs. The hint applies to the first effect listed.
+func damage(failed []need) (d hostFailure) {
+	var effects []string
+	for _, kind := range []struct {
+		uncertain bool
+		verb      string
+		outcome   int
+	}{{false, "would", cutsOff}, {true, "might", mayCutOff}} {
+		var subjects, names []string
+		devices := 0
+		for _, n := range failed {
+			if n.uncertain != kind.uncertain {
+				continue
+			}
+			d.outcome, d.hint = max(d.outcome, kind.outcome), cmp.Or(d.hint, n.hint)
+			if devices, names = devices+n.devices, append(names, n.names...); n.subject != "" {
+				subjects = append(subjects, n.subject)
+			}
+		}
+		if d.cutOff += devices; devices > 0 {
+			text := fmt.Sprintf("%s %s be cut off", api.CountDevices(devices), kind.verb)
+			if slices.Sort(names); len(names) == devices && devices <= fewDevices {
+				text += " (" + strings.Join(names, ", ") + ")"
+			}
+			effects = append(effects, text)
+		}
+		if len(subjects) > 0 {
+			effects = append(effects, fmt.Sprintf("%s %s be unreachable", api.Listed(subjects), kind.verb))
+		}
+	}
+	d.because = strings.Join(effects, ", and ")
+	return d
+}
+
+// hostsOf groups gateways by their machine. The hosts are sorted by name.
+func hostsOf(living []session.Gateway, name func(gateway.ID) string, problemsOf func(gateway.ID) []api.Check) []host {
+	byID := map[uint64]host{}
+	for _, g := range living {
+		h := byID[g.Host]
+		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
+		if g.Takes {
+			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+		}
+		for _, c := range problemsOf(g.Node) {
+			switch {
+			case g.Takes && problem.KindOf(c).Effect&problem.HarmsDevices != 0:
+				h.defect = cmp.Or(h.defect, api.GatewayProblem{Gateway: name(g.Node), Check: c})
+			case problem.GatewayUnknown.Is(c) && c.Subject == name(g.Node):
+				h.unknown = c
+			}
+		}
+		slices.Sort(h.gateways)
+		byID[g.Host] = h
+	}
+	return slices.SortedFunc(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
+}
