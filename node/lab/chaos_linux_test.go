@@ -290,7 +290,8 @@ func (c *chaos) evict(g *labtest.Gateway) {
 	})
 }
 
-// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid.
+// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid, and that
+// writes during a split may conflict.
 func (c *chaos) complaints() (all []string) {
 	for _, g := range c.gws {
 		var checks []api.Check
@@ -299,7 +300,7 @@ func (c *chaos) complaints() (all []string) {
 			all = append(all, fmt.Sprint(g.Name, ": ", err, "\n", out))
 		}
 		for _, check := range checks {
-			if check.Result != api.OK && !strings.HasPrefix(check.Text, "an old WireGuard key is still valid") {
+			if check.Result != api.OK && check.Name != "old-keys" && check.Name != "conflict" {
 				all = append(all, g.Name+": "+check.Text)
 			}
 		}

@@ -259,7 +259,8 @@ func normalize(checks []api.Check) (all []api.Check) {
 			c = CheckFailed.About(c.Name, c.Text, c.Hint)
 		}
 		k := KindOf(c)
-		if count[k]++; count[k] <= maxOfKind+1 {
+		count[k]++
+		if count[k] <= maxOfKind+1 {
 			summary[k], all = len(all), append(all, bounded(c))
 			continue
 		}

@@ -59,7 +59,8 @@ func parseCPUTimes(stat string) (t cpuTimes) {
 	}
 	for i, field := range fields[1 : steal+2] {
 		n, _ := strconv.ParseUint(field, 10, 64)
-		if t.total += n; i != idle && i != iowait {
+		t.total += n
+		if i != idle && i != iowait {
 			t.busy += n
 		}
 	}
@@ -103,7 +104,8 @@ func (d *Doctor) checkFailedLogins(limit int) []api.Check {
 func (d *Doctor) checkCapacity(percent int) []api.Check {
 	var used, room int64
 	for _, g := range d.cfg.Sessions.Gateways() {
-		if used += int64(g.Sessions); g.Takes {
+		used += int64(g.Sessions)
+		if g.Takes {
 			room += int64(g.Capacity)
 		}
 	}

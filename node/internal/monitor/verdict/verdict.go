@@ -227,11 +227,13 @@ func damage(failed []need) (d hostFailure) {
 				continue
 			}
 			d.outcome, d.hint = max(d.outcome, kind.outcome), cmp.Or(d.hint, n.hint)
-			if devices, names = devices+n.devices, append(names, n.names...); n.subject != "" {
+			devices, names = devices+n.devices, append(names, n.names...)
+			if n.subject != "" {
 				subjects = append(subjects, n.subject)
 			}
 		}
-		if d.cutOff += devices; devices > 0 {
+		d.cutOff += devices
+		if devices > 0 {
 			text := fmt.Sprintf("%s %s be cut off", api.CountDevices(devices), kind.verb)
 			if slices.Sort(names); len(names) == devices && devices <= fewDevices {
 				text += " (" + strings.Join(names, ", ") + ")"

@@ -1,0 +1,26 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+)
+
+func TestStatusListsProblemsOfAllGateways(t *testing.T) {
+	text := statusText(api.Status{Gateway: "a"}, api.Overview{
+		Unknown: true, Because: "c has not reported its problems", Problems: []api.GatewayProblem{
+			{Check: problem.DiskFull.New("the disk is full", "free space"), Gateway: "b"},
+			{Check: problem.CPU.New("it is busy", ""), Gateway: "a"},
+		},
+	})
+	for _, want := range []string{
+		"failover   it is unknown whether you can lose a gateway, because c has not reported its problems\n",
+		"critical   at b: the disk is full [disk-full]\n           hint: free space\nwarning    it is busy [cpu]\n",
+	} {
+		if !strings.Contains(text, want) {
+			t.Errorf("%q is missing in:\n%s", want, text)
+		}
+	}
+}
