@@ -61,6 +61,8 @@ type Host struct {
 	result    Result
 	repairs   repairs
 
+	unreverted bool // the last attempt to restore kernel settings failed
+
 	table      nft.Table      // last installed; without a name before that
 	translated []netip.Prefix // Plan.Translated of that table
 }

@@ -103,6 +103,29 @@ func TestOwnersShareChanges(t *testing.T) {
 	expectHost(t, "after the last has left", "00", "")
 }
 
+// An owner in a container may inherit a change that it neither needs nor can undo.
+func TestReadOnlySettings(t *testing.T) {
+	inNamespace(t)
+	a := openOwner(t, "a", Plan{Sysctls: map[string]string{ForwardingKey("ipv6"): "1"}})
+	b := openOwner(t, "b", Plan{})
+	a.close()
+	must(t, unix.Unshare(unix.CLONE_NEWNS))
+	must(t, unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
+	must(t, unix.Mount(sysctlDir, sysctlDir, "", unix.MS_BIND, ""))
+	must(t, unix.Mount("", sysctlDir, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+	must(t, nft.Remove("test-b"))
+	for range failureLimit {
+		b.Check()
+	}
+	expectHost(t, "while read-only", "01", "test-b")
+	if r := b.Result(); r.Fault != nil || !HasKey(r.Changes, ForwardingKey("ipv6")) {
+		t.Errorf("fault %v, changes %v", r.Fault, r.Changes)
+	}
+	must(t, unix.Unmount(sysctlDir, 0))
+	b.Check()
+	expectHost(t, "when writable again", "00", "test-b")
+}
+
 func TestTableInPlaceIsAdopted(t *testing.T) {
 	inNamespace(t)
 	table := nft.Table{Name: "test", Chains: []nftables.Chain{{Name: "c"}}}

@@ -124,7 +124,7 @@ type State struct {
 	Unrouted []Attachment
 
 	changes []Change // what is to be undone
-	shared  []Change // what the tables of other owners list
+	shared  []Change // what must stay even if the plan does not need it, such as what the tables of other owners list
 }
 
 // HasIPv6 reports whether the interface may have IPv6 addresses.

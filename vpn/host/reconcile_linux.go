@@ -25,6 +25,7 @@ func (h *Host) reconcile() (repaired []Part, err error) {
 	if err != nil {
 		return nil, err
 	}
+	s, p = h.revertUnneeded(s, p)
 	last, failures := h.result, map[Part]error{}
 	note := func(part Part, repair bool, failure error) {
 		if failure != nil {
@@ -122,14 +123,25 @@ func (h *Host) setDown() error {
 	return fmt.Errorf("set %s down: %w", h.c.Interface, err)
 }
 
-// setGuarded applies the table and the kernel settings. The table's rules limit what the settings permit. So old settings are
-// reverted first, and new settings are written only after the record and the table.
+// revertUnneeded restores the kernel settings that nobody needs any more, before the table loses the rules that limit them. If that
+// fails, as with a read-only /proc/sys, it returns a state and a plan that keep these settings and their rules.
+func (h *Host) revertUnneeded(s State, p Plan) (State, Plan) {
+	err := revertChanges(s.planSysctls(p).revert)
+	if err != nil && !h.unreverted {
+		h.c.Log.Warn("cannot restore kernel settings that are no longer needed", "error", err)
+	}
+	h.unreverted = err != nil
+	if err == nil {
+		return s, p
+	}
+	s.shared = s.changes
+	return s, h.planner(s)
+}
+
+// setGuarded applies the table and the kernel settings. The table's rules limit what the settings permit. So the settings are
+// written only after the record and the table.
 func (h *Host) setGuarded(s State, p Plan, note func(Part, bool, error)) {
 	sysctls := s.planSysctls(p)
-	if err := revertChanges(sysctls.revert); err != nil {
-		note(PartSysctls, false, err)
-		return
-	}
 	h.record.Changes, h.record.Firewall = sysctls.hold, h.record.Firewall || p.Firewall != nil
 	warned := h.written == nil
 	if err := h.writeRecord(); err != nil && !warned { // a full disk must not lock devices out
