@@ -261,6 +261,7 @@ func (h *Host) Close() error {
 		return nil
 	}
 	h.closed = true
+	loop.Wake(h.changed) // ends Run
 	h.unsubscribe()
 	down := h.setDown()
 	unlock, err := Lock(h.c.LockWait)

@@ -126,6 +126,18 @@ func TestReadOnlySettings(t *testing.T) {
 	expectHost(t, "when writable again", "00", "test-b")
 }
 
+func TestGroupOfTheAdministratorStays(t *testing.T) {
+	inNamespace(t)
+	o := openOwner(t, "a", Plan{})
+	must(t, netlink.LinkSetGroup(o.link(), 7))
+	o.Check()
+	link, err := netlink.LinkByName("a")
+	must(t, err)
+	if got := link.Attrs().Group; got != 7 {
+		t.Errorf("group %d, want 7", got)
+	}
+}
+
 func TestTableInPlaceIsAdopted(t *testing.T) {
 	inNamespace(t)
 	table := nft.Table{Name: "test", Chains: []nftables.Chain{{Name: "c"}}}

@@ -87,8 +87,8 @@ func (h *Host) setLink(s State, p Plan) (changed bool, err error) {
 		return false, fmt.Errorf("find interface %s: %w", s.Interface, unix.ENODEV)
 	}
 	link, was := s.Links[i], s.Links[i].Attrs()
-	mtu := cmp.Or(p.MTU, was.MTU)
-	if was.MTU == mtu && was.Group == p.Group && was.Flags&net.FlagUp != 0 {
+	mtu, group := cmp.Or(p.MTU, was.MTU), cmp.Or(p.Group, was.Group)
+	if was.MTU == mtu && was.Group == group && was.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
 	if p.NoLinkLocal && was.MTU < 1280 { // the kernel has disabled IPv6 and would re-enable it with a link-local address
@@ -99,7 +99,7 @@ func (h *Host) setLink(s State, p Plan) (changed bool, err error) {
 	if err := netlink.LinkSetMTU(link, mtu); err != nil {
 		return false, fmt.Errorf("set MTU of %s: %w", s.Interface, err)
 	}
-	if err := netlink.LinkSetGroup(link, int(p.Group)); err != nil {
+	if err := netlink.LinkSetGroup(link, int(group)); err != nil {
 		return false, fmt.Errorf("set group of %s: %w", s.Interface, err)
 	}
 	if p.NoLinkLocal {

@@ -83,7 +83,7 @@ type Config struct {
 	OpenFirewall bool
 
 	// StateDir is an existing directory for tun.json, the record of changes to the host. If StateDir is empty, no record is
-	// kept, and the changes of a killed gateway stay until the next boot.
+	// kept, and only an Open with the same interface name undoes the kernel settings and the table of a killed gateway.
 	StateDir string
 
 	// Log receives warnings. nil: none.
