@@ -101,11 +101,17 @@ type Route struct {
 type PolicyRule struct {
 	Family    int    `json:"family"` // unix.AF_INET or unix.AF_INET6
 	Priority  int    `json:"priority"`
-	Table     int    `json:"table"` // the main table, or a table above 255 that belongs to the owner
+	Table     int    `json:"table"` // the owner's table, 0x676dNN or 0x676dNNNN; with UDPSource also the main table
 	NotMark   uint32 `json:"not_mark,omitempty"`
 	UDPSource uint16 `json:"udp_source,omitempty"`
 	In        string `json:"in,omitempty"`
 	Out       string `json:"-"`
+}
+
+// isOurs reports whether an owner may have the rule. Undoing another rule would delete the host's own rules or routes.
+func (r PolicyRule) isOurs() bool {
+	const prefix = 0x676d // "gm"
+	return r.Table>>8 == prefix || r.Table>>16 == prefix || (r.Table == unix.RT_TABLE_MAIN && r.UDPSource != 0)
 }
 
 // State is what a Planner knows of the host. It is read only.

@@ -152,8 +152,8 @@ func decodeRecord(b []byte) (r record, err error) {
 		return r, errors.New("empty change of a kernel setting")
 	}
 	for _, rule := range r.Rules {
-		if rule.Table != unix.RT_TABLE_MAIN && rule.Table <= unix.RT_TABLE_LOCAL {
-			return r, fmt.Errorf("invalid routing table %d", rule.Table)
+		if !rule.isOurs() { // root may clean up with a record that another user can write
+			return r, fmt.Errorf("invalid policy rule for routing table %d", rule.Table)
 		}
 	}
 	return r, nil

@@ -148,7 +148,8 @@ func TestRecord(t *testing.T) {
 	if r, err := readRecord(path); r.Interface != "" || err != nil {
 		t.Fatalf("read from an empty directory: %v, %v", r, err)
 	}
-	want := record{Namespace: "b-1", Rules: []PolicyRule{{Table: 256}}, Interface: "gatemesh0", Changes: []Change{{"net/ipv4/ip_forward", "0", "1"}}}
+	rules := []PolicyRule{{Table: 0x676d63}, {Table: 0x676dca6c}, {Table: 254, UDPSource: 51820}}
+	want := record{Namespace: "b-1", Rules: rules, Interface: "gatemesh0", Changes: []Change{{"net/ipv4/ip_forward", "0", "1"}}}
 	for range 2 {
 		if err := want.write(path); err != nil {
 			t.Fatal(err)
@@ -187,6 +188,14 @@ func TestRecord(t *testing.T) {
 	}
 	if err := want.write(""); err != nil {
 		t.Error("write to nowhere:", err)
+	}
+}
+
+func TestRecordCannotNameRulesOfTheHost(t *testing.T) {
+	for _, rule := range []string{`"priority":32766,"table":254`, `"table":255`, `"table":51820`} {
+		if _, err := decodeRecord([]byte(`{"interface":"a","rules":[{"family":2,` + rule + `}]}`)); err == nil {
+			t.Errorf("%s is accepted", rule)
+		}
 	}
 }
 
