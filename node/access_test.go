@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/pquerna/otp/totp"
@@ -15,30 +14,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
-
-// withAnna runs a test with two gateways and their administrator, who is logged in at the first.
-func withAnna(t *testing.T, test func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin)) {
-	synctest.Test(t, func(t *testing.T) {
-		w := nodetest.New(t, 1)
-		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
-		a.Start()
-		b.Start()
-		w.WaitReady(15*time.Second, a, b)
-		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Password: "korrekt pferd"}); err != nil {
-			t.Fatal(err)
-		}
-		test(t, w, a, b, annaAt(t, a))
-	})
-}
-
-func annaAt(t *testing.T, g *nodetest.Gateway) api.NewLogin {
-	t.Helper()
-	l, err := g.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return l
-}
 
 // letsIn checks that a gateway accepts a secret, or else refuses it with some words.
 func letsIn(t *testing.T, g *nodetest.Gateway, secret, orSays string) {

@@ -8,133 +8,13 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 )
-
-// fleet is gateways with connected devices.
-type fleet struct {
-	*nodetest.World
-	t        *testing.T
-	gateways []*nodetest.Gateway
-	devices  []*nodetest.Device
-}
-
-// withFleet runs a subtest on the fake clock. last alters the configuration of the last gateway.
-func withFleet(t *testing.T, name string, gateways, devices int, test func(*fleet), last ...func(*node.Config)) {
-	t.Run(name, func(t *testing.T) {
-		t.Parallel()
-		synctest.Test(t, func(t *testing.T) {
-			f := &fleet{World: nodetest.New(t, 12), t: t}
-			for i := range gateways {
-				g := f.Gateway(i+1, string(rune('a'+i)))
-				if f.gateways = append(f.gateways, g); i == gateways-1 {
-					g.Start(last...)
-				} else {
-					g.Start()
-				}
-			}
-			if gateways > 0 {
-				f.WaitReady(15*time.Second, f.gateways...)
-				f.devices = connected(t, f.World, devices, f.gateways[0])
-			}
-			test(f)
-		})
-	})
-}
-
-// withLongFleet is withFleet for a further case of a test, which only a long run has.
-func withLongFleet(t *testing.T, name string, gateways, devices int, test func(*fleet), last ...func(*node.Config)) {
-	if !testenv.Long() {
-		t.Run(name, func(t *testing.T) { testenv.SkipUnlessLong(t, "a further case") })
-		return
-	}
-	withFleet(t, name, gateways, devices, test, last...)
-}
-
-func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
-
-func meshID(g *nodetest.Gateway) gateway.ID {
-	s, _ := g.Status(context.Background())
-	id, _ := gateway.ParseID(s.ID)
-	return id
-}
-
-// sides returns the addresses of some gateways, and those of the others.
-func (f *fleet) sides(some ...*nodetest.Gateway) (these, others []netip.Addr) {
-	for _, g := range f.gateways {
-		if slices.Contains(some, g) {
-			these = append(these, g.Addr)
-		} else {
-			others = append(others, g.Addr)
-		}
-	}
-	return these, others
-}
-
-func (f *fleet) deafen(g *nodetest.Gateway) {
-	it, others := f.sides(g)
-	f.Net.CutOneWay(others, it)
-	f.Internet.Deafen(g.Addr, true)
-}
-
-func (f *fleet) heal() {
-	for _, g := range f.gateways {
-		f.Net.Heal(f.sides(g))
-		f.Internet.Deafen(g.Addr, false)
-	}
-}
-
-// suffer runs a fault of a gateway while the devices ping. It fails the test if a device of that gateway is silent for
-// longer than its, or another device for longer than others.
-func (f *fleet) suffer(g *nodetest.Gateway, its, others time.Duration, fault func()) {
-	f.t.Helper()
-	const pause = 100 * time.Millisecond
-	end, gaps, limits := make(chan struct{}), make([]chan time.Duration, len(f.devices)), map[int]time.Duration{}
-	for i, d := range f.devices {
-		if gaps[i], limits[i] = make(chan time.Duration, 1), others; d.At(f.t, g) == g {
-			limits[i] = its
-		}
-		go func() {
-			for last, gap := time.Now(), time.Duration(0); ; {
-				ok := d.Ping(nodetest.Inner, pause/2)
-				if gap = max(gap, time.Since(last)); ok {
-					last = time.Now()
-					time.Sleep(pause)
-				}
-				select {
-				case <-end:
-					gaps[i] <- gap
-					return
-				default:
-				}
-			}
-		}()
-	}
-	func() {
-		defer close(end)
-		time.Sleep(2 * time.Second)
-		fault()
-	}()
-	var seen []time.Duration
-	for i, d := range f.devices {
-		if seen = append(seen, <-gaps[i]); seen[i] > limits[i] {
-			f.t.Errorf("%s was silent for %v, want at most %v", d.Name, seen[i], limits[i])
-		}
-	}
-	f.t.Logf("longest silences: %v", seen)
-}
-
-// unharmed is the silence of a device that loses no ping.
-const unharmed = 110 * time.Millisecond
-
-func asStandby(c *node.Config) { c.Standby = true }
 
 // answersARP is a host whose own firewall drops what comes in.
 func answersARP(c *node.Config) { c.Probe = func(context.Context, []netip.Addr) bool { return true } }
