@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -159,23 +158,4 @@ func TestBallast(t *testing.T) {
 	if _, err := Open(cfg); !errors.As(err, &full) {
 		t.Errorf("opened without any room: %v", err)
 	}
-}
-
-// Close does not hang if the directory was removed.
-func TestCloseGone(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		dir := filepath.Join(t.TempDir(), "store")
-		s, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet})
-		check(t, err)
-		ran := make(chan error, 1)
-		go func() { ran <- s.Run(context.Background()) }()
-		check(t, s.SetSettings(context.Background(), map[string][]byte{"a": {1}}))
-		check(t, os.RemoveAll(dir))
-		if err := s.Close(); err == nil || !strings.Contains(err.Error(), "was the directory removed?") {
-			t.Errorf("closed: %v", err)
-		}
-		check(t, <-ran)
-		check(t, os.MkdirAll(dir, 0o700)) // lets Badger's goroutines end, and with them the bubble
-		time.Sleep(time.Minute)
-	})
 }

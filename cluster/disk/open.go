@@ -117,7 +117,7 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 		}
 		return nil
 	case <-timeout.C:
-		return fmt.Errorf("close store %s: not done after %v; was the directory removed?", dir, closeTimeout)
+		return fmt.Errorf("close store %s: not done after %v; check the directory and its disk", dir, closeTimeout)
 	}
 }
 

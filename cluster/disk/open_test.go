@@ -3,6 +3,7 @@ package disk
 import (
 	"errors"
 	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -33,7 +34,7 @@ func write(t *testing.T, db *badger.DB, v *Volume, logs int) {
 	}
 }
 
-// Without compaction Badger would hold up writes for good, and keep every value that was overwritten.
+// TestCompaction checks that the number of new tables stays small, and that overwritten values are dropped.
 func TestCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db, v, err := Open("", nil, slog.Default())
@@ -72,7 +73,7 @@ func crowd(t *testing.T, dir string, tables int) {
 	}
 }
 
-// A compaction on a full volume would kill the process, at every start.
+// TestCompactionNeedsRoom checks that a compaction waits until the volume has room for it.
 func TestCompactionNeedsRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
@@ -96,7 +97,7 @@ func TestCompactionNeedsRoom(t *testing.T) {
 	})
 }
 
-// With too many new tables Badger's Open would wait for a compaction that starts only afterwards.
+// TestOverdueCompactionAtOpen checks that a store with an overdue compaction opens with Badger's own compactors.
 func TestOverdueCompactionAtOpen(t *testing.T) {
 	dir := t.TempDir()
 	crowd(t, dir, manyNewTables)
@@ -110,4 +111,20 @@ func TestOverdueCompactionAtOpen(t *testing.T) {
 	if err := v.Close(db, dir); err != nil {
 		t.Error(err)
 	}
+}
+
+// TestCloseTimesOut checks that Close gives up on a slow volume, and says so.
+func TestCloseTimesOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, delay := t.TempDir(), time.Duration(0)
+		db, v, err := Open(dir, func(string) (uint64, uint64, error) { time.Sleep(delay); return 1 << 30, 1 << 30, nil }, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		delay = 2 * closeTimeout
+		if err := v.Close(db, dir); err == nil || !strings.Contains(err.Error(), "not done after 10s") {
+			t.Errorf("Close() = %v, want a timeout", err)
+		}
+		time.Sleep(2 * delay) // the database closes in the background
+	})
 }

@@ -18,9 +18,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// On a full volume, a write to a sparse memory-mapped file kills the process. That repeats at every start, since opening also
-// writes. So writes are refused while Badger still has space for its background work. A preallocated ballast file is shrunk if
-// opening or closing needs more space than is free.
+// Badger needs free space for its background work, and also to open and close the database. So writes are refused while that space
+// is still free. A preallocated ballast file is shrunk if opening or closing needs more space than is free.
 //
 //	free space   0 ────── minFree ── resumeFree ──────
 //	writes         refused        unchanged     accepted
@@ -265,7 +264,7 @@ func MinFree(total uint64) uint64 {
 
 const (
 	maxNewTables  = 2                // maximum number of level-0 tables (one per flushed log) before a compaction starts
-	manyNewTables = 10               // level-0 tables at which compaction is overdue; at 15, Badger stalls writes, even in Open
+	manyNewTables = 10               // level-0 tables at which compaction is overdue; below Badger's NumLevelZeroTablesStall
 	compactRetry  = 10 * time.Second // delay before a failed compaction is retried
 )
 
@@ -285,8 +284,7 @@ func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compa
 	return c
 }
 
-// trigger schedules a compaction if one is due, without blocking. It must be called before each commit, since Badger stalls
-// writes at 15 level-0 tables.
+// trigger schedules a compaction if one is due, without blocking. It must be called before each commit.
 func (c *compactor) trigger() {
 	if c.newTables() > maxNewTables {
 		loop.Wake(c.due)

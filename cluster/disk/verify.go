@@ -157,6 +157,25 @@ func verifyTable(path string, c badgeroptions.CompressionType) error {
 	return withTable(path, c, (*badgertable.Table).VerifyChecksum)
 }
 
+var errDamagedTable = errors.New("damaged or incomplete")
+
+// footerFits reports whether a table is long enough for its last two parts, the index and the index's checksum. Each part is
+// followed by its length, in four bytes.
+func footerFits(table []byte) bool {
+	for range 2 {
+		end := len(table) - 4
+		if end < 0 {
+			return false
+		}
+		size := binary.BigEndian.Uint32(table[end:])
+		if uint64(size) > uint64(end) {
+			return false
+		}
+		table = table[:end-int(size)]
+	}
+	return true
+}
+
 // withTable opens a table and calls fn with it. It converts a panic to an error.
 func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertable.Table) error) (err error) {
 	f, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
@@ -164,9 +183,12 @@ func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertabl
 		return err
 	}
 	defer f.Close(-1)
+	if !footerFits(f.Data) {
+		return errDamagedTable
+	}
 	defer func() {
 		if p := recover(); p != nil {
-			err = errors.New("damaged or incomplete")
+			err = errDamagedTable
 		}
 	}()
 	t, err := badgertable.OpenTable(f, badgertable.Options{ReadOnly: true, BlockSize: 4 << 10, Compression: c})
