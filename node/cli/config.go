@@ -256,7 +256,6 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		out, err = api.ApplyConfig.Call(c.Context, s, "", api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})
-
 		return err
 	})
 	printWarnings(c, out.Warnings)

@@ -102,7 +102,6 @@ func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway,
 				Name: fmt.Sprint("device", i), PublicKey: cluster.KeyString(public), NoPresharedKey: true,
 				File: api.FileOptions{NoBackups: &noBackups, Endpoint: new(gws[i%len(gws)].Public().String())},
 			})
-
 			if err != nil {
 				return err
 			}

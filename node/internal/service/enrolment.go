@@ -335,9 +335,9 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 			return err
 		}
 	}
+	_, known := lastSeen[k]
 	// An ephemeral device that is disabled or has an expiry is never removed. Its client could otherwise enrol again, and so escape
 	// the restriction.
-	_, known := lastSeen[k]
 	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
 		delete(lastSeen, k)
 	} else if !known {

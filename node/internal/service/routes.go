@@ -90,7 +90,6 @@ func (s *Service) networkRoutes(r *api.Router) {
 	api.RemoveNetwork.Serve(r, func(ctx context.Context, name string, q api.Removal) (api.None, error) {
 		return nil, s.RemoveNetwork(ctx, name, q.Force)
 	})
-
 	api.ListRules.Serve(r, noInput(s.ListRules))
 	api.ChangeRules.Serve(r, byInput(s.ChangeRules))
 	api.TestRules.Serve(r, byInput(s.TestRules))
@@ -113,7 +112,6 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.SetPassword.Serve(r, func(ctx context.Context, name string, p api.Password) (api.None, error) {
 		return nil, s.SetPassword(ctx, name, p)
 	})
-
 	api.RemoveUser.Serve(r, actionByRef(s.RemoveUser))
 	api.ServeEdit(r, api.ChangeUser, s.ChangeUser, s.userByName)
 	api.RenewRecoveryCodes.Serve(r, byRef(s.RenewRecoveryCodes))

@@ -87,9 +87,9 @@ func (d *nameService) remove() error {
 			d.unlock()
 			continue
 		}
+		err := d.install(manager, dnsPlan{})
 		// Ignore the error from resolvconf unless it is the manager in use. Some versions of resolvconf fail when the record to
 		// delete does not exist, despite -f.
-		err := d.install(manager, dnsPlan{})
 		if manager == managerFile || manager == d.manager {
 			errs = append(errs, err)
 		}
