@@ -33,7 +33,7 @@ func TestBrowserHistoryAndAlerts(t *testing.T) {
 	p.click("Rules", "Actions for cpu", "Edit")
 	p.fill("Threshold (% busy)", "97")
 	p.click("Save")
-	p.inspect("97 % busy, after 10 min")
+	p.inspect("97 % busy, after 1 min")
 
 	p.click("Gateways", "Actions for berlin", "Edit")
 	p.fill("Probe", "127.0.0.1:7443")
