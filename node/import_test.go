@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -117,6 +118,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		if _, err := f.gateways[0].Import(f.t.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
 			f.t.Fatal(err)
 		}
+		f.wantProblem(f.gateways[0], problem.FilesOldPort, "") // the pending restart lets the clients in
 		for _, g := range f.gateways {
 			if err := g.Ended(15 * time.Second); !errors.Is(err, node.ErrRestart) {
 				f.t.Fatalf("%s: %v", g.Name, err)

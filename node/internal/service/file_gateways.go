@@ -281,7 +281,7 @@ func (s *Service) checkFilePorts() []api.Check {
 		names, err2 := s.store.DNS(nil)
 		return len(s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
-			willBeOld := pending && (inFile == running || d.File.Imported)
+			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.hasOldPort(*d.File, names, port)) && s.usesFile(d)
 		})), cmp.Or(err1, err2)
 	})
