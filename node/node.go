@@ -247,6 +247,7 @@ func (n *Node) Run(ctx context.Context) error {
 
 // run wires up the components and starts them.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
+	n.problems.Refresh() // or /healthz could pass before any check has run
 	g.Go(func() error { return n.problems.Run(ctx) })
 	if err := n.openHealth(ctx, g); err != nil {
 		return err
