@@ -394,7 +394,8 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 		if quiet <= addrChecks {
 			own, changed = m.follower.check()
 		}
-		if wait = addrCheckInterval; quiet > addrChecks && m.IsSingleGateway() && !own.Missing {
+		wait = addrCheckInterval
+		if quiet > addrChecks && m.IsSingleGateway() && !own.Missing {
 			wait = loop.Until(loop.Period)
 		}
 		m.mu.Lock()

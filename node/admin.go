@@ -223,7 +223,8 @@ func (p *adminPort) serve(ctx context.Context, answer answerFunc) error {
 		if loop.Sleep(ctx, adminRetry) != nil {
 			return nil
 		}
-		if p.listen(); p.listener != nil {
+		p.listen()
+		if p.listener != nil {
 			loop.Wake(p.changed)
 		}
 	}

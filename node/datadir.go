@@ -259,7 +259,8 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	done := make(chan error, 1)
 	go func() { done <- n.store.Run(ctx) }()
 	b, err := n.restoreInto(ctx, r)
-	if out = service.Summary(b); err == nil {
+	out = service.Summary(b)
+	if err == nil {
 		err = n.takePlace(ctx, &out)
 	}
 	if err == nil { // admit last: without an admission the gateway cannot start, so a partial restore never runs

@@ -172,7 +172,8 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *sess
 		}
 		sessions.SetFault(session.DataplaneDown, "its data plane has failed: "+err.Error())
 		log.Error("data plane failed; this gateway serves no devices until the data plane is open again", "err", err, "hint", reopenHint(err))
-		if pause = d.recover(ctx, engine, sessions, pause); ctx.Err() != nil {
+		pause = d.recover(ctx, engine, sessions, pause)
+		if ctx.Err() != nil {
 			return nil
 		}
 		sessions.Set(session.DataplaneLost, false)

@@ -117,7 +117,8 @@ func (c *eventRecorder) stop(ctx context.Context) {
 func (c *eventRecorder) onEvent(e api.Event) {
 	switch e.Kind {
 	case api.EventDrained:
-		if e.Text = ""; e.Count == 0 {
+		e.Text = ""
+		if e.Count == 0 {
 			return
 		}
 	case api.EventRotated: // every gateway reports it; record it as one event

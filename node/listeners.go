@@ -397,7 +397,8 @@ func (p *devicePort) hasClients() bool {
 		changed = p.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.File.Client != nil })
 	}
 	for _, k := range changed {
-		if delete(p.clients, k); p.store.DeviceFile(k).Client != nil {
+		delete(p.clients, k)
+		if p.store.DeviceFile(k).Client != nil {
 			p.clients[k] = true
 		}
 	}

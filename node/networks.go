@@ -190,7 +190,8 @@ func (n *Node) holdersOf(a netip.Addr) (holder gateway.ID, next []gateway.ID) {
 func (n *Node) virtualFitness(a netip.Addr) vip.Fitness {
 	f := n.sessions.Fitness()
 	isNAT, unsuited := n.exits.NATRole(a)
-	if f.Cedes = isNAT && f.Yields; unsuited {
+	f.Cedes = isNAT && f.Yields
+	if unsuited {
 		f.Priority = min(f.Priority, vip.Leaving)
 	}
 	return f

@@ -572,7 +572,8 @@ func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 	}
 	for _, f := range c.Flags() {
 		value := reflect.ValueOf(f.Field).Elem()
-		if own.Flags[f.Name] = !value.IsZero(); f.Has(FlagPublic) {
+		own.Flags[f.Name] = !value.IsZero()
+		if f.Has(FlagPublic) {
 			own.Flags[f.Name] = value.Interface()
 		}
 	}

@@ -161,7 +161,8 @@ func (r *poolRouter) replan(plane bool) error {
 	var host hostUses
 	var members []kernel.Use
 	if plane {
-		if host = r.host; r.hostIsStale() || !slices.Equal(pool.Prefixes, r.pool.Prefixes) {
+		host = r.host
+		if r.hostIsStale() || !slices.Equal(pool.Prefixes, r.pool.Prefixes) {
 			if host, err = r.readHost(pool.Prefixes); err != nil {
 				return err
 			}

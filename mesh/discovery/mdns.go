@@ -262,7 +262,8 @@ func (c *mdnsConn) follow(ctx context.Context, host *netmon.Monitor) {
 	defer host.Close()
 	for period := interfaceInterval; loop.Sleep(ctx, loop.Until(period)) == nil; {
 		c.mu.Lock()
-		if period = loop.Period; c.browsing || c.offline {
+		period = loop.Period
+		if c.browsing || c.offline {
 			period = interfaceInterval
 		}
 		if c.closed || !host.Changed() || slices.Equal(interfaces(), c.interfaces) {

@@ -83,7 +83,8 @@ func statusText(st api.Status, o api.Overview) string {
 		row("", "hint: %s", o.Hint)
 	}
 	if c := o.Connections; c.Text != "" {
-		if row("", "%s", c.Text); c.Hint != "" {
+		row("", "%s", c.Text)
+		if c.Hint != "" {
 			row("", "hint: %s", c.Hint)
 		}
 	}
@@ -295,7 +296,8 @@ func diagnostics(c *cli.Context) error {
 		return err
 	}
 	content, listing := a.Zip, c.App.Writer
-	if a.Zip = nil; path == "-" {
+	a.Zip = nil
+	if path == "-" {
 		listing = c.App.ErrWriter
 	}
 	if c.Bool("json") {

@@ -182,7 +182,8 @@ func ReadHostUse(own string) (h HostUse, err error) {
 		if _, counts := routeOverlap(r, dst); !counts {
 			continue
 		}
-		if u := (Use{dst, routeText(r, dst, names)}); isOnLink(r) || r.Type == unix.RTN_LOCAL {
+		u := Use{dst, routeText(r, dst, names)}
+		if isOnLink(r) || r.Type == unix.RTN_LOCAL {
 			h.Local = append(h.Local, u)
 		} else {
 			h.Remote = append(h.Remote, u)

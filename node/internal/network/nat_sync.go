@@ -146,7 +146,8 @@ func (s *NATSync) updateQueues(ctx context.Context, g *errgroup.Group) (addresse
 	for _, a := range s.addresses {
 		addresses = append(addresses, a.Address)
 		for _, id := range a.Peers {
-			if delete(former, id); s.queues[id] == nil {
+			delete(former, id)
+			if s.queues[id] == nil {
 				sending, stop := context.WithCancel(ctx)
 				q := &natQueue{wake: make(chan struct{}, 1), stop: stop}
 				s.queues[id] = q

@@ -129,7 +129,8 @@ func (p path) after(s sample, full int, began time.Time) path {
 	p.pathState = pathState{
 		probed: began, size: s.size, control: s.control, proven: was.proven || s.size > 0, fitted: was.fitted || s.size == full,
 	}
-	if p.via, p.network = was.via, was.network; s.size > 0 || !was.proven {
+	p.via, p.network = was.via, was.network
+	if s.size > 0 || !was.proven {
 		p.via, p.network = p.Interface, networkOf(p.Path)
 	}
 	if s.size == full {
@@ -216,8 +217,10 @@ func inherit(paths, was []path) []path {
 			continue
 		}
 		old := was[j]
-		if p.pathState = old.pathState; p.isRemembered {
-			if p.Kind = old.Kind; old.isRemembered {
+		p.pathState = old.pathState
+		if p.isRemembered {
+			p.Kind = old.Kind
+			if old.isRemembered {
 				p.listed = old.listed
 			}
 		}
@@ -312,7 +315,8 @@ func assessPaths(all []path) (v pathAssessment) {
 			}
 		}
 	}
-	if v.vouches = len(v.passing) > 0 && !unfit; doubted || unfit {
+	v.vouches = len(v.passing) > 0 && !unfit
+	if doubted || unfit {
 		v.passing = nil
 	}
 	return v

@@ -51,7 +51,8 @@ func (s *Service) countConnections(ctx context.Context, q connectionQuery) api.C
 	out := api.Connections{GatewayID: q.Exit.String(), Open: int(own), Unanswered: []string{}}
 	names, _ := s.store.GatewayNames() // gatewayName falls back to the ID
 	for i, m := range members {
-		if out.Open += int(min(counts[i], maxConnections)); errs[i] != nil {
+		out.Open += int(min(counts[i], maxConnections))
+		if errs[i] != nil {
 			out.Unanswered = append(out.Unanswered, gatewayName(m.ID, names))
 		}
 	}

@@ -313,7 +313,8 @@ func (c *ClientConfigs) loginOf(d cluster.Device) (l control.Login) {
 	if state == nil {
 		return l
 	}
-	if l.Lifetime = int64(state.Lifetime); state.Until != nil {
+	l.Lifetime = int64(state.Lifetime)
+	if state.Until != nil {
 		l.Until = state.Until.Unix()
 	}
 	if link := c.settings.loginURL + "/#/connect/" + url.PathEscape(d.Name); control.ValidLink(link) {

@@ -169,7 +169,8 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	if err == nil {
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
-	if former := d.Key; err == nil {
+	former := d.Key
+	if err == nil {
 		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // a device without a preshared key gets none, because its client may not support one
 		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)

@@ -126,7 +126,8 @@ func distinctNames(gateways []cluster.Gateway) map[gateway.ID]string {
 		uses[g.Name]++
 	}
 	for _, g := range gateways {
-		if names[g.Node] = g.Name; uses[g.Name] > 1 || g.Name == "" {
+		names[g.Node] = g.Name
+		if uses[g.Name] > 1 || g.Name == "" {
 			names[g.Node] += "/" + g.Node.String()
 		}
 	}

@@ -168,7 +168,8 @@ func (m meter) sample(now time.Time) loadSample {
 	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, history.NewShares()}
 	for id, r := range m {
 		sum.Sessions, sum.Rx, sum.Tx = sum.Sessions+r.Sessions, sum.Rx+r.rx, sum.Tx+r.tx
-		if sum.shares.Devices[id] = float64(r.Sessions); r.rated {
+		sum.shares.Devices[id] = float64(r.Sessions)
+		if r.rated {
 			sum.shares.Traffic[id] = float64(r.rx + r.tx)
 		}
 	}

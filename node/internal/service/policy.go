@@ -147,11 +147,13 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 	}
 	var targets []string
 	for _, g := range members {
-		if targets = append(targets, g.Name); g.Site == "" {
+		targets = append(targets, g.Name)
+		if g.Site == "" {
 			continue
 		}
 		site := cluster.Preference{Site: g.Site}.Target()
-		if targets = append(targets, site); g.Site == p.Gateway {
+		targets = append(targets, site)
+		if g.Site == p.Gateway {
 			return api.Errorf(api.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
 		}
 	}

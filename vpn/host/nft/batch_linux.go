@@ -135,7 +135,8 @@ func (b *batch) addRule(r Rule) {
 		if t.family != 0 && (t.family != checked || len(t.exprs) == 0) {
 			exprs, checked = append(exprs, loadMeta(expr.MetaKeyNFPROTO), Is.compare([]byte{t.family})), t.family
 		}
-		if exprs = append(exprs, t.exprs...); t.lookup != nil {
+		exprs = append(exprs, t.exprs...)
+		if t.lookup != nil {
 			exprs = append(exprs, b.addLookup(t.lookup))
 		}
 	}

@@ -401,7 +401,8 @@ func (t trace) follow(chain string) (all outcomes, last int) {
 	rules := t.ruleset.rules(t.table, chain)
 	for i, r := range rules {
 		o := t.rule(r)
-		if all |= o &^ continued; o&continued == 0 {
+		all |= o &^ continued
+		if o&continued == 0 {
 			return all, i
 		}
 	}

@@ -354,7 +354,8 @@ func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
 		if o.Disabled || s.Unconfirmed == 0 || now.Sub(s.Issued) > time.Hour {
 			continue
 		}
-		if recent++; s.Unconfirmed == 2 {
+		recent++
+		if s.Unconfirmed == 2 {
 			ids = append(ids, o.ID)
 		}
 	}
@@ -473,7 +474,8 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQue
 	var disabled bool
 	err = m.store.ChangeOwner(ctx, q.method, q.person, func(o *cluster.Owner) {
 		if s := ownerStateOf(*o); s.Login == q.login.String() { // otherwise the person has logged in again meanwhile
-			if s.directoryStatus = next; v == confirmed && q.method == api.ByOIDC {
+			s.directoryStatus = next
+			if v == confirmed && q.method == api.ByOIDC {
 				s.Issued = r.start
 			} else if v == undecided && next.Failures == 0 {
 				s.Issued = time.Time{}

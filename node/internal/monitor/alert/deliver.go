@@ -118,7 +118,8 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 		items[n], byAlert[e] = cmp.Or(o.items[n], &item{due: next.now}), n
 		return next.now.Sub(items[n].due) < giveUp
 	})
-	if o.items = items; o.busy {
+	o.items = items
+	if o.busy {
 		return nil
 	}
 	delay := gatherTime + time.Duration(m.rank(gateway.ID{}))*rankStep
@@ -223,7 +224,8 @@ func (m *Manager) count(r receiver, o *outbox, err error) {
 		m.counts.Sent++
 		o.failure = nil
 	default:
-		if m.counts.Failed++; o.failure == nil {
+		m.counts.Failed++
+		if o.failure == nil {
 			m.cfg.Log.Warn("alert not delivered", "receiver", r.Name, "err", err)
 		}
 		o.failure = asFailure(err)
@@ -241,7 +243,8 @@ func asFailure(err error) *api.Error {
 func (m *Manager) Checks() (all []api.Check) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if names, _ := m.unreached(); m.cutOff {
+	names, _ := m.unreached()
+	if m.cutOff {
 		all = append(all, m.cutOffProblem(names))
 	}
 	for _, r := range m.settings.receivers {

@@ -333,7 +333,8 @@ func (m *Manager) unreached() (names []string, since time.Time) {
 	for id, d := range m.deaths {
 		name, member := m.settings.members[id]
 		if p := m.peers[id]; d.doubtful && member && (p == nil || !p.answered) {
-			if names = append(names, name); since.IsZero() || d.at.Before(since) {
+			names = append(names, name)
+			if since.IsZero() || d.at.Before(since) {
 				since = d.at
 			}
 		}

@@ -102,7 +102,8 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 func (m *Manager) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer func() {
-		if tasks.Wait(); len(m.unsaved) > 0 {
+		tasks.Wait()
+		if len(m.unsaved) > 0 {
 			_ = m.save() // on failure, the other gateways have copies
 		}
 	}()

@@ -380,7 +380,8 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 				b := encode(e)
 				u.Entries, ids, size = append(u.Entries, b), append(ids, id), size+len(b)
 			}
-			if delete(p.unsent, id); size > maxUpdate {
+			delete(p.unsent, id)
+			if size > maxUpdate {
 				break
 			}
 		}
@@ -476,7 +477,8 @@ func (m *Manager) saveLoop(ctx context.Context) {
 		if err != nil && retry == nil {
 			m.cfg.Log.Warn("alerts not saved", "err", err)
 		}
-		if retry = nil; err != nil {
+		retry = nil
+		if err != nil {
 			retry = time.After(pollPeriod)
 		}
 	}

@@ -308,7 +308,8 @@ func (s *Systemd) look(ctx context.Context) (live, started bool, status string) 
 		return false, false, stuck
 	}
 	role, reason := (*g).State()
-	if status = role; reason != "" {
+	status = role
+	if reason != "" {
 		status += ": " + reason
 	}
 	return true, role != "starting" && role != "stopping", status

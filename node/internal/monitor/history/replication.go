@@ -97,7 +97,8 @@ func (h *History) fetchFromAll() {
 
 func (h *History) sendLoop(ctx context.Context) error {
 	for message := range loop.Receive(ctx, h.outbox) {
-		if h.broadcast(message); len(message) >= messageBytes {
+		h.broadcast(message)
+		if len(message) >= messageBytes {
 			_ = loop.Sleep(ctx, sendPause)
 		}
 	}
@@ -206,7 +207,8 @@ func (h *History) fetch(ctx context.Context, from gateway.ID) (failed error) {
 			if l.ID.compare(before) >= 0 || l.ID.Day < max(keep.first, 0) {
 				return failed
 			}
-			if before = l.ID; third[l.ID.Gateway] || !h.archive.wants(l, keep) {
+			before = l.ID
+			if third[l.ID.Gateway] || !h.archive.wants(l, keep) {
 				continue
 			}
 			if err := h.fetchDayFile(ctx, from, l); errors.Is(err, mesh.ErrNotLinked) || ctx.Err() != nil {

@@ -235,7 +235,8 @@ func damage(failed []need) (d hostFailure) {
 		d.cutOff += devices
 		if devices > 0 {
 			text := fmt.Sprintf("%s %s be cut off", api.CountDevices(devices), kind.verb)
-			if slices.Sort(names); len(names) == devices && devices <= fewDevices {
+			slices.Sort(names)
+			if len(names) == devices && devices <= fewDevices {
 				text += " (" + strings.Join(names, ", ") + ")"
 			}
 			effects = append(effects, text)

@@ -216,7 +216,8 @@ func (s *Server) Status(ctx context.Context) (api.DNS, error) {
 	if z := s.publicZone(); z.name != "" {
 		out.PublicPort, out.PublicAddresses = v.PublicPort, append(out.PublicAddresses, z.addresses...)
 		for _, server := range z.servers {
-			if out.Records = append(out.Records, server.delegation(z.name).String()); server.glue.IsValid() {
+			out.Records = append(out.Records, server.delegation(z.name).String())
+			if server.glue.IsValid() {
 				out.Records = append(out.Records, server.address(server.name).String())
 			}
 		}
