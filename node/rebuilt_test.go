@@ -94,6 +94,36 @@ func TestGatewayKeepsItsName(t *testing.T) {
 	}
 }
 
+// What `gateway set` has changed outlasts a reset as it outlasts a restart: until the flag changes.
+func TestResetKeepsChangedSettings(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "with the same flags", 2, 0, func(f *fleet) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.last()
+		name, public := "berlin", "vpn.example.com:51820"
+		succeeds(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public}))
+		reset := func() {
+			succeeds(b.ResetGateway(ctx, api.Reset{Force: true}))
+			_ = b.Ended(time.Minute) // it has left
+		}
+		wantAfter := func(stop func(), change ...func(*node.Config)) {
+			f.t.Helper()
+			time.Sleep(time.Second)
+			stop()
+			b.Start(change...)
+			f.WaitReady(15*time.Second, a, b)
+			store, _ := node.Inside(b.Node)
+			if g := succeeds(store.Gateway(meshID(b))); g.Name != name || g.Public != public {
+				f.t.Errorf("the gateway is %s at %s, want %s at %s", g.Name, g.Public, name, public)
+			}
+		}
+		wantAfter(reset)
+		wantAfter(func() { b.Stop() })
+		wantAfter(reset)
+		name, public = "paris", "192.0.2.9:51820"
+		wantAfter(reset, func(cfg *node.Config) { cfg.Name, cfg.Public = name, public })
+	})
+}
+
 func TestMemberLosesFiles(t *testing.T) {
 	t.Parallel()
 	lose := func(f *fleet, g *nodetest.Gateway, name string) {

@@ -88,8 +88,8 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	if r.Seed == "" && !r.Revert {
 		r.Seed, _ = datadir.NewSeed()
 	}
-	if name := m.Self().Name; name != Hostname() && name != m.cfg.Flags.Name { // these two may change with the host and the flags
-		r.Name = name
+	if own, err := m.store.Gateway(m.self); err == nil { // a gateway without a readable entry has only its flags
+		r.Kept = keptOf(own, Hostname())
 	}
 	m.store.ReplaceReadOnlyReason(errLeaving) // replace errEvicted, which could be cleared and leave the store writable
 	if check != nil {

@@ -82,6 +82,39 @@ func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
 	return t
 }
 
+// keptOf returns what a reset must keep of a gateway's entry: a name and a public address that do not follow from the flags or the host.
+func keptOf(g cluster.Gateway, hostname string) (k datadir.Kept) {
+	last := lastAppliedBy(g)
+	if g.Name != cmp.Or(last.Flags.Name, hostname) {
+		k.Name = datadir.Override{Value: g.Name, Flag: last.Flags.Name}
+	}
+	if g.Public != last.Wrote.Public {
+		k.Public = datadir.Override{Value: g.Public, Flag: last.Flags.Public}
+	}
+	return k
+}
+
+// mergeBase returns the arguments stored and last of mergeThreeWay for a gateway's own entry. Until that entry is written for the
+// first time, the settings kept from before a reset count as an administrator's changes.
+func mergeBase(g cluster.Gateway, kept datadir.Kept) (stored Advertised, last lastApplied) {
+	if g.Applied != "" {
+		return advertisedBy(g), lastAppliedBy(g)
+	}
+	stored = advertisedBy(g)
+	stored.Name, stored.Public = cmp.Or(g.Name, kept.Name.Value), cmp.Or(g.Public, kept.Public.Value)
+	last.Flags = Advertised{Name: kept.Name.Flag, Public: kept.Public.Flag}
+	return stored, last
+}
+
+// kept returns the settings from before the last reset, with the name replaced by the given name, which may have a suffix.
+func (m *Manager) kept(name string) datadir.Kept {
+	k := m.cfg.Dir.State().Kept
+	if k.Name.Value != "" {
+		k.Name.Value = name
+	}
+	return k
+}
+
 // publishSelf writes this gateway's entry in the store, and applies what an administrator has changed in it.
 func (m *Manager) publishSelf(ctx context.Context) error {
 	host, err := os.Hostname()
@@ -92,12 +125,13 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	own := m.cfg.Flags
 	own.Name, own.Public = m.name, m.publicAddress()
 	err = m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
-		own, last, addrs := own, lastAppliedBy(*g), []netip.AddrPort{m.mesh.Addr()}
+		own, addrs := own, []netip.AddrPort{m.mesh.Addr()}
+		stored, last := mergeBase(*g, m.kept(m.name))
 		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
 			// Until the network is up, the addresses of the last start are the best guess.
 			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
 		}
-		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
+		merged, now := mergeThreeWay(m.cfg.Flags, own, stored, last)
 		if g.Applied == "" && ((m.cfg.Token != nil && m.cfg.Token.Standby) || m.cfg.Dir.State().Standby) {
 			merged.Standby = true // requested by the token or the operator; kept like an administrator's change
 		}
@@ -185,21 +219,16 @@ func (m *Manager) chooseName() error {
 			name = name[:min(len(name), maxName-5)] + "-" + m.self.String()[:4]
 		}
 	}
-	switch {
-	case m.cfg.Flags.Name != "":
-		name = m.cfg.Flags.Name
-	case mine.Name != "":
-		name = mine.Name
-	}
+	stored, last := mergeBase(mine, m.kept(name))
 	own := m.cfg.Flags
-	own.Name = name
-	merged, _ := mergeThreeWay(m.cfg.Flags, own, advertisedBy(mine), lastAppliedBy(mine))
+	own.Name = cmp.Or(own.Name, mine.Name, name)
+	merged, _ := mergeThreeWay(m.cfg.Flags, own, stored, last)
 	m.name = merged.Name
 	return nil
 }
 
 // defaultName returns the name that the gateway had before its last reset, or else the host name.
-func (m *Manager) defaultName() string { return cmp.Or(m.cfg.Dir.State().Name, Hostname()) }
+func (m *Manager) defaultName() string { return cmp.Or(m.cfg.Dir.State().Kept.Name.Value, Hostname()) }
 
 const maxName = 63 // length of a gateway name in bytes
 

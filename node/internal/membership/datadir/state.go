@@ -18,8 +18,8 @@ import (
 type State struct {
 	// Member is the ID with which the gateway has been a member of a cluster, or zero. It tells a lost store or key from a first start.
 	Member gateway.ID `json:"member,omitzero"`
-	// Name is the name that the gateway had before its last reset. It replaces the host name as the default; "" if there is none.
-	Name string `json:"name,omitempty"`
+	// Kept holds the settings that the gateway had before its last reset.
+	Kept Kept `json:"kept,omitzero"`
 
 	Reset    *Reset    `json:"reset,omitempty"`
 	Eviction *Eviction `json:"eviction,omitempty"`
@@ -60,6 +60,18 @@ type Eviction struct {
 	Removed bool `json:"removed,omitempty"`
 }
 
+// Kept holds the settings that a gateway keeps through a reset although its flags do not give them.
+type Kept struct {
+	Name   Override `json:"name,omitzero"`
+	Public Override `json:"public,omitzero"`
+}
+
+// Override is a value that takes precedence over a flag until the flag changes. The zero value overrides nothing.
+type Override struct {
+	Value string `json:"value"`
+	Flag  string `json:"flag,omitempty"` // "" if the flag was not given
+}
+
 // Reset describes a reset to perform at the next start. Afterwards the gateway joins Target, or is in no cluster if Target is
 // zero.
 type Reset struct {
@@ -69,7 +81,7 @@ type Reset struct {
 	// If Revert is set, the reset restores the data in Saved, and Seed and Target are ignored.
 	Revert bool `json:"revert,omitempty"`
 
-	Name     string   `json:"name,omitempty"`    // copied to the next State unless Revert is set
+	Kept     Kept     `json:"kept,omitzero"`     // copied to the next State unless Revert is set
 	Standby  bool     `json:"standby,omitempty"` // copied to the next State if Target is set
 	Reverted Reverted `json:"reverted,omitzero"` // copied to the next State if Revert is set
 }
@@ -198,7 +210,7 @@ func RecordMerge(m Merge) Transition {
 
 // afterReset returns the state of the new gateway after the pending reset.
 func (s State) afterReset() State {
-	next := State{Name: s.Reset.Name, Merge: s.Merge}
+	next := State{Kept: s.Reset.Kept, Merge: s.Merge}
 	if r := s.Reset; r.Target != (Target{}) {
 		next.Join, next.Adopted, next.Standby = &Join{Target: r.Target, Revert: r.Saved}, r.Saved, r.Standby
 	}
@@ -207,7 +219,7 @@ func (s State) afterReset() State {
 
 // beforeReset returns the state that a reset saves with the gateway's data.
 func (s State) beforeReset() State {
-	saved := State{Member: s.Member, Name: s.Name, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
+	saved := State{Member: s.Member, Kept: s.Kept, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}
