@@ -315,7 +315,8 @@ func (s *Store) Removals() (all map[gateway.ID]time.Time, err error) {
 
 // ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy
 // settings from the old gateway's record, makes this gateway an exit of the old gateway's networks and the subject of its
-// preferences, and removes the old gateway. The edit function may be called several times and must have no side effects. The error may wrap ErrNotFound.
+// preferences, and removes the old gateway. The edit function may be called several times and must have no side effects. The error
+// may wrap ErrNotFound.
 func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(own *Gateway, old Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))

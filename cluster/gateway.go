@@ -226,8 +226,8 @@ func parseTime(s string) time.Time {
 
 func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-// EditGateway applies edit to a gateway's record in one transaction. Preferences follow a change of the name. edit may be called
-// several times, and must have no side effects.
+// EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
+// effects. Preferences do not follow a change of the name; see [Store.ChangeGateway].
 func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
@@ -241,17 +241,13 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 		return err
 	}
 	g := gatewayOf(n, e)
-	was := g.Name
 	edit(&g)
 	for _, c := range gatewayTable.columns {
 		if err := checkLength("gateway's "+c.name, len(c.get(&g)), 4<<10); err != nil {
 			return err
 		}
 	}
-	if err := gatewayTable.put(t, n[:], g); err != nil {
-		return err
-	}
-	return t.renamePreferred(was, g.Name)
+	return gatewayTable.put(t, n[:], g)
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.

@@ -136,7 +136,22 @@ func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Pref
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }
 
-// renamePreferred makes the preferences for a gateway's former name follow it to its new name.
+// ChangeGateway is like [Store.EditGateway], and makes the preferences follow a change of the name.
+func (s *Store) ChangeGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
+	return s.update(ctx, func(t *tx) error {
+		var was, is string
+		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil {
+			return err
+		}
+		return t.renamePreferred(was, is)
+	})
+}
+
+// RenamePreferred makes the preferences for a gateway's former name follow it to its new name.
+func (s *Store) RenamePreferred(ctx context.Context, was, is string) error {
+	return s.update(ctx, func(t *tx) error { return t.renamePreferred(was, is) })
+}
+
 func (t *tx) renamePreferred(was, is string) error {
 	if was == is || was == "" || is == "" {
 		return nil

@@ -78,6 +78,23 @@ func TestGatewayKeepsItsName(t *testing.T) {
 		c.Start(func(cfg *node.Config) { cfg.Name = "berlin" })
 		wantExit(f, c, "berlin")
 	})
+	withExit(t, "and undoes no preference that was set while it was stopped", func(f *fleet, a, b, c *nodetest.Gateway) {
+		ctx, rename := f.t.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
+		c.Stop()
+		succeeds(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c, lab=b"}))
+		f.Net.Cut(addrs(c.Addr), addrs(a.Addr, b.Addr))
+		c.Start(rename)
+		time.Sleep(5 * time.Second)
+		c.Stop() // before its first sync
+		f.Net.Heal(addrs(c.Addr), addrs(a.Addr, b.Addr))
+		c.Start(rename)
+		f.WaitReady(30*time.Second, a, b, c)
+		time.Sleep(5 * time.Second)
+		store, _ := node.Inside(a.Node)
+		if p := succeeds(store.Preferences()).String(); p != "sales=berlin, lab=b" {
+			f.t.Errorf("the preferences are %q", p)
+		}
+	})
 	for _, name := range []string{membership.Hostname(), "berlin"} {
 		withFleet(t, "after a reset", 2, 0, func(f *fleet) {
 			ctx, a, b := f.t.Context(), f.gateways[0], f.last()

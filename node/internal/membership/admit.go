@@ -417,10 +417,9 @@ func (m *Manager) onRedeem(ctx context.Context, _ gateway.ID, r redeemRequest) (
 	return redeemReply{}, err
 }
 
-// canRedeem reports whether this gateway may count uses of its own tokens. It may do so if it is the only member, or if it has
-// synced with another member since its start. The sync is needed because this gateway's disk may have been restored to an older
-// state, in which some uses are missing.
-func (m *Manager) canRedeem() bool {
+// isCurrent reports whether this gateway is the only member, or has synced with another member since its start. Only then may it
+// count uses of its own tokens: its disk may have been restored to an older state, in which some uses are missing.
+func (m *Manager) isCurrent() bool {
 	if m.store.TokensConfirmed() {
 		return true
 	}
@@ -441,7 +440,7 @@ func (m *Manager) WarnUnconfirmedTokens() {
 			open++
 		}
 	}
-	if open > 0 && !m.canRedeem() {
+	if open > 0 && !m.isCurrent() {
 		m.log.Warn("join tokens issued here are refused until another gateway connects and confirms which tokens have been used",
 			"open", open)
 	}
@@ -450,7 +449,7 @@ func (m *Manager) WarnUnconfirmedTokens() {
 // redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits up to confirmWait for the
 // first sync.
 func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gateway.ID) error {
-	if m.canRedeem() {
+	if m.isCurrent() {
 		m.store.ConfirmTokens()
 	}
 	for end := time.Now().Add(confirmWait); ; {

@@ -133,6 +133,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 		loop.Wake(m.scanDue)
 	case mesh.Synced:
 		m.store.ConfirmTokens()
+		loop.Wake(m.entryChanged) // for followRename
 	default:
 	}
 	m.eviction.mu.Unlock()

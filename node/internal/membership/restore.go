@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/ed25519"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -99,8 +98,7 @@ const (
 func inherit(own *cluster.Gateway, old cluster.Gateway) {
 	if own.Applied == "" { // the new gateway has never started
 		usual := Advertised{Capacity: DefaultCapacity}
-		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
-		own.Applied, own.Format = string(text), cluster.Format
+		own.Applied, own.Format = lastApplied{Flags: usual, Wrote: usual}.String(), cluster.Format
 	}
 	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
 	if flags.Name == "" {

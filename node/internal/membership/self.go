@@ -38,6 +38,14 @@ type Advertised struct {
 type lastApplied struct {
 	Flags Advertised `json:"asked"` // zero fields were not given
 	Wrote Advertised `json:"wrote"`
+	// FormerName is the name that --name has replaced, until the preferences have followed; see followRename.
+	FormerName string `json:"former,omitempty"`
+}
+
+// String returns the value for cluster.Gateway.Applied.
+func (l lastApplied) String() string {
+	text, _ := json.Marshal(l) // cannot fail for strings and numbers
+	return string(text)
 }
 
 // mergeThreeWay chooses the value of each setting at startup, like kubectl apply. If a flag has changed since the last start, the
@@ -46,7 +54,8 @@ type lastApplied struct {
 // The parameter own holds the flags with defaults filled in, and the parameter stored holds the entry in the store. mergeThreeWay
 // returns the values to write and the base for the next merge.
 func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
-	now = lastApplied{flags, last.Wrote}
+	now = last
+	now.Flags = flags
 	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
 	merged.Public = mergeField(flags.Public, last.Flags.Public, own.Public, stored.Public, &now.Wrote.Public)
 	merged.Capacity = mergeField(flags.Capacity, last.Flags.Capacity, own.Capacity, stored.Capacity, &now.Wrote.Capacity)
@@ -135,10 +144,12 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		if g.Applied == "" && ((m.cfg.Token != nil && m.cfg.Token.Standby) || m.cfg.Dir.State().Standby) {
 			merged.Standby = true // requested by the token or the operator; kept like an administrator's change
 		}
-		text, _ := json.Marshal(now) // cannot fail for strings and numbers
+		if merged.Name != g.Name {
+			now.FormerName = cmp.Or(now.FormerName, g.Name)
+		}
 		*g = cluster.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
-			Site: merged.Site, Applied: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
+			Site: merged.Site, Applied: now.String(), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
 			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
@@ -193,12 +204,38 @@ func (m *Manager) applyOwnEntry() error {
 
 // watchOwnEntry applies changes that administrators make to this gateway's entry.
 func (m *Manager) watchOwnEntry(ctx context.Context) error {
-	for loop.Wait(ctx, m.entryChanged, nil) {
+	for {
+		if err := m.followRename(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			m.log.Warn("preferences still name this gateway by its former name", "err", err)
+		}
+		if !loop.Wait(ctx, m.entryChanged, nil) {
+			return nil
+		}
 		if err := m.applyOwnEntry(); err != nil {
 			m.log.Error("apply own entry", "err", err)
 		}
 	}
-	return nil
+}
+
+// followRename makes the preferences follow a change of --name. It does nothing before the first sync: the preferences are one
+// value, so a write from an outdated store would undo the edits that were made while this gateway was stopped.
+func (m *Manager) followRename(ctx context.Context) error {
+	own, err := m.store.Gateway(m.self)
+	if errors.Is(err, cluster.ErrNotFound) {
+		return nil // see publishWhenWritable
+	}
+	former := lastAppliedBy(own).FormerName
+	if err != nil || former == "" || !m.isCurrent() {
+		return err
+	}
+	if err := m.store.RenamePreferred(ctx, former, own.Name); err != nil {
+		return err
+	}
+	return m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
+		last := lastAppliedBy(*g)
+		last.FormerName = ""
+		g.Applied = last.String()
+	})
 }
 
 // chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later

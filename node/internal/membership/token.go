@@ -388,7 +388,7 @@ func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (o
 		out.State = api.TokenExpired
 	case !current:
 		out.State = api.TokenInvalid
-	case t.Issuer == m.self && !m.canRedeem():
+	case t.Issuer == m.self && !m.isCurrent():
 		out.State = api.TokenWaiting
 	default:
 		out.State = api.TokenOpen

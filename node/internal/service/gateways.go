@@ -176,7 +176,7 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
-	err = s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) {
+	err = s.store.ChangeGateway(ctx, g.Node, func(g *cluster.Gateway) {
 		if c.NoNAT != nil {
 			g.NoNAT = noNAT
 		}
