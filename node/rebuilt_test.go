@@ -4,10 +4,13 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -186,4 +189,62 @@ func TestMemberLosesFiles(t *testing.T) {
 		c.Start(unnamed)
 		wantExit(f, c, "c")
 	})
+}
+
+// A gateway that was away for longer than the horizon, and returns with a new key, drops the devices that were removed meanwhile.
+func TestNewKeyKeepsNoRemovedDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 901)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		soon := func(cfg *node.Config) { cfg.Horizon = time.Minute }
+		a.Start(soon)
+		w.WaitReady(10*time.Second, a)
+		b.Start(soon)
+		w.WaitReady(10*time.Second, a, b)
+		w.Enrol(a, "kept")
+		w.Enrol(a, "stolen")
+		w.Wait("devices everywhere", 5*time.Second, func() bool { return namesAt(t, b) == "kept stolen" })
+		b.Stop()
+		noError(t, a.RemoveDevice(t.Context(), "stolen"))
+		w.Wait("the tombstone is purged", 30*time.Minute, func() bool { return succeeds(a.SyncStatus(t.Context())).Deletions == 0 })
+		noError(t, os.Remove(filepath.Join(b.Dir(), datadir.IdentityFile)))
+		b.Start(soon, func(cfg *node.Config) { cfg.Replace = "b" })
+		w.WaitReady(30*time.Second, a, b)
+		w.Wait("one state", 10*time.Second, func() bool { return namesAt(t, a) == "kept" && namesAt(t, b) == "kept" })
+	})
+}
+
+// An evicted gateway (b) and a suspended gateway (c) have only the old cluster key, whatever they delete.
+func TestDeletedFilesUndoNoEviction(t *testing.T) {
+	t.Parallel()
+	for _, lost := range testenv.Size(
+		[]string{"state.json node.key"},
+		[]string{"state.json node.key", "state.json", "node.key", "store", "state.json store", "state.json node.key store"},
+	) {
+		withFleet(t, lost, 1, 0, func(f *fleet) {
+			a, b, c := f.gateways[0], f.Gateway(2, "b"), f.Gateway(3, "c")
+			time.Sleep(time.Second)
+			since := time.Now()
+			b.Start()
+			c.Start()
+			f.WaitReady(15*time.Second, a, b, c)
+			succeeds(a.EvictGateway(f.t.Context(), "b", api.EvictOptions{Since: since}))
+			_ = b.Ended(10 * time.Second) // it is evicted
+			c.Stop()
+			for _, g := range []*nodetest.Gateway{b, c} {
+				for name := range strings.FieldsSeq(lost) {
+					noError(f.t, os.RemoveAll(filepath.Join(g.Dir(), name)))
+				}
+				g.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace, cfg.ForgetEviction = a.Addr.String(), g.Name, true })
+			}
+			time.Sleep(30 * time.Second)
+			store, _ := node.Inside(a.Node)
+			if members := succeeds(store.Admissions()); len(members) != 1 || !a.Ready(1) {
+				f.t.Errorf("the members are %+v", members)
+			}
+			b.Kill()
+			c.Kill()
+		})
+	}
 }

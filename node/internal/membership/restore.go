@@ -260,6 +260,10 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 		return api.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)
+	// Members may have purged tombstones without the old identity. Their records of that do not name the new identity.
+	if err := m.store.MarkRestored(ctx); err != nil {
+		return fmt.Errorf("request a full sync: %w", err)
+	}
 	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, c.ID, old.Name, m.cfg.Now()); err != nil {
 		return err
 	}
