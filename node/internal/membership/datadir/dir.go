@@ -164,10 +164,11 @@ func Create(path string) error {
 	return err
 }
 
-// DiscardIdentity renames the gateway's key file, if there is one, so that [Identity] creates a new key.
+// DiscardIdentity renames the gateway's key file, if there is one, so that [Identity] creates a new key. It overwrites no key that
+// was discarded earlier.
 func DiscardIdentity(dir string) error {
 	path := filepath.Join(dir, IdentityFile)
-	if err := os.Rename(path, path+".discarded"); !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Rename(path, filepath.Join(dir, freeName(dir, IdentityFile+".discarded"))); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	return nil

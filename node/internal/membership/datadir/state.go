@@ -247,9 +247,13 @@ func isName(s string) bool {
 
 // SavedName returns an unused directory name for Reset.Saved.
 func (d *Dir) SavedName(now time.Time) string {
-	name := "before-" + now.UTC().Format("20060102T150405")
+	return freeName(d.path, "before-"+now.UTC().Format("20060102T150405"))
+}
+
+// freeName returns name, with a number added if dir already has a file of that name.
+func freeName(dir, name string) string {
 	free := name
-	for i := 2; exists(filepath.Join(d.path, free)); i++ {
+	for i := 2; exists(filepath.Join(dir, free)); i++ {
 		free = fmt.Sprintf("%s-%d", name, i)
 	}
 	return free

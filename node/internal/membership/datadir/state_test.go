@@ -210,6 +210,22 @@ func TestCreate(t *testing.T) {
 	same(t, open(t, dir).State(), State{Eviction: &Eviction{At: then}})
 }
 
+// The first key may have been the right one, next to a wrong state.json. A second start with --replace must not destroy that key.
+func TestDiscardedKeysAreKept(t *testing.T) {
+	dir := t.TempDir()
+	for _, key := range []string{"first", "second"} {
+		lay(t, dir, map[string]string{IdentityFile: key})
+		if err := DiscardIdentity(dir); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for name, want := range map[string]string{"node.key.discarded": "first", "node.key.discarded-2": "second"} {
+		if got, err := os.ReadFile(filepath.Join(dir, name)); string(got) != want {
+			t.Errorf("%s holds %q, %v", name, got, err)
+		}
+	}
+}
+
 // A state that cannot be understood is an error: the gateway might go on as what it must not be any more.
 func TestUnreadableState(t *testing.T) {
 	reset := func(saved string) string { return `{"version":1,"reset":{"saved":"` + saved + `"}}` }
