@@ -175,7 +175,7 @@ func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
 			return nil
 		})
 	})
-	if err != nil {
+	if err != nil || len(gone) == 0 {
 		return err
 	}
 	s.log.Warn("removed records that the cluster deleted while this gateway was away", "cells", len(gone))
