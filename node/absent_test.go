@@ -39,3 +39,37 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 		}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
 	}
 }
+
+// A plain server sends nothing to an idle device. Only a device that may be lost to the absent gateway is woken again and again.
+func TestAbsentGatewayAndIdleDevice(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		leave  func(*nodetest.Gateway)
+		absent int // the device is configured for gateway 0
+		woken  bool
+	}{
+		"another gateway stops":        {(*nodetest.Gateway).Stop, 1, false},
+		"another gateway is killed":    {(*nodetest.Gateway).Kill, 1, true},
+		"its configured gateway stops": {(*nodetest.Gateway).Stop, 0, true},
+	} {
+		withFleet(t, name, 2, 0, func(f *fleet) {
+			const initiation = 1
+			absent, owner := f.gateways[c.absent], f.gateways[1-c.absent]
+			boot := f.oldFile(1)
+			succeeds(absent.Drain(f.t.Context(), api.Drain{}))
+			time.Sleep(time.Second)
+			withoutKeepalive := func(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Keepalive = 0 }
+			d := f.repliesWithin(110*time.Millisecond, boot(nodetest.Toward(owner.Addr), withoutKeepalive))
+			time.Sleep(3 * time.Second)
+			c.leave(absent)
+			time.Sleep(90 * time.Second)
+			seen := tap(f.World)
+			time.Sleep(65 * time.Second)
+			woken := slices.ContainsFunc(seen.take(initiation), func(sent vpntest.Datagram) bool { return sent.To.Addr() == d.Addr })
+			if woken != c.woken {
+				f.t.Errorf("the device got further initiations: %v, want %v", woken, c.woken)
+			}
+			f.repliesWithin(110*time.Millisecond, d)
+		})
+	}
+}

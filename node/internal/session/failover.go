@@ -201,7 +201,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			m.onPartitionState(was, p)
 			was = p.state
 		}
-		for _, device := range append(scheduler.due(p, m.engine.Silences(), now), m.failover.dueRehandshakes(now)...) {
+		for _, device := range append(m.dueRehandshakes(&scheduler, p, now), m.failover.dueRehandshakes(now)...) {
 			if m.isActive(device) && scheduler.wanted(p, now) && !m.Has(testingAbsent) {
 				m.engine.Rehandshake(device, m.lead())
 			}

@@ -104,7 +104,8 @@ type partition struct {
 	asking      time.Time      // start of the period in which requests are sent every askInterval; zero outside such a period
 	peerTest    peerTestResult // result for the next observation
 	changed     time.Time      // when the unreachable or replying list last changed
-	failed      time.Time      // latest failure among the gateways that are still down; zero: none is down
+	failed      time.Time      // latest failure or stop among the gateways that are still down; zero: none is down
+	vanished    time.Time      // like failed, but without the gateways that said goodbye
 	network     time.Time      // see observation
 	nonRoaming  bool           // see observation
 
@@ -134,27 +135,38 @@ func (p *partition) observe(self gateway.ID, view peers.View, device, initiated 
 	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
-	p.failed = p.lastFailure(view)
+	p.failed, p.vanished = p.lastFailures(view)
 	p.isolation.observe(s, now)
 	p.planAsking(silentPeers(view, now), now)
 }
 
-// lastFailure returns the value for p.failed.
-func (p *partition) lastFailure(view peers.View) (last time.Time) {
+// lastFailures returns the values for p.failed and p.vanished.
+func (p *partition) lastFailures(view peers.View) (failed, vanished time.Time) {
+	var stopped time.Time
 	listed := 0
 	for g := range view.All() {
 		if !g.Since.IsZero() {
 			listed++
 		}
-		failed := g.Presence == peers.Absent || (g.Down() && g.Presence != peers.Left)
-		if failed && g.Since.After(last) {
-			last = g.Since
+		switch g.Presence {
+		case peers.Absent, peers.Silent, peers.Refused:
+			vanished = latest(vanished, g.Since)
+		case peers.Stopped:
+			stopped = latest(stopped, g.Since)
+		default:
 		}
 	}
-	if listed < p.peers && last.Before(p.started) { // the mesh does not list gateways that failed before this process started
-		return p.started
+	if listed < p.peers { // the mesh does not list gateways that failed before this process started
+		vanished = latest(vanished, p.started)
 	}
-	return last
+	return latest(vanished, stopped), vanished
+}
+
+func latest(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+	return a
 }
 
 // planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending requests

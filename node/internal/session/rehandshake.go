@@ -132,6 +132,19 @@ func (r *rehandshakes) due(p partition, silences iter.Seq2[cluster.Key, time.Dur
 	return due
 }
 
+// dueRehandshakes is like [rehandshakes.due], but lets idle devices sleep if the only gateways that are missing have said goodbye.
+// Such a gateway has made no claim that is unknown here, so one handshake since its stop proves that the device is here. That does
+// not hold for a device that may be configured for the stopped gateway, because the device sends there again when it reboots.
+func (m *Manager) dueRehandshakes(r *rehandshakes, p partition, now time.Time) []cluster.Key {
+	due := r.due(p, m.engine.Silences(), now)
+	if p.anyUnreachable || r.urgent(p, now) || now.Sub(p.vanished) < rehandshakeEnd {
+		return due
+	}
+	return slices.DeleteFunc(due, func(k cluster.Key) bool {
+		return !m.engine.HeardWithin(k, idleAfter) && m.engine.KeyedWithin(k, now.Sub(p.failed)) && m.lives(m.store.DeviceFile(k).Gateway)
+	})
+}
+
 // startClaimTimer gives a claimed device claimTimeout to respond to the handshake that is about to start. m.mu is held.
 func (m *Manager) startClaimTimer(k cluster.Key) {
 	if deadline, ok := m.claims[k]; ok && deadline.IsZero() {
