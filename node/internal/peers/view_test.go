@@ -1,6 +1,7 @@
 package peers
 
 import (
+	"fmt"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -237,4 +238,29 @@ func FuzzDecodeReport(f *testing.F) {
 			t.Fatalf("%+v", r)
 		}
 	})
+}
+
+// The mesh holds its lock during both steps: it passes all members twice per round, and each heartbeat as it arrives.
+func BenchmarkObserve(b *testing.B) {
+	payload := Report{Load: Load{Sessions: 100, Capacity: 1000, Version: 7}, Serving: true, Clock: 1 << 50, Port: 51820}.Encode()
+	for _, n := range []int{16, 128} {
+		var tracker Tracker
+		all := slices.Repeat([]mesh.Member{members[Up]}, n-1)
+		for i := range all {
+			all[i].ID, all[i].Heartbeat, all[i].Tags = gateway.ID{byte(i)}, payload, Load{Sessions: 100, Capacity: 1000, Version: 7}.Tags()
+			tracker.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: all[i]})
+		}
+		b.Run(fmt.Sprint("all of ", n), func(b *testing.B) {
+			for b.Loop() {
+				for _, m := range all {
+					tracker.Observe(mesh.Event{Kind: mesh.Changed, Member: m})
+				}
+			}
+		})
+		b.Run(fmt.Sprint("a heartbeat among ", n), func(b *testing.B) {
+			for b.Loop() {
+				tracker.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: all[0]})
+			}
+		})
+	}
 }
