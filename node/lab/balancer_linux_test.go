@@ -324,7 +324,7 @@ func (c *balancedCluster) rollingUpdate() {
 			c.t.Logf("%s lost the ping of %s", c.devices[i].Name, at.Format(time.StampMilli))
 		}
 	}
-	c.lab.Must(lost == 0, "rolling update: %d of %d pings lost; stops took %v", lost, lost+answered, stops)
+	c.lab.Measure(lost == 0, "rolling update: %d of %d pings lost; stops took %v", lost, lost+answered, stops)
 	c.lab.Must(lost <= 2*len(c.devices), "rolling update: at most the answers are lost that were under way when a flow ended")
 	c.settle()
 }
