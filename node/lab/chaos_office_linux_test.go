@@ -192,7 +192,10 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	its, others = o.suffer(g, func() {
 		f.run(g)
 		if lasted = time.Since(from); f.name == "eviction" {
-			o.gws[0].CLI("network", "set", "servers", "--via", o.exits())
+			o.lab.Eventually(recoverLimit, "the new gateway is known, and can be named as an exit", func() bool {
+				_, err := o.gws[0].TryCLI("network", "set", "servers", "--via", o.exits())
+				return err == nil
+			})
 		}
 	})
 	o.checkConnections(f, lasted)
