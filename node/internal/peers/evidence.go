@@ -73,8 +73,10 @@ func (e Observed) update(g *Gateway, now time.Time) {
 	}
 	isNews := g.gossiped != gossiped && e.Kind != mesh.Heartbeat
 	if (isNews || !g.HasReport()) && g.gossiped.Version > g.Load.Version && (g.Alive() || g.Presence == Discovered) {
+		// Gossip does not carry the handshakes in progress. Those that have not become sessions may still do so.
+		arriving := max(g.Load.Arriving-max(g.gossiped.Sessions-g.Load.Sessions, 0), 0)
 		g.Load = g.gossiped
-		g.Load.At = now
+		g.Load.Arriving, g.Load.At = arriving, now
 	}
 	g.forgotten = e.Kind == mesh.Forgotten
 }

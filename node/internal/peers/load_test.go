@@ -33,7 +33,9 @@ func TestLoadFromGossipAndLinks(t *testing.T) {
 		{"forged gossip", with(observed(mesh.Changed, Up), forged), forged, true},
 		{"the next report overrules it", with(report(load(4, 4)), forged), load(4, 4), true},
 		{"for good", with(observed(mesh.Changed, Up), forged), load(4, 4), true},
-		{"gossip revives no gateway", with(observed(mesh.Down, Silent), load(5, 5)), Load{}, false},
+		{"a burst", with(report(Load{Sessions: 4, Capacity: 100, Arriving: 9, Version: 4}), forged), Load{Sessions: 4, Capacity: 100, Arriving: 9, Version: 4}, true},
+		{"gossip during the burst", with(observed(mesh.Changed, Up), load(6, 5)), Load{Sessions: 6, Capacity: 100, Arriving: 7, Version: 5}, true},
+		{"gossip revives no gateway", with(observed(mesh.Down, Silent), load(7, 6)), Load{}, false},
 	} {
 		v = v.After(start, step.evidence)
 		g := v.Of(other)
