@@ -192,7 +192,7 @@ func TestEncryptedBackup(t *testing.T) {
 			"wrong passphrase":         {File: good, Passphrase: "wrong"},
 			"is not a backup":          {File: []byte("PrivateKey = secret\n")},
 			"or it is damaged":         {File: good[:len(good)-1]},
-			"encrypted for recipients": {File: encrypt(plain.Bytes(), succeeds(age.GenerateX25519Identity()).Recipient())},
+			"encrypted for recipients": {File: encrypt(plain.Bytes(), succeeds(age.GenerateHybridIdentity()).Recipient())},
 			"too much memory":          {File: bytes.Replace(good, []byte(" 10\n"), []byte(" 19\n"), 1)},
 			"backup is from cluster":   {File: encrypt(foreign.Bytes(), quick)},
 			"backup":                   {File: encrypt([]byte("a letter"), quick)},

@@ -236,6 +236,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 	}
 	var out []age.Recipient
 	for _, s := range given {
+		//lint:ignore SA1019 the administrator chooses the kind of key, and most existing keys are X25519
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
 			return nil, api.Hintf("`age-keygen` prints a recipient (public key): age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key

@@ -63,7 +63,7 @@ func (s directions) within(other directions) bool { return s != 0 && s&^other ==
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   bart.Fast[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
+	devices   bart.Table[bool] // whether an address has the isDevice trait; a smaller table than Filter.classes
 	classes   bart.Table[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules

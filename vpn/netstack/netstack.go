@@ -370,9 +370,9 @@ func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlic
 // finds no route.
 func (u *Stack) Refuses(packet []byte) bool {
 	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
-	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
+	syn := ip.NextHeader() == uint8(header.TCPProtocolNumber) && len(segment) >= header.TCPMinimumSize &&
 		segment.Flags().Contains(header.TCPFlagSyn)
-	if u.routed == nil || (!syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber) {
+	if u.routed == nil || (!syn && ip.NextHeader() != uint8(header.ICMPv6ProtocolNumber)) {
 		return false
 	}
 	dst := fromStack(ip.DestinationAddress())

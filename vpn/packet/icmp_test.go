@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"testing"
 
-	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
@@ -38,7 +37,7 @@ func checkUnreachable(tb testing.TB, e, packet []byte) {
 	ip := header.IPv6(e)
 	icmp := header.ICMPv6(ip.Payload())
 	pseudo := header.PseudoHeaderChecksum(header.ICMPv6ProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), uint16(len(icmp)))
-	if checksum.Checksum(icmp, pseudo) != 0xffff || ip.TransportProtocol() != tcpip.TransportProtocolNumber(header.ICMPv6ProtocolNumber) ||
+	if checksum.Checksum(icmp, pseudo) != 0xffff || ip.NextHeader() != uint8(header.ICMPv6ProtocolNumber) ||
 		icmp.Type() != header.ICMPv6DstUnreachable || icmp.Code() != header.ICMPv6AddressUnreachable ||
 		!bytes.Equal(icmp.Payload(), packet[:min(len(packet), 1232)]) {
 		tb.Errorf("%x", e)
