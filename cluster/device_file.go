@@ -49,6 +49,9 @@ type DeviceFile struct {
 	// device may still be using the earlier file.
 	Renewed bool `cbor:"14,keyasint,omitempty"`
 
+	// OtherPort says that an administrator gave Endpoint a port other than the gateway-port of that time, as for a port forward.
+	OtherPort bool `cbor:"15,keyasint,omitempty"`
+
 	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
 	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
 	KeyInUse Key `cbor:"-"`

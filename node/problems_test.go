@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -210,6 +211,15 @@ func TestConflictIsAProblem(t *testing.T) {
 
 func TestChangeOfGatewayPort(t *testing.T) {
 	t.Parallel()
+	withFleet(t, "a port forward is no old port", 1, 0, func(f *fleet) {
+		f.Enrol(f.last(), "phone")
+		forwarded := netip.AddrPortFrom(nodetest.Virtual, 443).String()
+		succeeds(f.last().RenewDeviceFile(f.t.Context(), "phone", api.FileOptions{Endpoint: &forwarded}))
+		f.last().Stop()
+		f.last().Start(nodetest.WithVirtual)
+		f.WaitReady(10*time.Second, f.last())
+		f.wantProblem(f.last(), problem.FilesOldPort, "")
+	}, nodetest.WithVirtual)
 	withFleet(t, "until the files are renewed", 1, 0, func(f *fleet) {
 		ctx, a := f.t.Context(), f.last()
 		restart := func() {

@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 )
@@ -81,11 +82,17 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 	}
 	gateways := settings.gateways
 	f.ClusterKey, f.Imported, f.Renewed, f.Settings = current, false, false, settings.mark(f, own)
+	wanted := f.Endpoint
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(r, gateways); err != nil {
 			return f, nil, err
 		}
 	}
+	if o.Endpoint != nil {
+		_, port, _ := membership.SplitPort(wanted) // withOptions has checked it
+		f.OtherPort = port != r.Engine.Port()
+	}
+	f.OtherPort = f.OtherPort && f.Endpoint == wanted
 	var coming []netip.Prefix
 	if s.store.Branch(old).Key != old { // the device is being added
 		coming = cluster.BranchPrefixesOf(own)

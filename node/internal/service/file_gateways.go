@@ -246,7 +246,7 @@ func (s *Service) countStranded() (n int, err error) {
 // port is the cluster's gateway-port.
 func (all fileGateways) hasOldPort(f cluster.DeviceFile, names cluster.DNS, port uint16) bool {
 	host, inFile, err := membership.SplitPort(f.Endpoint)
-	if err != nil || !all.byEndpoint(f.Endpoint).Node.IsZero() {
+	if err != nil || f.OtherPort || !all.byEndpoint(f.Endpoint).Node.IsZero() {
 		return false
 	}
 	if names.PublicName != "" && host == names.PublicName {
