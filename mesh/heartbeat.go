@@ -42,7 +42,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var seq uint64
 	var payload []byte
 	last := time.Now()
-	due, interval, singleEnded := last, heartbeatInterval, m.SingleGatewayEnded()
+	due, interval, singleEnded := last, HeartbeatInterval, m.SingleGatewayEnded()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	defer m.singleMode.beat() // if the loop returns early, unblock installLink, which waits for the first heartbeat
@@ -58,10 +58,10 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			return ctx.Err()
 		}
 		now := time.Now()
-		switch gap := now.Sub(last) - (interval - heartbeatInterval); { // discount the longer interval of single-gateway mode
-		case gap > stallGap:
+		switch gap := now.Sub(last) - (interval - HeartbeatInterval); { // discount the longer interval of single-gateway mode
+		case gap > StallGap:
 			m.onStall(gap, now)
-		case gap > heartbeatInterval+maxLateness:
+		case gap > HeartbeatInterval+maxLateness:
 			m.discountDelay(gap, now)
 		}
 		last = now
@@ -75,12 +75,12 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			continue
 		}
 		round := !now.Before(due)
-		interval = heartbeatInterval
+		interval = HeartbeatInterval
 		if round {
 			m.observeAll() // Config.Heartbeat must see the effect of discountDelay
 			payload = m.nextPayload()
 			m.singleMode.beat()
-			due = now.Add(heartbeatInterval)
+			due = now.Add(HeartbeatInterval)
 		}
 		plan, again := m.planHeartbeats(round, now)
 		if m.sendHeartbeats(plan, seq+1, payload) {
@@ -184,7 +184,7 @@ func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 
 // checkPeers runs the failure detector on all peers that are up, and returns when to run it again.
 func (m *Mesh) checkPeers(now time.Time) time.Duration {
-	wait := heartbeatInterval
+	wait := HeartbeatInterval
 	var suspected, gone []gateway.ID
 	var dead []*link
 	m.mu.Lock()
@@ -359,19 +359,19 @@ func smooth(old, sample time.Duration) time.Duration {
 
 // Timing of the failure detector.
 const (
-	heartbeatInterval = 200 * time.Millisecond
-	minSuspectAfter   = 600 * time.Millisecond // three heartbeats
+	HeartbeatInterval = 200 * time.Millisecond
+	MinSuspectAfter   = 600 * time.Millisecond // three heartbeats
 	suspectRTTs       = 4
-	freshHeartbeat    = 2 * heartbeatInterval // a peer with a heartbeat this recent is certainly alive
-	allSilentGrace    = 2 * heartbeatInterval // extra wait when all peers are silent, because the fault may be local
+	freshHeartbeat    = 2 * HeartbeatInterval // a peer with a heartbeat this recent is certainly alive
+	allSilentGrace    = 2 * HeartbeatInterval // extra wait when all peers are silent, because the fault may be local
 	witnessTimeout    = 200 * time.Millisecond
 	witnessRetry      = 500 * time.Millisecond
 	relinkAfter       = 2 * time.Second // redial if our link is silent but witnesses still reach the peer
-	stallGap          = time.Second     // a longer gap in the heartbeat loop means that this process was suspended
+	StallGap          = time.Second     // a longer gap in the heartbeat loop means that this process was suspended
 )
 
 // suspectAfter returns the time without heartbeats after which a peer is suspected.
-func suspectAfter(rtt time.Duration) time.Duration { return max(minSuspectAfter, suspectRTTs*rtt) }
+func suspectAfter(rtt time.Duration) time.Duration { return max(MinSuspectAfter, suspectRTTs*rtt) }
 
 // evidence is the failure detector's input for one peer that is up.
 type evidence struct {

@@ -40,7 +40,7 @@ func TestStalled(t *testing.T) {
 				closeAll(g...)
 				return
 			}
-			if len(stalls) != 1 || stalls[0].Gap < freeze || stalls[0].Gap > freeze+heartbeatInterval {
+			if len(stalls) != 1 || stalls[0].Gap < freeze || stalls[0].Gap > freeze+HeartbeatInterval {
 				t.Fatalf("stalled %+v", stalls)
 			}
 			// Here only the heartbeats stop, and the gateway accepts new links, so its peers may
@@ -61,7 +61,7 @@ func TestStalled(t *testing.T) {
 	}
 }
 
-const heartbeatInterval = 200 * time.Millisecond
+const HeartbeatInterval = 200 * time.Millisecond
 
 func TestHeartbeatsCarryPayload(t *testing.T) {
 	bubble(t, func(t *testing.T) {
@@ -82,7 +82,7 @@ func TestHeartbeatsCarryPayload(t *testing.T) {
 			within(t, 250*time.Millisecond, "load known", func() bool {
 				return a.sees(b).Heartbeat[0] == byte(load.Load()) && b.sees(a).Heartbeat[0] == byte(load.Load())
 			})
-			if age := a.sees(b).HeartbeatAge; age > heartbeatInterval {
+			if age := a.sees(b).HeartbeatAge; age > HeartbeatInterval {
 				t.Errorf("age %v", age)
 			}
 		}

@@ -207,7 +207,7 @@ func (l *link) abandoned() bool {
 	l.mesh.mu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.closed || (!tick.IsZero() && time.Since(tick) > stallGap)
+	return l.closed || (!tick.IsZero() && time.Since(tick) > StallGap)
 }
 
 func (l *link) handleCall(ctx context.Context, q message) answer {

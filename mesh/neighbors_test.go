@@ -25,7 +25,7 @@ func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
 	add(2)
 	add(3)
 	want("further additions", []gateway.ID{{1}}, nil)
-	now = now.Add(heartbeatInterval)
+	now = now.Add(HeartbeatInterval)
 	want("after the interval", []gateway.ID{{1}, {2}, {3}}, nil)
 	m.peers[gateway.ID{1}].link = nil
 	want("link closed", []gateway.ID{{2}, {3}}, nil)
@@ -33,6 +33,6 @@ func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
 	want("connection refused", []gateway.ID{{2}, {3}}, []gateway.ID{{1}})
 	delete(m.peers, gateway.ID{2})
 	want("peer forgotten", []gateway.ID{{3}}, []gateway.ID{{1}})
-	now = now.Add(minSuspectAfter)
+	now = now.Add(MinSuspectAfter)
 	want("peer silent", nil, []gateway.ID{{1}})
 }

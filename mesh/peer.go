@@ -450,7 +450,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	p.down, p.left, p.wasDown = k == Down, k == Left, true
 	now := time.Now()
 	p.startWatching(now)
-	p.downSince, p.nextDial = now, now.Add(heartbeatInterval)
+	p.downSince, p.nextDial = now, now.Add(HeartbeatInterval)
 	p.updateStatus(now)
 	m.queueEvent(k, p)
 	loop.Wake(m.dialDue)

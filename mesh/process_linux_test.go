@@ -113,7 +113,7 @@ func TestProcessFrozenAndKilled(t *testing.T) {
 	_ = processes[0].Process.Signal(syscall.SIGSTOP)
 	until(mesh.Down)
 	t.Log("frozen: down after", time.Since(at).Round(time.Millisecond))
-	time.Sleep(2*time.Second - min(time.Since(at), 2*time.Second)) // longer than stallGap
+	time.Sleep(2*time.Second - min(time.Since(at), 2*time.Second)) // longer than StallGap
 	at = time.Now()
 	_ = processes[0].Process.Signal(syscall.SIGCONT)
 	select {

@@ -85,7 +85,7 @@ type neighborList struct {
 }
 
 // updateNeighbors keeps m.neighbors current. A loss is announced at once, because failure detection waits for it. Additions are
-// announced at most once per heartbeatInterval. Otherwise each of n gateways that start together would send n lists of up to n
+// announced at most once per HeartbeatInterval. Otherwise each of n gateways that start together would send n lists of up to n
 // members to n peers. The caller holds m.mu.
 func (m *Mesh) updateNeighbors(now time.Time) {
 	list := &m.neighbors
@@ -102,7 +102,7 @@ func (m *Mesh) updateNeighbors(now time.Time) {
 		}
 	}
 	if kept == list.size && !newlyRefused {
-		if !grown || now.Sub(list.grownAt) < heartbeatInterval {
+		if !grown || now.Sub(list.grownAt) < HeartbeatInterval {
 			return
 		}
 		list.grownAt = now
@@ -230,7 +230,7 @@ func (p *peer) relayDelay(self gateway.ID) (d time.Duration) {
 		d = relayKnownAfter
 	}
 	if self.Compare(p.id) > 0 {
-		d += 2 * heartbeatInterval
+		d += 2 * HeartbeatInterval
 	}
 	return d
 }
@@ -249,7 +249,7 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 	if p.relayBackoff > 0 {
 		via = relays[mrand.N(len(relays))].link
 	}
-	p.relayBackoff = loop.Backoff{Min: heartbeatInterval, Max: dialBackoff.Max}.Next(p.relayBackoff)
+	p.relayBackoff = loop.Backoff{Min: HeartbeatInterval, Max: dialBackoff.Max}.Next(p.relayBackoff)
 	p.relayDialing, p.relayAt = true, now.Add(p.relayBackoff)
 	m.spawn(func() {
 		w, err := via.dialThrough(ctx, p.id)

@@ -72,7 +72,7 @@ func TestStalledInSingleGatewayMode(t *testing.T) {
 		time.Sleep(time.Minute)
 		frozen.Store(true)
 		time.Sleep(time.Minute)
-		if s := a.told(mesh.Stalled, nil, began); len(s) != 1 || s[0].Gap < freeze || s[0].Gap > freeze+heartbeatInterval {
+		if s := a.told(mesh.Stalled, nil, began); len(s) != 1 || s[0].Gap < freeze || s[0].Gap > freeze+HeartbeatInterval {
 			t.Errorf("stalled %+v", s)
 		}
 		a.close()

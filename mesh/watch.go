@@ -24,7 +24,7 @@ import (
 // heartbeat. The report arrives long before the peer can be declared dead, and every gateway still decides that for itself.
 const (
 	ringWatched = 3
-	lateAfter   = heartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
+	lateAfter   = HeartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
 	watchAllFor = time.Second
 
 	// The link to an unwatched peer may break although both ends are well. So the peer is watched until its next heartbeat if
@@ -91,7 +91,7 @@ type plannedHeartbeat struct {
 }
 
 // planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The parameter
-// round is true once every heartbeatInterval. Between rounds, it returns only the heartbeats that carry news.
+// round is true once every HeartbeatInterval. Between rounds, it returns only the heartbeats that carry news.
 func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbeat, again time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -110,7 +110,7 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		m.watch.allUntil = now.Add(watchAllFor)
 	}
 	all := view == 0 || now.Before(m.watch.allUntil)
-	if now.Sub(m.watch.lastReport) <= heartbeatInterval { // a peer that is late only between two rounds counts too
+	if now.Sub(m.watch.lastReport) <= HeartbeatInterval { // a peer that is late only between two rounds counts too
 		view = 0 // differs from the peers' views, so they watch all peers and can act as witnesses
 	}
 	toAll := urgent || (round && (all || m.watch.sendAll))
@@ -169,7 +169,7 @@ func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 // peers are late after lateAfter and listed in heartbeat.Late. Other watched peers get more time, or jitter on any link would keep
 // a large cluster watching all peers. The caller holds m.mu.
 func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool, again time.Duration) {
-	again = heartbeatInterval
+	again = HeartbeatInterval
 	for _, p := range linked {
 		listed, limit := p.inRing && !p.presumed, freshHeartbeat
 		if listed {
@@ -209,7 +209,7 @@ func (p *peer) startWatching(now time.Time) {
 		return
 	}
 	p.unwatched, p.spared = false, now.Add(suspectAfter(p.rtt))
-	if previous := now.Add(min(p.rtt-heartbeatInterval, 0)); previous.After(p.lastHeard) {
+	if previous := now.Add(min(p.rtt-HeartbeatInterval, 0)); previous.After(p.lastHeard) {
 		p.lastHeard, p.presumed = previous, true
 	}
 }
@@ -237,7 +237,7 @@ type watchRequest struct {
 func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	was := p.link.theirs
 	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || (was.unwatched && !b.Unwatched)}
-	since := now.Add(-lateAfter - min(p.rtt, heartbeatInterval)/2)
+	since := now.Add(-lateAfter - min(p.rtt, HeartbeatInterval)/2)
 	wake := p.link.theirs.waiting || (b.View != m.watch.view && !now.Before(m.watch.allUntil))
 	for id := range slices.Chunk(b.Late, len(gateway.ID{})) {
 		if late := m.peers[gateway.ID(id)]; late != nil {

@@ -110,7 +110,7 @@ func (r *ring) silence(n int, limit time.Duration) {
 	for _, v := range victims {
 		r.frozen[v.cfg.Name] = true
 		if round := r.rounds[v.cfg.Name]; at.Sub(round) <= r.latency { // Vanish drops this heartbeat, which a freeze would not
-			r.rounds[v.cfg.Name] = round.Add(-heartbeatInterval)
+			r.rounds[v.cfg.Name] = round.Add(-HeartbeatInterval)
 		}
 		r.net.Vanish(v.host)
 	}
@@ -218,7 +218,7 @@ func (r *ring) checkNews() {
 		if step.Counter == 0 {
 			from.mesh.SendToAll()
 		}
-		time.Sleep(heartbeatInterval + time.Millisecond)
+		time.Sleep(HeartbeatInterval + time.Millisecond)
 		for _, g := range r.all[1:] {
 			if m := g.sees(from); m.Heartbeat[60] != 1 || m.Counter != step.Counter {
 				r.t.Errorf("%s has payload %d and counter %d, want 1 and %d", g.cfg.Name, m.Heartbeat[60], m.Counter, step.Counter)
@@ -334,7 +334,7 @@ func TestSilenceAtEveryPhase(t *testing.T) {
 		for phase := range 4 {
 			for victims, limit := range map[int]time.Duration{1: 600, 8: 850, 15: 1050} {
 				withRing(t, 16, latency, func(r *ring) {
-					time.Sleep(time.Duration(phase) * heartbeatInterval / 4)
+					time.Sleep(time.Duration(phase) * HeartbeatInterval / 4)
 					r.silence(victims, limit*time.Millisecond+5*latency)
 				})
 			}

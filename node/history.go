@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -157,8 +158,8 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	}
 }
 
-// onArrival implements [session.Config.Migrated].
-func (c *eventRecorder) onArrival(a session.Migration) {
+// onArrival implements [sessionstats.Config.Migrated].
+func (c *eventRecorder) onArrival(a sessionstats.Migration) {
 	c.Record(history.Event{
 		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: int(a.Devices), Gap: a.Gap, Version: a.Version,
 	})

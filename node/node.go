@@ -41,19 +41,24 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/session/follow"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
@@ -75,6 +80,10 @@ type Node struct {
 	peers      *peers.Tracker
 	membership *membership.Manager
 	sessions   *session.Manager
+	expiry     *expiry.Tracker
+	alarms     *alarm.Monitor
+	stats      *sessionstats.Collector
+	assessor   *assessment.Assessor
 	access     *access.Manager
 	service    *service.Service
 	pool       *poolRouter
@@ -140,7 +149,7 @@ func New(cfg Config) (*Node, error) {
 			return n.access.AuthorizeJoin(ctx, from, c, permitted)
 		},
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
-		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
+		RoleChanged:     func() { n.sessions.Changed() },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
 		Publish:         n.events.Publish, Stop: n.endRun,
 	})
@@ -148,20 +157,9 @@ func New(cfg Config) (*Node, error) {
 		Self: n.self, Addresses: cfg.Virtual, Hook: cfg.VirtualHook, Open: cfg.Link, Log: n.log,
 		Fitness:       n.virtualFitness,
 		ClaimsChanged: func() { n.sessions.OnOwnClaims() },
-		StatusChanged: func() { n.sessions.OnHolders(); n.exits.Update() },
+		StatusChanged: func() { n.sessions.Changed(); n.exits.Update() },
 	})
-	n.sessions = session.New(session.Config{
-		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
-		Offer: func() (capacity int, standby bool) {
-			own := n.membership.Self()
-			return own.Capacity, own.Standby
-		},
-		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
-		Migrated: n.history.onArrival, Probes: n.reportProbes, Probe: cfg.Probe, Resolve: cfg.Resolve,
-		IsLocal:        func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
-		GossipLoadOnly: cfg.GossipLoadOnly,
-		TookOver:       func(devices []cluster.Key) { n.clients.Serving(devices...) },
-	})
+	n.newSessions()
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
 		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenMaker: membership.TokenMaker,
@@ -169,6 +167,7 @@ func New(cfg Config) (*Node, error) {
 	n.openProblems()
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
+		SessionStats: n.stats, Assessor: n.assessor, Expiry: n.expiry,
 		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
@@ -219,7 +218,7 @@ func (n *Node) Run(ctx context.Context) error {
 		case <-gctx.Done(): // a component has failed
 		case <-n.runCtx.Done():
 			if n.connected.Load() {
-				n.sessions.Shutdown(gctx)
+				n.assessor.LogLeftBehind(n.log, n.sessions.Shutdown(gctx))
 				n.plane.resetConnections(gctx)
 			}
 		}
@@ -334,7 +333,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
 		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e); n.clients.OnEvent(e) },
-		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, BackupPeer: n.sessions.OnBackupPeer,
+		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale, BackupPeer: n.sessions.OnBackupPeer,
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
 		Answered: n.onAnswered, Replied: n.onReplied,
@@ -355,6 +354,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	replicas.Attach()
 	n.paths = n.newPaths(engine, plane)
 	n.sessions.Attach(engine, peers)
+	n.alarms.Attach(engine, peers)
+	n.stats.Attach(engine, peers)
 	n.natSync = n.newNATSync(peers)
 	if err := n.exits.Attach(engine.SetExits, n.natSync.Set); err != nil {
 		return err
@@ -413,6 +414,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return n.changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
+	g.Go(func() error { return n.expiry.Run(ctx, engine.Refresh) })
+	g.Go(func() error { return n.alarms.Run(ctx) })
+	g.Go(func() error { return n.stats.Run(ctx) })
 	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return n.access.Run(ctx) })
@@ -486,10 +490,9 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	if n.cfg.Ready != nil {
 		n.cfg.Ready()
 	}
-	var g errgroup.Group
-	g.Go(func() error { n.sessions.Reconnect(ctx); return nil })
+	n.sessions.Reconnect(ctx)
 	n.membership.ReplaceAtStart(ctx)
-	return g.Wait()
+	return nil
 }
 
 // onMeshEvent dispatches a mesh event to the components that react to it. The view already includes the event.
@@ -513,6 +516,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // this gateway may be the one that is cut off
 	n.events.PublishMember(e, doubtful)
 	n.history.onMeshEvent(e, doubtful)
+	n.stats.OnMeshEvent(e)
 	n.sessions.OnPeer(e)
 	n.onPeers()
 	if e.Kind != mesh.Heartbeat {
@@ -532,6 +536,33 @@ func (n *Node) onReplied(id vpn.PartnerID, says vpn.Liveness, age time.Duration)
 	n.peers.Apply(peers.Replied{ID: id, Says: says, Age: age})
 }
 
+// newSessions creates the session manager, and the components that watch the sessions.
+func (n *Node) newSessions() {
+	cfg := &n.cfg
+	n.expiry = expiry.New(expiry.Config{Store: n.store, Now: cfg.Now, Publish: n.events.Publish, Log: n.log})
+	n.sessions = session.New(session.Config{
+		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
+		Offer: func() (capacity int, standby bool) {
+			own := n.membership.Self()
+			return own.Capacity, own.Standby
+		},
+		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
+		Expired: n.expiry.HasExpired, Probes: n.reportProbes, Probe: cfg.Probe, Resolve: cfg.Resolve,
+		IsLocal:        func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
+		GossipLoadOnly: cfg.GossipLoadOnly,
+		Report:         func(r core.Report) { n.stats.Record(r); n.alarms.Record(r) },
+		TookOver:       func(devices []cluster.Key) { n.clients.Serving(devices...) },
+	})
+	n.alarms = alarm.New(alarm.Config{
+		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired, Log: n.log,
+	})
+	n.stats = sessionstats.New(sessionstats.Config{
+		Self: n.self, Store: n.store, Peers: n.peers, Sessions: n.sessions, Alarms: n.alarms.Alarms, Migrated: n.history.onArrival,
+		Now: cfg.Now, Log: n.log,
+	})
+	n.assessor = assessment.New(n.self, n.store, n.sessions, n.stats)
+}
+
 // openProblems creates the table of problems, with the checks that work from the start.
 func (n *Node) openProblems() {
 	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Departed: func(id gateway.ID) bool {
@@ -540,7 +571,7 @@ func (n *Node) openProblems() {
 	}})
 	n.doctor = doctor.New(doctor.Config{
 		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership, Sessions: n.sessions, Virtual: n.virtual,
-		Data: n.cfg.Data, Now: n.cfg.Now, Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,
+		Alarms: n.alarms, Assessor: n.assessor, Expiry: n.expiry, Data: n.cfg.Data, Now: n.cfg.Now, Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,
 	})
 }
 
@@ -555,7 +586,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Checks: n.problems.Checks, Silenced: n.membership.Silenced,
 		Moves: func(names map[gateway.ID]string) []api.Move {
-			return n.sessions.Moves(func(id gateway.ID) string { return names[id] })
+			return n.stats.Moves(func(id gateway.ID) string { return names[id] })
 		},
 	})
 	alert.Kind.Handle(peers, m.OnCall)

@@ -94,7 +94,7 @@ func TestClusterKeysRetire(t *testing.T) {
 		}
 		late := r.a.export(t, stays, r.b, false)
 		r.setKeys(r.fresh)
-		if _, err := r.b.Import(late); err == nil || r.b.HasImport(stays.key) || !r.b.HasImport(changed.key) {
+		if _, err := r.b.Import(late); err == nil || r.b.Activity(stays.key).HasImport || !r.b.Activity(changed.key).HasImport {
 			t.Errorf("late import: %v; copies: %x", err, r.b.ImportedDevices())
 		}
 		changed.ping(t)

@@ -155,7 +155,7 @@ func (x *tree) arrive(n int, again bool) {
 func (x *tree) takeOver(i int) {
 	e, g := x.held[i], x.gateways[i]
 	x.held[i] = nil
-	before := make(map[uint32]counterRange)
+	before := make(map[uint32]CounterRange)
 	if p := g.peer(x.device.Key); p != nil {
 		for _, kp := range [...]*keypair{p.current.Load(), p.previous} {
 			if kp != nil {

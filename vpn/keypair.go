@@ -34,7 +34,7 @@ func newKeypair(p *peer, id *clusterIdentity, k *keys, created time.Duration, in
 	kp := &keypair{peer: p, identity: id, local: k.local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
 	kp.sealer.aead, kp.sealer.remote = newAEAD(&k.send), k.remote
-	kp.sealer.limit.Store(kp.sealer.counters.end())
+	kp.sealer.limit.Store(kp.sealer.counters.End())
 	kp.opener.aead = newAEAD(&k.receive)
 	clear(k.send[:])
 	clear(k.receive[:])
@@ -92,7 +92,7 @@ type sealer struct {
 	mu             keyMutex    // guards the fields below
 	aead           cipher.AEAD // nil: erased
 	nonce          [chacha20poly1305.NonceSize]byte
-	counters       counterRange
+	counters       CounterRange
 	subrangesGiven int  // number of subranges of sealer.counters that have been exported
 	stopped        bool // nothing is sealed
 }
@@ -139,12 +139,12 @@ func (s *sealer) reserve(messages [][]byte, key *Key) bool {
 
 // exportKey returns the key and the next subrange of its counters, which this gateway will never use. If stop is set, sealing
 // stops.
-func (s *sealer) exportKey(stop bool) (key Key, sub counterRange, ok bool) {
+func (s *sealer) exportKey(stop bool) (key Key, sub CounterRange, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	raw := aeadKey(s.aead)
-	if sub, ok = s.counters.subrange(s.subrangesGiven + 1); !ok || raw == nil {
-		return key, counterRange{}, false
+	if sub, ok = s.counters.Subrange(s.subrangesGiven + 1); !ok || raw == nil {
+		return key, CounterRange{}, false
 	}
 	s.subrangesGiven++
 	s.stopped = s.stopped || stop
@@ -153,7 +153,7 @@ func (s *sealer) exportKey(stop bool) (key Key, sub counterRange, ok bool) {
 
 // advance switches to a counter range that another gateway has exported back to this gateway. The second argument is the next
 // counter to use. It returns false unless the range is above all counters used here.
-func (s *sealer) advance(to counterRange, from uint64) bool {
+func (s *sealer) advance(to CounterRange, from uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.aead == nil || to.first < s.limit.Load() || from < to.first {
@@ -161,7 +161,7 @@ func (s *sealer) advance(to counterRange, from uint64) bool {
 	}
 	s.counters, s.subrangesGiven = to, 0
 	s.next.Store(from)
-	s.limit.Store(to.end())
+	s.limit.Store(to.End())
 	return true
 }
 

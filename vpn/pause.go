@@ -1,7 +1,6 @@
 package vpn
 
 import (
-	"iter"
 	"time"
 
 	"gatemesh/vpn/filter"
@@ -180,18 +179,6 @@ const (
 	presentWithin      = 300 * time.Millisecond // a device whose last message is at most this old is assumed to still send to this gateway
 )
 
-// Silences yields each device to which this gateway sends, with the time since its last message or its takeover.
-func (g *Gateway) Silences() iter.Seq2[Key, time.Duration] {
-	return func(yield func(Key, time.Duration) bool) {
-		now := g.now()
-		for _, p := range g.allPeers() {
-			if !p.paused.Load() && p.endpoint.Load() != nil && !yield(p.key, now-time.Duration(p.heard.Load())) {
-				return
-			}
-		}
-	}
-}
-
 // Rehandshake starts a handshake at a device's confirmed address, which brings the device back from any other gateway. It never
 // blocks. Unlike Initiate, it does nothing if the device is paused.
 //
@@ -216,7 +203,7 @@ func (g *Gateway) Rehandshake(k Key, lead time.Duration) {
 
 // Recheck tests whether a device with a session is still with this gateway, without pulling it away from another gateway. It sends
 // one initiation, dated just after the last timestamp that this gateway sent. If the device has accepted another gateway's
-// initiation in the meantime, it ignores ours as too old and stays with that gateway. [Gateway.KeyedWithin] reports whether the
+// initiation in the meantime, it ignores ours as too old and stays with that gateway. [Activity.KeyAge] shows whether the
 // device has answered.
 func (g *Gateway) Recheck(k Key) {
 	p := g.peer(k)

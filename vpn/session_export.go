@@ -190,9 +190,6 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 	return h, nil
 }
 
-// HasImport reports whether a session of the device can be taken over.
-func (g *Gateway) HasImport(k Key) bool { return g.imports.has(k) }
-
 // ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Gateway is not running.
 func (g *Gateway) ExpireImports() { g.imports.expire(g.now()) }
 
@@ -244,7 +241,7 @@ type exportedKeypair struct {
 	local, remote uint32
 	age           time.Duration // age at the time of the export
 	initiator     bool
-	counters      counterRange
+	counters      CounterRange
 	minCounter    uint64
 }
 
@@ -362,7 +359,7 @@ func decodePair(b []byte) (p exportedKeypair, ok bool) {
 		local: le.Uint32(b[64:]), remote: le.Uint32(b[68:]),
 		age:        time.Duration(le.Uint32(b[72:])) * time.Millisecond,
 		initiator:  b[76] == 1,
-		counters:   counterRange{first: le.Uint64(b[78:]), depth: b[77]},
+		counters:   CounterRange{first: le.Uint64(b[78:]), depth: b[77]},
 		minCounter: le.Uint64(b[86:]),
 	}
 	p.id = identifyKeys(&p.send, &p.receive)
@@ -384,22 +381,25 @@ const (
 	counterMargin  = 1 << 32             // messages sent in RejectAfterTime at 20 million per second
 )
 
-// counterRange is a range of a key's send counters. Its size follows from depth, the number of divisions; the zero
+// CounterRange is a range of a key's send counters. Its size follows from depth, the number of divisions; the zero
 // value is the whole range of a new key.
-type counterRange struct {
+type CounterRange struct {
 	first uint64
 	depth uint8
 }
 
-func (r counterRange) size() uint64 { return RekeyAfterMessages >> (subrangeBits * r.depth) }
+func (r CounterRange) size() uint64 { return RekeyAfterMessages >> (subrangeBits * r.depth) }
 
-// end is the first counter that the holder of the range must not use itself.
-func (r counterRange) end() uint64 { return r.first + r.size()>>subrangeBits }
+// Start is the first counter of the range.
+func (r CounterRange) Start() uint64 { return r.first }
 
-// subrange returns the range that the n-th export hands over, counting from 1; ok is false if there is no such subrange.
-func (r counterRange) subrange(n int) (sub counterRange, ok bool) {
+// End is the first counter that the holder of the range must not use itself.
+func (r CounterRange) End() uint64 { return r.first + r.size()>>subrangeBits }
+
+// Subrange returns the range that the n-th export hands over, counting from 1; ok is false if there is no such subrange.
+func (r CounterRange) Subrange(n int) (sub CounterRange, ok bool) {
 	if r.depth >= maxRangeDepth || n < 1 || n > maxSubranges {
-		return counterRange{}, false
+		return CounterRange{}, false
 	}
 	sub.depth = r.depth + 1
 	sub.first = r.first + uint64(n)*sub.size()
@@ -407,7 +407,7 @@ func (r counterRange) subrange(n int) (sub counterRange, ok bool) {
 }
 
 // valid reports whether r can be a result of subrange.
-func (r counterRange) valid() bool {
+func (r CounterRange) valid() bool {
 	return r.depth >= 1 && r.depth <= maxRangeDepth && r.first%r.size() == 0 && r.first >= r.size() && r.first <= RekeyAfterMessages-r.size()
 }
 

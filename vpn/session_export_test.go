@@ -63,24 +63,24 @@ func (g *Gateway) receiveOne(m []byte, from netip.AddrPort) bool {
 var deviceAddr = netip.MustParseAddrPort("203.0.113.1:9")
 
 func TestCounterRanges(t *testing.T) {
-	var check func(r counterRange, path string)
-	check = func(r counterRange, path string) {
+	var check func(r CounterRange, path string)
+	check = func(r CounterRange, path string) {
 		if r.depth > 0 && !r.valid() {
 			t.Errorf("%s: %x is not valid", path, r)
 		}
-		above := r.end()
+		above := r.End()
 		if above-r.first < maxStartOffset+2*counterMargin {
 			t.Errorf("%s: only %d to send in", path, above-r.first)
 		}
 		for n := 1; ; n++ {
-			piece, ok := r.subrange(n)
+			piece, ok := r.Subrange(n)
 			if !ok {
 				if (n != maxSubranges+1 && r.depth < maxRangeDepth) || (r.depth == maxRangeDepth && n != 1) {
 					t.Errorf("%s: %d pieces", path, n-1)
 				}
 				return
 			}
-			if piece.first != above || piece.size() != r.size()>>subrangeBits || piece.end() > piece.first+piece.size() {
+			if piece.first != above || piece.size() != r.size()>>subrangeBits || piece.End() > piece.first+piece.size() {
 				t.Fatalf("%s: piece %d is %x after %x", path, n, piece, above)
 			}
 			above = piece.first + piece.size()
@@ -92,13 +92,13 @@ func TestCounterRanges(t *testing.T) {
 			}
 		}
 	}
-	check(counterRange{}, "")
+	check(CounterRange{}, "")
 	for _, n := range []int{-1, 0, 32} {
-		if _, ok := (counterRange{}).subrange(n); ok {
+		if _, ok := (CounterRange{}).Subrange(n); ok {
 			t.Errorf("piece %d", n)
 		}
 	}
-	for _, r := range []counterRange{{}, {first: 1 << 55}, {0, 1}, {1, 1}, {1<<55 + 1, 1}, {1 << 60, 1}, {1 << 63, 4}, {1 << 40, 5}, {1 << 39, 4}, {1 << 40, 255}} {
+	for _, r := range []CounterRange{{}, {first: 1 << 55}, {0, 1}, {1, 1}, {1<<55 + 1, 1}, {1 << 60, 1}, {1 << 63, 4}, {1 << 40, 5}, {1 << 39, 4}, {1 << 40, 255}} {
 		if r.valid() {
 			t.Errorf("%x is valid", r)
 		}
@@ -107,7 +107,7 @@ func TestCounterRanges(t *testing.T) {
 
 func TestEachExportHasItsOwnCounters(t *testing.T) {
 	a, b, p, _ := exporter(t)
-	free := p.current.Load().sealer.counters.end()
+	free := p.current.Load().sealer.counters.End()
 	for i := range maxSubranges {
 		s, err := decode(mustExport(t, a, b, p.key))
 		if err != nil {
@@ -238,10 +238,10 @@ func TestExportIsWhole(t *testing.T) {
 		if err != nil || s.n != 2 || s.received != p.received || s.sent != p.sent || s.address != deviceAddr || s.from != a.Incarnation() {
 			t.Fatalf("%+v, %v", s, err)
 		}
-		if q := s.pairs[0]; q.send != (Key{1}) || q.receive != (Key{2}) || q.local != local || q.remote != 77 || !q.initiator || q.age != 5*time.Second || q.counters != (counterRange{1 << 55, 1}) {
+		if q := s.pairs[0]; q.send != (Key{1}) || q.receive != (Key{2}) || q.local != local || q.remote != 77 || !q.initiator || q.age != 5*time.Second || q.counters != (CounterRange{1 << 55, 1}) {
 			t.Errorf("current: %+v", q)
 		}
-		if q := s.pairs[1]; q.local != old.local || q.remote != 7 || q.initiator || q.age != 15*time.Second+time.Millisecond || q.counters != (counterRange{1 << 55, 1}) {
+		if q := s.pairs[1]; q.local != old.local || q.remote != 7 || q.initiator || q.age != 15*time.Second+time.Millisecond || q.counters != (CounterRange{1 << 55, 1}) {
 			t.Errorf("previous: %+v", q)
 		}
 		if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
@@ -331,13 +331,13 @@ func TestImportsAreBounded(t *testing.T) {
 		h := &importedSession{identity: new(clusterIdentity), exportedSession: exportedSession{n: 1}, deadline: deadline{at: time.Duration(i)}}
 		h.device = Key{byte(i), byte(i >> 8), byte(i >> 16)}
 		h.pairs[0].id = keyID(h.device[:])
-		h.pairs[0].counters = counterRange{1 << 55, 1}
+		h.pairs[0].counters = CounterRange{1 << 55, 1}
 		if _, err := v.put(h); (err == nil) != (i < maxImportedSessions) {
 			t.Fatalf("%d: %v", i, err)
 		}
 	}
 	h := &importedSession{identity: new(clusterIdentity), exportedSession: exportedSession{n: 1, number: 1}, deadline: deadline{at: 5}} // a newer one of the same device
-	h.pairs[0].counters = counterRange{1 << 55, 1}
+	h.pairs[0].counters = CounterRange{1 << 55, 1}
 	h.pairs[0].id[15] = 1
 	if _, err := v.put(h); err != nil || len(v.byDevice) != maxImportedSessions {
 		t.Error(err)
@@ -695,7 +695,7 @@ func TestRenewalsArePaced(t *testing.T) {
 				b.fireTimers(q, b.now())
 			}
 			now := len(b.initiations.queue)
-			if now > 0 && b.now()-begin < minRenewal {
+			if now > 0 && b.now()-begin < MinRenewal {
 				t.Fatal("too early")
 			}
 			most, last = max(most, now-last), now

@@ -9,7 +9,7 @@ import (
 
 // New keys are made 1 to 3 s after a takeover, or later if there were too many takeovers at once.
 const (
-	minRenewal    = time.Second
+	MinRenewal    = time.Second
 	renewalJitter = 2 * time.Second
 	renewalRate   = 500 // maximum renewals per second
 )
@@ -130,7 +130,7 @@ func newImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, cre
 	kp.opener.minCounter = from.minCounter
 	kp.sealer.counters = from.counters
 	kp.sealer.next.Store(start)
-	kp.sealer.limit.Store(from.counters.end())
+	kp.sealer.limit.Store(from.counters.End())
 	kp.lastExport.Store(&keyExport{id: from.id})
 	return kp
 }
@@ -191,7 +191,7 @@ func (g *Gateway) scheduleRenewal(p *peer, now time.Duration) {
 	var at time.Duration
 	for taken := false; !taken; {
 		last := g.lastRenewal.Load()
-		at = max(time.Duration(last)+time.Second/renewalRate, now+minRenewal)
+		at = max(time.Duration(last)+time.Second/renewalRate, now+MinRenewal)
 		taken = g.lastRenewal.CompareAndSwap(last, int64(at))
 	}
 	at += rand.N(renewalJitter)
@@ -299,7 +299,7 @@ const (
 	maxImportedSessions = 1 << 17
 	maxKeyRecords       = 4 * maxImportedSessions // imports are refused above this number
 	keyRecordLifetime   = 200 * time.Second       // counted from the creation of the keys; 20 s longer than the keys are valid
-	maxTransit          = time.Second             // maximum time from Export to Import; the importer underestimates the keys' age by up to this much
+	MaxTransit          = time.Second             // maximum time from Export to Import; the importer underestimates the keys' age by up to this much
 )
 
 // importedSessions keeps imported sessions until they are taken over. It also records which counters were used for every
@@ -363,7 +363,7 @@ func (h *importedSession) supersedes(other *importedSession) bool {
 	if h.from == other.from {
 		return h.number >= other.number
 	}
-	return h.created[0] > other.created[0]+maxTransit
+	return h.created[0] > other.created[0]+MaxTransit
 }
 
 func newImportedSessions() *importedSessions {
@@ -395,7 +395,7 @@ func (m *importedSessions) put(h *importedSession) (next time.Duration, err erro
 	for i := range h.pairs[:h.n] {
 		p := &h.pairs[i]
 		k := m.record(p.id, h.created[i])
-		k.limit, k.minCounter = p.counters.end(), max(k.minCounter, p.minCounter)
+		k.limit, k.minCounter = p.counters.End(), max(k.minCounter, p.minCounter)
 	}
 	if old != nil {
 		m.erase(old)

@@ -78,7 +78,7 @@ func TestExportOfFormerOwnerIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, c, p := trio(t)
 		old := p.current.Load()
-		old.created -= 2 * maxTransit
+		old.created -= 2 * MaxTransit
 		q := b.addPeer(b.newTakenOverPeer(Device{Key: p.key}))
 		fresh(t, b, q, 0, true)
 		newer := mustExport(t, b, c, p.key)
@@ -87,7 +87,7 @@ func TestExportOfFormerOwnerIsRefused(t *testing.T) {
 		if _, err := c.Import(mustExport(t, a, c, p.key)); !errors.Is(err, errReplaced) {
 			t.Errorf("the former owner's export: %v", err)
 		}
-		old.created += 2*maxTransit - maxTransit/2 // what transit can make of keys made later
+		old.created += 2*MaxTransit - MaxTransit/2 // what transit can make of keys made later
 		mustImport(t, c, mustExport(t, a, c, p.key))
 	})
 }

@@ -1,6 +1,7 @@
 package vpn
 
 import (
+	"math"
 	"net/netip"
 	"slices"
 	"time"
@@ -36,14 +37,38 @@ func (g *Gateway) Session(k Key) Session {
 	return Session{}
 }
 
-// RouteOf returns the route on which a device's last message arrived, or the zero value.
-func (g *Gateway) RouteOf(k Key) Route {
-	if p := g.peer(k); p != nil {
-		if at := p.endpoint.Load(); at != nil {
-			return at.route()
-		}
+// Never stands for the time since something that has not happened.
+const Never = time.Duration(math.MaxInt64)
+
+// Activity is what this gateway has lately had to do with a device.
+type Activity struct {
+	Silence          time.Duration // since the device's last message or its takeover; Never without a session
+	KeyAge           time.Duration // of the current keys; Never if there are none
+	Confirmed        bool          // there are usable keys
+	Route            Route         // on which the last message arrived; zero: none
+	RxBytes, TxBytes uint64        // as in Session
+
+	HasImport     bool // a session of the device can be taken over
+	HasBackupPeer bool // the NAT mapping of the device's backup peer is open
+}
+
+// Activity returns the activity of a device. Wall clock steps do not affect it.
+func (g *Gateway) Activity(k Key) Activity {
+	a := Activity{Silence: Never, KeyAge: Never, HasImport: g.imports.has(k)}
+	_, a.HasBackupPeer = g.BackupPeer(k)
+	p := g.peer(k)
+	if p == nil {
+		return a
 	}
-	return Route{}
+	now := g.now()
+	a.Silence, a.RxBytes, a.TxBytes = now-time.Duration(p.heard.Load()), p.rxBytes.Load(), p.txBytes.Load()
+	if kp := p.current.Load(); kp != nil {
+		a.KeyAge, a.Confirmed = now-kp.created, !kp.expired(now)
+	}
+	if at := p.endpoint.Load(); at != nil {
+		a.Route = at.route()
+	}
+	return a
 }
 
 func (p *peer) session(now time.Duration) Session {
@@ -64,22 +89,6 @@ func (p *peer) session(now time.Duration) Session {
 
 // Count is the number of devices with usable keys.
 func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
-
-// HeardWithin reports whether a device sent a message or was taken over within the last d. d must be less than an hour.
-func (g *Gateway) HeardWithin(k Key, d time.Duration) bool {
-	p := g.peer(k)
-	return p != nil && g.now()-time.Duration(p.heard.Load()) <= d
-}
-
-// KeyedWithin reports whether a device's current keys were created within the last d. Wall clock steps do not affect it.
-func (g *Gateway) KeyedWithin(k Key, d time.Duration) bool {
-	p := g.peer(k)
-	if p == nil {
-		return false
-	}
-	kp := p.current.Load()
-	return kp != nil && g.now()-kp.created <= d
-}
 
 func (g *Gateway) allPeers() []*peer {
 	g.mu.Lock()

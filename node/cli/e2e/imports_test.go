@@ -22,19 +22,19 @@ var mayImport = map[string][]string{
 	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access"},
 	"node/cli":     {"node/internal/clientkind", "node/internal/problem", "bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
-		"node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
+		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
 		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "vpn/agent/control",
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/internal/clientkind", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/internal/service": {
-		"node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
+		"node/internal/expiry", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/session/core", "node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/kernel", "node/internal/monitor/diagnostics", "vpn/agent/control",
 		"node/internal/session/deviceport", "node/internal/peers",
 	},
-	"node/internal/session":                {"node/internal/clientkind", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
+	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
 	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
@@ -42,7 +42,7 @@ var mayImport = map[string][]string{
 	"node/internal/monitor/history":        {"node/internal/peers", "node/internal/problem", "node/api", "cluster", "mesh", "vpn"},
 	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
 	"node/internal/membership/datadir":     {},
-	"node/internal/monitor/metrics":        {"node/internal/problem", "node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
+	"node/internal/monitor/metrics":        {"node/internal/problem", "node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/monitor/sessionstats", "node/internal/session", "vpn"},
 	"node/internal/session/vip":            {"node/api"},
 	"node/internal/admin/access":           {"node/internal/problem", "node/api", "node/internal/admin/directory", "node/internal/network/outbound", "cluster"},
 	"node/api":                             {},
@@ -57,11 +57,11 @@ var mayImport = map[string][]string{
 	"node/internal/monitor/alert": {"node/internal/problem", "node/internal/monitor/alert/notify", "node/api", "cluster", "mesh"},
 	"node/internal/problem":       {"node/api", "node/internal/peers", "mesh"},
 	"node/internal/monitor/verdict": {
-		"node/internal/problem", "node/internal/peers", "node/api", "node/internal/network/dns",
+		"node/internal/monitor/assessment", "node/internal/problem", "node/internal/peers", "node/api", "node/internal/network/dns",
 		"node/internal/session", "node/internal/session/vip", "cluster",
 	},
 	"node/internal/monitor/doctor": {
-		"node/internal/problem", "node/internal/peers", "node/api", "node/internal/membership", "node/internal/membership/replication", "node/internal/network",
+		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/problem", "node/internal/peers", "node/api", "node/internal/membership", "node/internal/membership/replication", "node/internal/network",
 		"node/internal/session", "node/internal/session/vip", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery",
 		"vpn", "vpn/kernel", "vpn/netstack", "vpn/tun",
 	},
@@ -74,6 +74,12 @@ var mayImport = map[string][]string{
 
 	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
 	"vpn/agent/proxy": {"vpn/agent/host"},
+
+	"node/internal/session/core":         {"node/internal/clientkind", "node/internal/peers", "node/internal/session/vip", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
+	"node/internal/expiry":               {"node/api", "cluster"},
+	"node/internal/monitor/alarm":        {"node/internal/peers", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
+	"node/internal/monitor/sessionstats": {"node/internal/monitor/alarm", "node/internal/peers", "node/internal/session", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
+	"node/internal/monitor/assessment":   {"node/internal/clientkind", "node/internal/monitor/sessionstats", "node/internal/session", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "vpn"},
 
 	"node/internal/peers": {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn"},
 

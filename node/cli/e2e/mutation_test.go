@@ -46,7 +46,7 @@ var mutations = []mutation{
 	},
 	{
 		name:  "let a disabled device in",
-		edits: []sourceEdit{{"node/internal/session/manager.go", "if !a.Enabled || m.hasExpired(", "if m.hasExpired("}},
+		edits: []sourceEdit{{"node/internal/session/engine.go", "if !a.Enabled || m.cfg.Expired(", "if m.cfg.Expired("}},
 		pkg:   "./node", test: "TestDisable", failure: `a disabled device is answered`,
 	},
 	{

@@ -92,7 +92,7 @@ type Config struct {
 	// means false.
 	Starting func() bool
 	// RoleChanged is called when the gateway became a standby or an active gateway.
-	RoleChanged func(standby bool)
+	RoleChanged func()
 	// SilencedChanged is called when [Manager.Silenced] has changed.
 	SilencedChanged func()
 	// Publish sends an event to the subscribers.

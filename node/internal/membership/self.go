@@ -197,7 +197,7 @@ func (m *Manager) applyOwnEntry() error {
 	m.log.Info("settings of this gateway changed", "name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role,
 		"site", is.Site)
 	if is.Standby != was.Standby {
-		m.cfg.RoleChanged(is.Standby)
+		m.cfg.RoleChanged()
 	}
 	return nil
 }

@@ -21,8 +21,8 @@ import (
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/session"
 )
 
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
@@ -146,7 +146,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways, err := s.store.Gateways()
-	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
+	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)
 	e.Text = wgquick.Template(e)
 	return e, err
 }
@@ -252,7 +252,7 @@ func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *devic
 	add(v.gateways.strands(*d.File), api.FileStranded)
 	add(v.routes.outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }), api.FileOldRoutes)
 	add(v.outdated(*d.File, d.Networks), api.FileOldSettings)
-	add(s.sessions.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
+	add(s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
 	return all
 }
 

@@ -252,7 +252,7 @@ func (s *Service) logInDevice(ctx context.Context, d cluster.Device) error {
 	switch {
 	case !required:
 		return api.Errorf(api.Invalid, "", "%s needs no login", d.Name)
-	case !d.Enabled || s.sessions.Expired(d):
+	case !d.Enabled || s.cfg.Expiry.Expired(d):
 		return api.Errorf(api.Forbidden, "ask an administrator", "%s is disabled or has expired", d.Name)
 	}
 	return s.cfg.Access.LogInDevice(ctx, d, state.Lifetime)

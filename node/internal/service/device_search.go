@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/monitor/sessionstats"
 )
 
 const (
@@ -37,8 +37,8 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if err := checkQuery(q, words, order); err != nil {
 		return nil, v, err
 	}
-	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats {
-		stats := s.sessions.Stats(ctx)
+	stats := s.stats.start(ctx, func(ctx context.Context) sessionstats.Stats {
+		stats := s.cfg.SessionStats.Stats(ctx)
 		stats.MeasureRates(s.stats.last())
 		return stats
 	})
@@ -46,12 +46,12 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if err != nil {
 		return nil, v, err
 	}
-	if v, err = s.deviceView(s.sessions.Reuse(stats()), conflicts); err != nil {
+	if v, err = s.deviceView(s.cfg.SessionStats.Reuse(stats()), conflicts); err != nil {
 		return nil, v, err
 	}
 	var connected map[cluster.Key]placement.Session
 	if q.State+q.Gateway+q.Site+q.Seen+q.NotSeen != "" || order == "gateway" {
-		connected = s.sessions.Connected()
+		connected = s.cfg.SessionStats.Connected()
 	}
 	inState, err1 := s.stateFilter(ctx, q.State, v, connected)
 	atGateway, err2 := s.gatewayFilter(q, v, connected)
@@ -98,7 +98,7 @@ func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placem
 	now := s.cfg.Now()
 	within := func(d *cluster.DeviceRecord, span time.Duration) bool {
 		_, isConnected := connected[d.Key]
-		return isConnected || s.sessions.LastHandshake(d.Key).After(now.Add(-span))
+		return isConnected || s.cfg.SessionStats.LastHandshake(d.Key).After(now.Add(-span))
 	}
 	return func(d *cluster.DeviceRecord) bool {
 		return (q.Seen == "" || within(d, seen)) && (q.NotSeen == "" || !within(d, notSeen))
@@ -153,7 +153,7 @@ func (s *Service) stateFilter(
 		return isConnected, nil
 	case "offline":
 		return func(d *cluster.DeviceRecord) bool {
-			return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device)
+			return d.Enabled && !isConnected(d) && !s.cfg.Expiry.Expired(d.Device)
 		}, nil
 	case "pending":
 		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
@@ -162,7 +162,7 @@ func (s *Service) stateFilter(
 	case "stranded":
 		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) }, nil
 	case "expired":
-		return func(d *cluster.DeviceRecord) bool { return s.sessions.Expired(d.Device) }, nil
+		return func(d *cluster.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}
 	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
 	if state == "dependent" {
@@ -173,7 +173,7 @@ func (s *Service) stateFilter(
 		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.File.KeyInUse) != 0 {
 			return true
 		}
-		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
+		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
 	}, err
 }
 
@@ -188,7 +188,7 @@ func (s *Service) sortDevices(
 	case "gateway":
 		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
 	case "last_handshake":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.sessions.LastHandshake(d.Key).Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0) })
 	case "traffic":
 		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Traffic(d.Key) })
 	case "rate":

@@ -113,7 +113,7 @@ func matchesPattern(pattern, name string, tags cluster.Tags) bool {
 func (s *Service) affected(devices []cluster.Device, dryRun bool) api.Affected {
 	out := api.Affected{Devices: make([]api.AffectedDevice, len(devices)), DryRun: dryRun}
 	for i, d := range devices {
-		out.Devices[i] = api.AffectedDevice{Name: d.Name, ID: cluster.KeyString(d.Key), Expired: s.sessions.Expired(d)}
+		out.Devices[i] = api.AffectedDevice{Name: d.Name, ID: cluster.KeyString(d.Key), Expired: s.cfg.Expiry.Expired(d)}
 	}
 	return out
 }
@@ -178,7 +178,7 @@ func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([
 	if err != nil {
 		return nil, err
 	}
-	v, err := s.deviceView(s.sessions.Stats(ctx), conflicts)
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx), conflicts)
 	if err != nil {
 		return nil, err
 	}

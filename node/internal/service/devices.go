@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/vpn"
 )
 
@@ -21,7 +21,7 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	v, err := s.deviceView(s.sessions.Stats(ctx), conflicts)
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx), conflicts)
 	if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	v, err := s.deviceView(s.sessions.Stats(ctx, d.Key), newConflictIndex(conflicts))
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx, d.Key), newConflictIndex(conflicts))
 	if err != nil {
 		return api.Device{}, err
 	}
@@ -53,12 +53,12 @@ type deviceView struct {
 	fileSettings
 	names     map[gateway.ID]string
 	keys      cluster.WireGuardKeys
-	stats     session.Stats
+	stats     sessionstats.Stats
 	conflicts map[cluster.Key][]string
 	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
 }
 
-func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
+func (s *Service) deviceView(stats sessionstats.Stats, conflicts conflictIndex) (deviceView, error) {
 	names, err1 := s.store.GatewayNames()
 	settings, err2 := s.fileSettings()
 	keys, err3 := s.store.WireGuardKeys()
@@ -196,15 +196,15 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 }
 
 // device returns the API form of a stored device, including its session.
-func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats session.Stats) api.Device {
+func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats sessionstats.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
-	v := s.sessions.Device(d.Key, stats)
+	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
 	}
 	if v.Connected || v.CutOff {
-		out.Reach = s.sessions.Reach(d.Key, stats, func(n gateway.ID) string { return gatewayName(n, names) })
+		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return gatewayName(n, names) })
 	}
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)
@@ -212,7 +212,7 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats se
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
 	out.Details, out.Login = apiDetails(d.AllTexts()), s.latestLogin(d.Key)
-	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.sessions.Expired(d)
+	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.cfg.Expiry.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
 	}
@@ -226,7 +226,7 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats se
 		out.Rate = &rate
 	}
 	if v.Handshake.IsZero() {
-		v.Handshake = s.sessions.LastHandshake(d.Key)
+		v.Handshake = s.cfg.SessionStats.LastHandshake(d.Key)
 	}
 	if !v.Handshake.IsZero() {
 		out.LastHandshake = new(v.Handshake.UTC().Truncate(time.Second))

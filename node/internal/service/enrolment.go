@@ -186,7 +186,7 @@ func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, erro
 		answer.State = control.DevicePending
 	case !d.Enabled:
 		answer.State = control.DeviceDisabled
-	case s.sessions.Expired(d):
+	case s.cfg.Expiry.Expired(d):
 		answer.State = control.DeviceExpired
 	default:
 		configs := s.ClientConfigs()
@@ -356,7 +356,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 		return err
 	}
 	connected := func(k cluster.Key) bool {
-		_, ok := s.sessions.ConnectedAt(k)
+		_, ok := s.cfg.SessionStats.ConnectedAt(k)
 		return ok
 	}
 	for _, k := range w.observe(time.Now(), gateways, connected) {

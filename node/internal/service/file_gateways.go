@@ -219,7 +219,7 @@ func (all fileGateways) strands(f cluster.DeviceFile) bool {
 
 // isStranded reports whether a device is allowed to connect, but its file names no running gateway.
 func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) bool {
-	return d.Enabled && gateways.strands(*d.File) && !s.sessions.Expired(d.Device)
+	return d.Enabled && gateways.strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
 }
 
 // deviceCount caches the number of devices whose files have some fault. Counting reads every device.
@@ -280,7 +280,7 @@ func (all fileGateways) hasOldPort(f cluster.DeviceFile, names cluster.DNS, port
 
 // usesFile reports whether a device may connect, and has a configuration file instead of our own client.
 func (s *Service) usesFile(d *cluster.DeviceRecord) bool {
-	return d.Enabled && d.File.Client == nil && !s.sessions.Expired(d.Device)
+	return d.Enabled && d.File.Client == nil && !s.cfg.Expiry.Expired(d.Device)
 }
 
 // checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway restarts.

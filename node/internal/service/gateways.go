@@ -391,7 +391,8 @@ func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error)
 		return api.Drained{}, err
 	}
 	audit("drain")
-	drained := s.sessions.Drain(ctx)
+	moved, left := s.sessions.Drain(ctx)
+	drained := api.Drained{Moved: moved, Left: len(left), LeftBehind: s.cfg.Assessor.LeftBehind(left)}
 	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.self, Probe: true})
 	return drained, nil
 }

@@ -88,7 +88,7 @@ func (s *Service) adjustUnfinished(devices map[gateway.ID]float64, elapsed, inte
 		return
 	}
 	current := map[gateway.ID]float64{}
-	for _, row := range s.sessions.Connected() {
+	for _, row := range s.cfg.SessionStats.Connected() {
 		current[row.Owner]++
 	}
 	for id := range devices {
@@ -214,7 +214,7 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 // maxHistoryRows of those records, in API form.
 func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, name func(gateway.ID) string) (some []history.SessionRecord, out []api.SessionRecord) {
 	out = []api.SessionRecord{}
-	owner, connected := s.sessions.ConnectedAt(*q.Device)
+	owner, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
 	for i, st := range all {
 		told := api.SessionRecord{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause}
 		if st.Endpoint.IsValid() {
@@ -232,7 +232,7 @@ func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, n
 
 // connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero.
 func (s *Service) connectedAt(gateway gateway.ID) (n int) {
-	for _, row := range s.sessions.Connected() {
+	for _, row := range s.cfg.SessionStats.Connected() {
 		if gateway.IsZero() || row.Owner == gateway {
 			n++
 		}

@@ -150,7 +150,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	}
 	s.describeOwnLogins(ctx, &list, own.Devices)
 	names, err := s.store.GatewayNames()
-	stats := s.sessions.Stats(ctx)
+	stats := s.cfg.SessionStats.Stats(ctx)
 	for _, d := range own.Devices {
 		shown := s.device(d, names, stats)
 		shown.Note = new("") // notes are for the help desk only

@@ -63,11 +63,11 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 		Dataplane: r.Dataplane, Version: s.cfg.Version, Connected: r.Engine.Count(), Capacity: own.Capacity,
 		Checks: s.cfg.Problems.Checks(problem.Background),
 		Logins: s.logins.byOutcome(), Virtual: map[string]bool{},
-		Engine: r.Engine.Stats(), Sessions: s.sessions.Counters(), DNS: r.DNS.Counters(),
+		Engine: r.Engine.Stats(), Sessions: s.cfg.SessionStats.Counters(), DNS: r.DNS.Counters(),
 	}
 	m.State, _ = s.sessions.State()
 	m.Alerts = metrics.Alerts(r.Alerts.Stats())
-	m.Dependent = s.sessions.CertainDependents()
+	m.Dependent = s.cfg.Assessor.CertainDependents()
 	if admin := r.Admin(); admin != nil {
 		m.Certificate = admin.Expires
 	}

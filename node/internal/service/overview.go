@@ -11,10 +11,12 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
 )
 
 // overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything in the
@@ -62,7 +64,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, in)
 	}
-	o.Moves, o.Conflicts = s.sessions.Moves(name), len(conflicts.all)
+	o.Moves, o.Conflicts = s.cfg.SessionStats.Moves(name), len(conflicts.all)
 	o.Problems = allProblems(o.Status, others, name)
 	rates := s.load.update(s.cfg.Now(), living, false)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
@@ -74,7 +76,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 
 // provisos names what the verdict takes from the settings, because no gateway can see it.
 func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) (text string) {
-	var b session.Balancer
+	var b core.Balancer
 	for _, g := range living {
 		b = cmp.Or(b, s.sessions.BalancerOf(g.Node))
 	}
@@ -124,7 +126,7 @@ func (s *Service) nameOfDevice(k cluster.Key) string {
 
 // deviceNeeds describes the device connections that depend on a single host.
 type deviceNeeds struct {
-	groups    []session.Dependency
+	groups    []assessment.Dependency
 	dependent map[cluster.Key]bool
 }
 
@@ -135,7 +137,7 @@ func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (de
 		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
 		defer cancel()
-		d.groups = s.sessions.HostDependencies(ctx, living)
+		d.groups = s.cfg.Assessor.HostDependencies(ctx, living)
 		for _, e := range d.groups {
 			for _, k := range e.Devices {
 				d.dependent[k] = true

@@ -81,7 +81,7 @@ func (s *Service) describeDevices(ctx context.Context, keys []cluster.Key) ([]ap
 	if err != nil {
 		return nil, err
 	}
-	all, stats := []api.Device{}, s.sessions.Stats(ctx)
+	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
 	for _, key := range keys {
 		if d, err := s.store.Device(key); err == nil {
 			all = append(all, s.device(d, names, stats))

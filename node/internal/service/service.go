@@ -19,12 +19,15 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
@@ -38,17 +41,20 @@ import (
 
 // Config holds the dependencies that a Service has from the start. All fields are required.
 type Config struct {
-	Self       gateway.ID
-	Store      *cluster.Store
-	Membership *membership.Manager
-	Peers      *peers.Tracker
-	Sessions   *session.Manager
-	Events     *Events
-	Virtual    *vip.Keeper
-	Access     *access.Manager
-	History    *history.History
-	Problems   *problem.Table
-	Outbound   outbound.Dialer // validates server addresses before they are stored
+	Self         gateway.ID
+	Store        *cluster.Store
+	Membership   *membership.Manager
+	Peers        *peers.Tracker
+	Sessions     *session.Manager
+	SessionStats *sessionstats.Collector
+	Assessor     *assessment.Assessor
+	Expiry       *expiry.Tracker
+	Events       *Events
+	Virtual      *vip.Keeper
+	Access       *access.Manager
+	History      *history.History
+	Problems     *problem.Table
+	Outbound     outbound.Dialer // validates server addresses before they are stored
 
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 
@@ -131,7 +137,7 @@ type Service struct {
 	metrics           cached[[]byte]
 	conflicts         cached[conflictIndex]
 	reportedConflicts cached[conflictIndex]
-	stats             polled[session.Stats]
+	stats             polled[sessionstats.Stats]
 	progress          sync.Map // api.Caller.Login to *progress
 	links             sync.Map // gateway.ID to *polled[linkReport]
 }

@@ -3,7 +3,6 @@ package session
 import (
 	"slices"
 	"testing"
-	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
@@ -11,7 +10,7 @@ import (
 
 // Packets for a device wait until its successor has answered, keep their order, and are bounded.
 func TestForwarder(t *testing.T) {
-	k, f := cluster.Key{1}, newForwarder()
+	k, f := cluster.Key{1}, new(forwarder)
 	var sent []byte
 	send := func(to gateway.ID, _ cluster.Key, packet []byte) {
 		if to != (gateway.ID{2}) {
@@ -25,7 +24,7 @@ func TestForwarder(t *testing.T) {
 	f.forward(k, p, send)
 	p[0] = 8 // its caller's again
 	f.forward(k, []byte{2}, send)
-	f.start(k, gateway.ID{2}, time.Time{}, send)
+	f.start(k, gateway.ID{2}, send)
 	f.forward(k, []byte{3}, send)
 	if !slices.Equal(sent, []byte{1, 2, 3}) || len(f.stop(k)) != 0 {
 		t.Errorf("sent %v", sent)

@@ -3,41 +3,35 @@ package session
 import (
 	"reflect"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core"
 )
 
-// Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat. In
+// Heartbeat returns the payload of a heartbeat and renews the send lease (see [core.Fence]). The mesh calls it for every heartbeat. In
 // single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
-	until, asleep := m.lease.onHeartbeat(time.Now(), m.peers.View())
-	m.engine.AdvanceClock(asleep)
-	if m.singleGateway() {
-		until = time.Now().Add(singleGatewayLease)
-	}
-	if m.cfg.Silenced() {
-		until = time.Time{}
-	}
-	m.renewLease(until)
+	fenced := m.renewLease()
+	loop.Wake(m.beat)
 	capacity, standby := m.cfg.Offer()
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
+	address, _ := m.publicAddress()
 	r := peers.Report{
 		Load:    m.spreadLoad(peers.Load{Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving()}),
-		Probes:  m.cfg.Probes(until.IsZero()),
+		Probes:  m.cfg.Probes(fenced),
 		Serving: m.Ready(), Draining: m.Has(Draining), Stopping: m.Has(closing), Full: m.Has(full),
-		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly, Clock: m.now().UnixMicro(),
-		Address: m.addressKindOf(m.self), Virtual: m.cfg.Virtual.Heartbeat(), Overflow: m.nextOverflow(sessions),
+		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly, Clock: m.cfg.Now().UnixMicro(),
+		Address: address, Virtual: m.cfg.Virtual.Heartbeat(), Overflow: placement.Overflow(m.heartbeat.overflow.Load()),
 		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}
-	if m.mesh.IsLarge() {
-		m.loads.renewUnwatched()
-	}
-	if m.sentReport.isOutdatedBy(r, time.Now()) {
+	if m.heartbeat.sent.isOutdatedBy(r, time.Now()) {
 		m.mesh.SendToAll()
 	}
 	if r.Uplink.Missed || r.Forwarding.Missed { // an evacuation needs current reports of the other gateways' probes
@@ -47,13 +41,36 @@ func (m *Manager) Heartbeat() []byte {
 	return r.Encode()
 }
 
+// heartbeatState is what a heartbeat needs of the core's state, without waiting for the core.
+type heartbeatState struct {
+	pending, overflow atomic.Int64 // see core.Core.ForHeartbeat
+	steered           sync.Map     // gateway.ID to *atomic.Uint64; see Manager.SteeredBy
+	sent              sentReport
+}
+
+func (h *heartbeatState) publish(pending int, overflow placement.Overflow) {
+	h.pending.Store(int64(pending))
+	h.overflow.Store(int64(overflow))
+}
+
+func (h *heartbeatState) steeredBy(peer gateway.ID) *atomic.Uint64 {
+	n, ok := h.steered.Load(peer)
+	if !ok {
+		n, _ = h.steered.LoadOrStore(peer, new(atomic.Uint64))
+	}
+	return n.(*atomic.Uint64)
+}
+
+// arriving returns the number of handshakes that are queued or unconfirmed at this gateway.
+func (m *Manager) arriving() int { return int(m.heartbeat.pending.Load()) + m.engine.Waiting() }
+
 // spreadLoad gives this gateway's load its version, passes a changed load to gossip, and returns the load for the heartbeat.
 func (m *Manager) spreadLoad(load peers.Load) peers.Load {
-	load = load.Following(m.sentReport.load)
-	if load.Version != m.sentReport.load.Version {
+	load = load.Following(m.heartbeat.sent.load)
+	if load.Version != m.heartbeat.sent.load.Version {
 		m.mesh.SetTags(load.Tags())
 	}
-	m.sentReport.load = load
+	m.heartbeat.sent.load = load
 	if m.cfg.GossipLoadOnly {
 		return peers.Load{Capacity: load.Capacity, Standby: load.Standby}
 	}
@@ -66,7 +83,7 @@ func (m *Manager) SteeredBy(peer gateway.ID) uint64 {
 	if m.cfg.GossipLoadOnly {
 		return 0
 	}
-	return m.steering.confirmedFrom(peer)
+	return m.heartbeat.steeredBy(peer).Load()
 }
 
 // A gateway that carries at least busyTraffic bytes in trafficInterval reports its byte counters to all peers at that interval.
@@ -113,7 +130,7 @@ func (m *Manager) refreshHeartbeat() {
 // catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in single-gateway
 // mode, the next heartbeat would add the suspended time to the age of the new keys.
 func (m *Manager) catchUpAfterSleep() {
-	if m.singleGateway() && m.lease.hasSlept(time.Now()) {
+	if m.singleGateway() && m.gate.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
 		time.Sleep(20 * time.Millisecond)
 	}
@@ -129,110 +146,97 @@ func isFull(was bool, sessions, capacity int) bool {
 	return sessions >= capacity
 }
 
-// No datagram is sent to a device unless this gateway's heartbeat ran within the last fenceLease. Other gateways take over after
-// a longer silence (600 ms, see package mesh), so this gateway has stopped sending by then.
-const (
-	fenceLease  = 500 * time.Millisecond
-	fencePause  = 150 * time.Millisecond // after a lapsed lease, time to read queued datagrams before sending again
-	fenceGap    = time.Second            // a longer gap requires a sync with all peers
-	fenceResync = 3 * time.Second        // maximum wait for that sync
+// singleGatewayLease replaces [core.FenceLease] in single-gateway mode, where no gateway could take over.
+const singleGatewayLease = 2 * loop.Period
 
-	// singleGatewayLease replaces fenceLease in single-gateway mode, where no gateway could take over.
-	singleGatewayLease = 2 * loop.Period
-)
-
-// fence computes the deadline for sending datagrams. It reads no clock, and the caller must serialize access.
-//
-//	  heartbeat in time
-//	 ┌───┐
-//	 ▼   │    late, and there are peers
-//	open ───────────────► closed
-//	 ▲                      │
-//	 └──────────────────────┘ the pause is over and, after a long gap,
-//	                          all peers have synced or fenceResync is over
-type fence[ID comparable] struct {
-	last    time.Time       // time of the last heartbeat
-	pause   time.Time       // nothing may be sent before this time
-	waiting map[ID]struct{} // peers that have not synced since the gap
-	resync  time.Time       // deadline for the waiting peers to sync
-}
-
-// onHeartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending datagrams, or
-// the zero time if none may be sent.
-func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
-	// While a host is suspended, the monotonic clock stops and the wall clock does not. Setting the wall clock forward therefore
-	// also causes a pause.
-	gap := max(monotonicAndWall(f.last, now))
-	if gap > fenceLease && len(alive) > 0 {
-		f.pause = now.Add(fencePause)
-		if gap > fenceGap {
-			f.resync = now.Add(fenceResync)
-			f.waiting = make(map[ID]struct{}, len(alive))
-			for _, id := range alive {
-				f.waiting[id] = struct{}{}
-			}
-		}
-	}
-	f.last = now
-	if now.Before(f.pause) || (len(f.waiting) > 0 && now.Before(f.resync)) {
-		return time.Time{}
-	}
-	f.waiting = nil
-	return now.Add(fenceLease)
-}
-
-// peerSynced ends the wait for a peer that has synced or is gone.
-func (f *fence[ID]) peerSynced(id ID) { delete(f.waiting, id) }
-
-// sendLease runs the fence on the real clocks, and detects suspends of the host.
-type sendLease struct {
-	mu        sync.Mutex // guards the fields below
-	fence     fence[gateway.ID]
+// sendGate runs the fence on the real clocks, and detects suspends of the host.
+type sendGate struct {
+	mu        sync.Mutex // guards the fields below, and orders the engine's send deadlines
+	fence     core.Fence
+	lease     time.Time     // zero: nothing may be sent
 	suspended time.Duration // total suspended time of the host since boot, as of the last heartbeat
 }
 
-// onHeartbeat returns the deadline for sending datagrams (see fence), and how long the host was suspended since the last
-// heartbeat.
-func (l *sendLease) onHeartbeat(now time.Time, view peers.View) (until time.Time, asleep time.Duration) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	asleep = slept(monotonicAndWall(l.fence.last, now))
-	if total, known := suspended(); known {
-		asleep = 0
-		if d := total - l.suspended; d >= fenceLease {
-			asleep, l.suspended = d, total
-		}
-	}
+// renewLease records a heartbeat in the fence, and reports whether the fence is closed.
+func (m *Manager) renewLease() (fenced bool) {
 	var alive []gateway.ID
-	for g := range view.All() {
+	for g := range m.peers.View().All() {
 		if g.Alive() {
 			alive = append(alive, g.ID)
 		}
 	}
-	return l.fence.onHeartbeat(now, alive), asleep
-}
-
-// peerSynced ends the wait for a peer that has synced or is gone.
-func (l *sendLease) peerSynced(id gateway.ID) {
+	l := &m.gate
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.fence.peerSynced(id)
+	now := time.Now()
+	if asleep := l.asleep(now); asleep > 0 {
+		l.suspended += asleep
+		m.engine.AdvanceClock(asleep)
+	}
+	l.lease = l.fence.Heartbeat(now, alive)
+	if m.singleGateway() {
+		l.lease = now.Add(singleGatewayLease)
+	}
+	if m.cfg.Silenced() {
+		l.lease = time.Time{}
+	}
+	m.applyGate()
+	return l.lease.IsZero()
+}
+
+// setPartition applies the core's conclusion about the other gateways.
+func (m *Manager) setPartition(p core.Partition) {
+	m.partition.Store(&p)
+	m.engine.DeferRenewals(p.InMinority)
+	m.engine.SetPartitionSuspected(p.Split)
+	m.Set(Isolated, p.Isolated)
+	m.cfg.Virtual.Wake()
+	m.gate.mu.Lock()
+	defer m.gate.mu.Unlock()
+	m.applyGate()
+}
+
+// applyGate tells the engine until when it may send, and how to reply to liveness requests. m.gate.mu is held.
+func (m *Manager) applyGate() {
+	p := m.partition.Load()
+	if p.Isolated {
+		m.engine.SetSendDeadline(time.Time{})
+	} else {
+		m.engine.SetSendDeadline(m.gate.lease)
+	}
+	m.engine.SetLiveness(p.Liveness(m.Ready()))
+}
+
+// asleep returns how long the host was suspended since the last heartbeat. l.mu is held.
+func (l *sendGate) asleep(now time.Time) time.Duration {
+	total, known := suspended()
+	if !known {
+		return slept(monotonicAndWall(l.fence.Last(), now))
+	}
+	if d := total - l.suspended; d >= core.FenceLease {
+		return d
+	}
+	return 0
 }
 
 // hasSlept reports whether the host was suspended since the last heartbeat.
-func (l *sendLease) hasSlept(now time.Time) bool {
+func (l *sendGate) hasSlept(now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if total, known := suspended(); known {
-		return total-l.suspended >= fenceLease
-	}
-	return slept(monotonicAndWall(l.fence.last, now)) > 0
+	return l.asleep(now) > 0
 }
 
-func (l *sendLease) lastHeartbeat() time.Time {
+// peerSynced ends the wait for a peer that has synced or is gone.
+func (l *sendGate) peerSynced(id gateway.ID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.fence.last
+	l.fence.PeerSynced(id)
+}
+
+func (l *sendGate) lastHeartbeat() time.Time {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.fence.Last()
 }
 
 // minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock slewing causes

@@ -1,36 +1,18 @@
 // Package session keeps every device served by exactly one gateway.
 //
-// A device may send to any gateway. For each handshake initiation, steering decides which gateway responds, and forwards the
-// initiation there. Once the device has confirmed its keys, that gateway writes a row to the replicated session table and copies
-// the keys to a successor. If the gateway dies, the successor continues with the same keys, without a handshake. A draining
-// gateway transfers its devices to their successors in the same way.
+// Package core makes all decisions. This package is its driver: it turns the callbacks of the engine, the messages of the mesh and
+// the passing of time into the core's inputs, and applies the core's effects.
 //
-// The ownership of a device, as one gateway sees it:
+//	engine ─┐               ┌─► engine   engine.go
+//	mesh ───┼─► core.Step ──┼─► mesh     message.go, transfer.go
+//	timer ──┘               └─► Config.Report
 //
-//	┌──────┐  failover, keys not held              confirmed here  ┌────────┐
-//	│      ├───────────────────────► initiating ──────────────────►│        │◄─── failover, keys held
-//	│      │◄──────────────────────────┘ taken by another          │        │
-//	│      │                                                       │        │
-//	│ none │  confirmed by another           claimed by another    │ active │
-//	│      │◄──────────────────────── passive ◄────────────────────┤        │
-//	│      │                             └────────────────────────►│        │  device still sends here,
-//	│      │  confirmed by another         given to a successor    │        │  or the other gateway let go:
-//	│      │◄────────────────────── transferred ◄──────────────────┤        │  new handshake
-//	└──────┘                             └────────────────────────►└────────┘
-//
-// An active gateway sends and receives. To take a device over, a gateway writes a row that is not yet confirmed: a claim.
-// The former owner then becomes passive: it stops sending but still receives, because the claiming gateway may fail to
-// reach the device. If two gateways claim a device at once, the gateway whose row has the lower (Epoch, Owner) yields.
-//
-// A gateway sends no datagram unless its heartbeat ran within the last 500 ms (see fence), so it has stopped sending before others
-// take over its devices. A gateway that may itself be cut off claims nothing until it has received something (see partitionState).
-// If a gateway wrongly takes devices from a live owner, the owner gets the devices back by a re-handshake (see rehandshakes).
+// One mutex orders the steps and their effects. The packet path (Lookup, Forward, OnWanted, OnUnknown), the fence and the heartbeat
+// never take that mutex.
 package session
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"log/slog"
 	"net/netip"
 	"slices"
@@ -39,7 +21,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -48,6 +29,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 )
@@ -63,12 +45,13 @@ type Config struct {
 
 	Virtual *vip.Keeper // its claims are sent in the heartbeats
 
-	Offer        func() (capacity int, standby bool) // this gateway's session limit and role
-	Silenced     func() bool                         // whether this gateway must neither send to devices nor take any over
-	Publish      func(api.Event)                     // must not block
-	Migrated     func(Migration)                     // called when a migration to this gateway changes; must not block
-	TookOver     func([]cluster.Key)                 // called with the devices whose sessions this gateway continues; must not block
-	EventsWanted func() bool                         // false: there are no subscribers, so events can be skipped
+	Offer        func() (capacity int, standby bool)              // this gateway's session limit and role
+	Silenced     func() bool                                      // whether this gateway must neither send to devices nor take any over
+	Publish      func(api.Event)                                  // must not block
+	Report       func(core.Report)                                // must not block, or call the Manager
+	Expired      func(device cluster.Key, expires time.Time) bool // whether a device with that expiry time is refused
+	TookOver     func([]cluster.Key)                              // called with the devices whose sessions this gateway continues; must not block
+	EventsWanted func() bool                                      // false: there are no subscribers, so events can be skipped
 
 	// Probes returns the results of this gateway's probes, for a heartbeat. The fenced argument is true if no datagram may be sent
 	// now. It must not block.
@@ -85,111 +68,70 @@ type Config struct {
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
-// Manager steers handshakes, copies sessions to successors, takes over the sessions of dead gateways, and drains this gateway.
-// Create it with New, register its callbacks with the engine and the mesh, then call Attach and Run.
+// Manager runs the core of one gateway. Create it with New, register its callbacks with the engine and the mesh, then call Attach
+// and Run.
 type Manager struct {
 	cfg   Config
 	self  gateway.ID
 	store *cluster.Store
 	peers *peers.Tracker
-	now   func() time.Time
 	log   *slog.Logger
 
 	table  *placement.Table
 	engine *vpn.Gateway
 	mesh   *mesh.Mesh
 
-	conditions   conditions
-	steering     *steering
-	loads        *loadEstimates
-	lease        sendLease
-	toAsk        *loop.Pending[gateway.ID] // see portLoop
-	paths        pathTable
-	ownPaths     sync.Mutex // keeps a restored NAT mapping from overwriting a newer one; taken before mu
-	reports      *pathReports
-	presences    presenceQueue
-	dialTargets  dialTargets
-	failover     *failoverQueue
-	partition    partitionWatch
-	copies       *sessionCopies
-	symptoms     *symptoms
-	alarms       alarms
-	expiries     *expiries
-	policies     *policies
-	balancers    balancers
-	public       ownPublic
-	portChanges  portChanges
-	misplaced    misplaced
-	forwarder    *forwarder
-	moves        *migrationLog
-	count        *counters
-	misrouted    *misroutedQueue
-	holderWakeup chan struct{} // capacity 1
-	drainWakeup  chan struct{} // capacity 1
-	synced       chan struct{} // capacity 1; signaled when a peer has synced
-	rowWritten   chan struct{} // capacity 1; signaled by OnEvent
+	conditions    conditions
+	announcements announcements
+	gate          sendGate
+	heartbeat     heartbeatState
+	forwarder     forwarder
+	dialTargets   dialTargets
+	settings      atomic.Pointer[core.Settings]
+	public        ownPublic
+	partition     atomic.Pointer[core.Partition]
+	probing       atomic.Bool // Config.Probe is running
 
-	channelRequests channelRequests
-	announcements   announcements
-	sentReport      sentReport
+	// The ways in which goroutines that must not wait reach the loops.
+	beat, changed, synced, rowWritten, newSuccessors, jobsReady chan struct{}
+	misrouted                                                   chan core.Input
+	changedDevices                                              *loop.Pending[cluster.Key]
+	toAsk                                                       *loop.Pending[gateway.ID]
 
-	mu            sync.Mutex                   // makes updates of our table rows atomic, and guards the fields below
-	ownership     map[cluster.Key]ownership    // all states but active and none, which ownershipOf reads from the table
-	endpoints     *endpointIndex               // endpoints of the active devices
-	keepUntil     map[cluster.Key]time.Time    // no successor reached the device; do not transfer it before this time
-	missed        map[cluster.Key][]gateway.ID // successors that failed to reach a device, while others remain to try
-	searches      map[cluster.Key]search       // devices whose proxy is dead
-	directRetries map[cluster.Key]time.Time    // for devices in state placement.Missed: end of the retry; see confirmMiss
-	invited       map[cluster.Key]rowRoute     // the route before the takeover, until the device is first heard here
-	lingering     map[cluster.Key]bool         // devices whose sessions are kept after their transfer, see drainLingering
-	claims        map[cluster.Key]time.Time    // deadlines of unconfirmed claims; zero: no handshake started yet
+	mu      sync.Mutex // guards the fields below, and orders the effects
+	core    *core.Core
+	timer   *time.Timer
+	due     time.Time // when the timer fires; zero: it is stopped
+	effects []core.Effect
+	jobs    []func(context.Context) // effects that wait, and so need a goroutine
 }
 
 // New returns a Manager that is Starting and knows no sessions.
 func New(cfg Config) *Manager {
+	wake := func() chan struct{} { return make(chan struct{}, 1) }
 	m := &Manager{
-		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, now: cfg.Now, log: cfg.Log,
-		table:         placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		steering:      newSteering(cfg.Self, cfg.Store.Stamp()),
-		loads:         &loadEstimates{peers: cfg.Peers, now: cfg.Now, byID: map[gateway.ID]*loadEstimate{}},
-		toAsk:         loop.NewPending[gateway.ID](),
-		synced:        make(chan struct{}, 1),
-		reports:       newPathReports(cfg.Self, time.Now()),
-		presences:     presenceQueue{wakeup: make(chan struct{}, 1)},
-		dialTargets:   dialTargets{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*dialTarget{}},
-		public:        ownPublic{wakeup: make(chan struct{}, 1)},
-		failover:      newFailoverQueue(),
-		copies:        newSessionCopies(),
-		symptoms:      newSymptoms(),
-		expiries:      newExpiries(),
-		policies:      newPolicies(cfg.Store),
-		misplaced:     misplaced{wakeup: make(chan struct{}, 1), given: map[returnAttempt]time.Time{}},
-		forwarder:     newForwarder(),
-		moves:         newMigrationLog(cfg.Self, cfg.Now),
-		misrouted:     newMisroutedQueue(),
-		holderWakeup:  make(chan struct{}, 1),
-		drainWakeup:   make(chan struct{}, 1),
-		rowWritten:    make(chan struct{}, 1),
-		ownership:     map[cluster.Key]ownership{},
-		endpoints:     newEndpointIndex(),
-		partition:     partitionWatch{probe: make(chan struct{}, 1)},
-		invited:       map[cluster.Key]rowRoute{},
-		lingering:     map[cluster.Key]bool{},
-		claims:        map[cluster.Key]time.Time{},
-		searches:      map[cluster.Key]search{},
-		directRetries: map[cluster.Key]time.Time{},
-		missed:        map[cluster.Key][]gateway.ID{},
-		keepUntil:     map[cluster.Key]time.Time{},
+		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, log: cfg.Log,
+		table: placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
+		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(),
+		misrouted:      make(chan core.Input, misroutedQueueSize),
+		changedDevices: loop.NewPending[cluster.Key](),
+		toAsk:          loop.NewPending[gateway.ID](),
+		dialTargets:    dialTargets{wanted: loop.NewPending[cluster.Key]()},
+		public:         ownPublic{wakeup: wake()},
+		timer:          time.NewTimer(0),
 	}
-	m.count = m.moves.counters
-	m.lease.suspended, _ = suspended()
+	m.settings.Store(new(core.Settings))
+	m.partition.Store(new(core.Partition))
+	m.gate.suspended, _ = suspended()
+	m.conditions.set(Starting, true)
+	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
 	gateways, err := cfg.Store.Gateways()
 	if err != nil {
 		m.log.Error("read gateways", "err", err)
 	}
-	m.partition.now = partition{started: time.Now(), peers: len(gateways) - 1}
-	m.conditions.set(Starting, true)
-	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
+	m.core = core.New(core.Config{
+		Self: m.self, Table: m.table, Read: m.readers(), Peers: len(gateways) - 1, Seed: cfg.Store.Stamp(), Log: m.log,
+	}, time.Now())
 	return m
 }
 
@@ -200,290 +142,219 @@ func (m *Manager) Table() *placement.Table { return m.table }
 // because their configurations need the Manager's methods.
 func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
-	kindInitiation.Handle(network, m.onInitiation)
-	kindTransfer.Handle(network, m.onTransfer)
-	kindMinCounters.Handle(network, m.onMinCounters)
-	kindFlows.Handle(network, m.onFlows)
-	kindPaths.Handle(network, m.onPathReport)
-	kindDial.Handle(network, m.onDial)
-	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
-	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
-	kindPacket.Handle(network, m.onPacket)
-	kindKeepaliveRequest.Handle(network, m.onKeepaliveRequest)
-	kindChannels.Handle(network, m.onChannels)
-	kindDatagram.Handle(network, m.onDatagram)
-	kindSessionStats.Handle(network, m.onStatsRequest)
-	kindMigrations.Handle(network, m.onMigrations)
-	m.table.Subscribe(m.onRemoteRow)
+	m.handleMessages()
+	m.table.Subscribe(func(row placement.Session) { m.step(core.RemoteRow(row)) })
 }
 
-// Run runs the Manager's background loops until ctx ends, then returns nil.
+// Run runs the Manager's loops until ctx ends, then returns nil.
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return m.failoverLoop(ctx) })
-	g.Go(func() error { return m.probeLoop(ctx) })
-	g.Go(func() error { return m.presenceLoop(ctx) })
-	g.Go(func() error { return m.dialLoop(ctx) })
-	g.Go(func() error { return m.expiryLoop(ctx) })
-	g.Go(func() error { return m.expiryNewsLoop(ctx) })
-	g.Go(func() error { return m.policyLoop(ctx) })
-	g.Go(func() error { return m.holderLoop(ctx) })
-	g.Go(func() error { return m.drainLoop(ctx) })
+	g.Go(func() error { return m.coreLoop(ctx, g) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
+	g.Go(func() error { return m.settingsLoop(ctx) })
 	g.Go(func() error { return m.contactLoop(ctx) })
-	g.Go(func() error { return m.migrationLoop(ctx) })
 	select {
 	case <-ctx.Done():
 	case <-m.mesh.SingleGatewayEnded(): // these loops are not needed in single-gateway mode
 		g.Go(func() error { return m.publicLoop(ctx) })
 		g.Go(func() error { return m.portLoop(ctx) })
-		g.Go(func() error { return m.reportLoop(ctx) })
-		g.Go(func() error { return m.copyLoop(ctx) })
+		g.Go(func() error { return m.counterLoop(ctx) })
 		g.Go(func() error { return m.flowLoop(ctx) })
-		g.Go(func() error { return m.channelLoop(ctx) })
 	}
 	return g.Wait()
 }
 
-// Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay protection.
-func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
-	a, err := m.store.Access(k)
-	if err != nil {
-		if !errors.Is(err, cluster.ErrNotFound) {
-			m.log.Error("read device", "err", err)
+// deviceBatch is the number of changed devices per step.
+const deviceBatch = 256
+
+// coreLoop passes the inputs on whose sources must not wait, and starts the jobs in g.
+func (m *Manager) coreLoop(ctx context.Context, g *errgroup.Group) error {
+	m.DevicesChanged(m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.Endpoint != "" }))
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.timer.C:
+			m.step(core.Tick{})
+		case <-m.beat:
+			m.step(core.Heartbeat{})
+		case <-m.changed:
+			m.step(core.Changed{})
+		case <-m.changedDevices.C:
+			for keys := range slices.Chunk(m.changedDevices.Take(), deviceBatch) {
+				m.step(core.DevicesChanged(keys))
+			}
+		case <-m.dialTargets.wanted.C:
+			for _, k := range m.dialTargets.wanted.Take() {
+				m.step(core.Wanted(k))
+			}
+		case <-m.jobsReady:
+			for _, job := range m.takeJobs() {
+				g.Go(func() error { job(ctx); return nil })
+			}
 		}
-		return vpn.Device{}, false
 	}
-	if !a.Enabled || m.hasExpired(k, a.Expires) {
-		return vpn.Device{}, false
-	}
-	received, sent := m.table.Timestamps(k)
-	received = received.Max(a.Received) // saved by earlier runs of any gateway
-	branch := m.store.Branch(k)
-	var mappings []vpn.Mapping
-	for _, n := range branch.Mapped {
-		mappings = append(mappings, vpn.Mapping(n))
-	}
-	return vpn.Device{
-		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second, MTU: int(a.MTU),
-		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
-		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
-	}, true
 }
 
-// newPace returns a rate limiter for a background loop that is woken by every handshake. One round of such a loop costs more than a
-// handshake, so it must not run for each of them. The first rounds run at once. During a burst of reconnects, the loop runs every 10
-// ms and handles the accumulated work together.
-func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }
-
-// Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is cleared
-// independently. State reports the most important one.
-type Condition uint32
-
-const (
-	Starting      Condition = 1 << iota // the gateway does not know yet which gateway serves which device
-	DataplaneDown                       // the TUN device or socket has failed; the gateway keeps its devices but accepts no new ones
-	DataplaneLost                       // DataplaneDown has lasted so long that the devices move to other gateways
-	HostBroken                          // the host cannot be configured to forward; devices move to other gateways
-	UplinkDown                          // this gateway's probes fail while another gateway's succeed; devices move to other gateways
-	Surplus                             // this gateway was admitted beyond the max-instances limit; devices move to other gateways
-	Outdated                            // a full disk made the gateway miss changes, perhaps revocations; devices move to other gateways
-	Draining                            // the gateway accepts no new devices and moves its devices to other gateways
-	Stopping                            // the process is exiting, so the gateway takes no device back
-	Isolated                            // the gateway hears no device and cannot reach other gateways, so it sends nothing
-
-	demoted        // the gateway became a standby, and moves all its devices to active gateways
-	testingAbsent  // Reconnect runs a peer test, whose result a re-handshake would falsify
-	full           // see isFull
-	leavingProxies // some devices must leave their proxy
-	rebalancing    // devices are being transferred to balance the load, or to their preferred gateways
-
-	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
-	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // the gateway accepts no devices
-	closing    = Stopping | DataplaneLost                                                           // the gateway cannot even stay on as a proxy
-)
-
-// State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other members
-// refuse the gateway.
-//
-//	             synced                role
-//	starting ──────────────► active ◄────────► standby
-//	                            │ ▲                           draining, unavailable, silenced:
-//	         a condition begins ▼ │ it ends                   as long as their cause lasts
-//	                 draining, unavailable, silenced
-//
-//	any ── the process ends ──► stopping
-type State string
-
-// The states, in order of precedence.
-const (
-	StateStopping    State = "stopping"    // moves its devices to other gateways, then ends
-	StateSilenced    State = "silenced"    // sends nothing, because more members refuse its connections than accept them
-	StateStarting    State = "starting"    // until it has synced with a peer, or found none
-	StateUnavailable State = "unavailable" // serves no devices, for the reason that NotReady returns
-	StateDraining    State = "draining"    // until it is undrained
-	StateStandby     State = "standby"     // serves devices while no active gateway has room
-	StateActive      State = "active"
-)
-
-// State returns the state of this gateway and the reason for it. The reason is "" for the active and standby states.
-func (m *Manager) State() (s State, reason string) { return m.state(m.Ready()) }
-
-// HealthState is like State, but for health checks. It reports an isolated gateway as ready if the gateway is behind a
-// health-checking load balancer. Otherwise the isolation would never end: only traffic from a device ends it, and the
-// balancer sends traffic only to ready gateways.
-func (m *Manager) HealthState() (s State, reason string) {
-	return m.state(m.Ready() || (m.BalancerOf(m.self).Checked && !m.Has(unready&^Isolated)))
-}
-
-func (m *Manager) state(ready bool) (s State, reason string) {
-	switch {
-	case m.Has(Stopping):
-		return StateStopping, "the process is exiting"
-	case m.cfg.Silenced():
-		return StateSilenced, silencedReason
-	case m.Has(Starting):
-		return StateStarting, "waiting to sync with another gateway"
-	case !ready:
-		return StateUnavailable, m.NotReady()
-	case m.Has(Draining):
-		return StateDraining, "drained by an administrator"
+// step passes an input to the core, and applies the effects. It returns the core's answer, or nil.
+func (m *Manager) step(in core.Input) core.Answer {
+	answer, messages := m.lockedStep(in)
+	for _, e := range messages { // the packet path runs without the lock
+		m.engine.InjectTransport(e.Message, e.From, func(vpn.Key) vpn.Route { return e.Route })
 	}
-	if _, standby := m.cfg.Offer(); standby {
-		return StateStandby, ""
+	return answer
+}
+
+func (m *Manager) lockedStep(in core.Input) (answer core.Answer, toDecrypt []core.Decrypt) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_, fired := in.(core.Tick)
+	for inputs := []core.Input{in}; len(inputs) > 0; inputs = inputs[1:] {
+		m.effects = m.core.Step(time.Now(), m.world(), inputs[0], m.effects[:0])
+		unopened := m.openChannels(m.effects)
+		for _, e := range m.effects {
+			switch e := e.(type) {
+			case core.Decrypt:
+				toDecrypt = append(toDecrypt, e)
+			case core.EngineEffect:
+				inputs = appendResult(inputs, m.applyToEngine(e, unopened))
+			case core.MeshEffect:
+				inputs = appendResult(inputs, m.applyToMesh(e))
+			case core.Answer:
+				answer = e
+			case core.Report:
+				m.report(e)
+			}
+		}
+		clear(m.effects)
 	}
-	return StateActive, ""
-}
-
-// NotReady returns the fault that keeps this gateway from accepting devices, or "" if there is none.
-func (m *Manager) NotReady() string {
-	reason, _ := m.fault()
-	return reason
-}
-
-const silencedReason = "members of the cluster refuse this gateway"
-
-// fault returns why this gateway cannot accept devices, and the condition that is the cause. In the reason, "it" means
-// this gateway. Anyone can read the reason at /readyz.
-func (m *Manager) fault() (reason string, cause Condition) {
-	switch {
-	case m.Has(DataplaneDown):
-		return "its data plane does not work", DataplaneDown
-	case m.Has(HostBroken):
-		return "its host does not forward the packets of devices", HostBroken
-	case m.Has(Surplus):
-		return "the cluster has more gateways than max-instances allows, and this gateway was admitted last", Surplus
-	case m.Has(Outdated):
-		return "its disk is full, and it is missing changes from other gateways", Outdated
-	case m.Has(Isolated):
-		return "it cannot reach other gateways and receives nothing from devices", Isolated
-	case m.Has(UplinkDown):
-		return "its probe of the network behind it has failed", UplinkDown
+	m.heartbeat.publish(m.core.ForHeartbeat())
+	if due := m.core.Due(); !due.IsZero() && (fired || m.due.IsZero() || due.Before(m.due)) {
+		m.due = due
+		m.timer.Reset(time.Until(due))
+	} else if fired {
+		m.due = time.Time{}
 	}
-	return "", 0
+	return answer, toDecrypt
 }
 
-// Ready reports whether this gateway is able to serve devices. It ignores capacity and draining.
-func (m *Manager) Ready() bool { return !m.Has(unready) }
-
-// Has reports whether any of the conditions holds.
-func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }
-
-// Set sets or clears conditions, and reports whether any changed. It does not block.
-func (m *Manager) Set(c Condition, on bool) (changed bool) {
-	changed = m.conditions.set(c, on)
-	if changed && on && c&evacuating != 0 {
-		loop.Wake(m.drainWakeup)
+func appendResult(inputs []core.Input, result core.Input) []core.Input {
+	if result == nil {
+		return inputs
 	}
-	if changed {
-		m.refreshHeartbeat()
-		m.announce()
+	return append(inputs, result)
+}
+
+// inspect returns the result of a function that reads the core's state.
+func inspect[T any](m *Manager, read func(*core.Core) T) T {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.core.Step(time.Now(), m.world(), nil, nil)
+	return read(m.core)
+}
+
+// startJob runs a function in a goroutine of Run. m.mu is held.
+func (m *Manager) startJob(job func(context.Context)) {
+	m.jobs = append(m.jobs, job)
+	loop.Wake(m.jobsReady)
+}
+
+func (m *Manager) takeJobs() (jobs []func(context.Context)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	jobs, m.jobs = m.jobs, nil
+	return jobs
+}
+
+// world returns the state around the core.
+func (m *Manager) world() core.World {
+	own := core.Own{
+		Sessions: m.engine.Count(), Full: m.Has(full), Silenced: m.cfg.Silenced(),
+		Starting: m.Has(Starting), Unready: m.Has(unready &^ Isolated), Faulty: m.Has(UplinkDown | HostBroken | Outdated),
+		Draining: m.Has(Draining), Evacuating: m.Has(evacuating), Stopping: m.Has(Stopping), Closing: m.Has(closing),
 	}
-	return changed
+	own.Capacity, own.Standby = m.cfg.Offer()
+	own.Address, own.Source = m.publicAddress()
+	own.Relievable = own.Evacuating && m.cfg.Virtual.Relievable()
+	return core.World{Wall: m.store.Now(), Own: own, Peers: m.peers.View(), Virtual: m.cfg.Virtual.All(), Settings: m.settings.Load()}
 }
 
-// SilencedChanged must be called when the result of Config.Silenced has changed. It does not block.
-func (m *Manager) SilencedChanged() {
-	loop.Wake(m.failover.wakeup)
-	m.refreshHeartbeat()
-	m.announce()
-}
-
-// conditions is a set of Condition.
-type conditions struct{ bits atomic.Uint32 }
-
-func (s *conditions) has(c Condition) bool { return Condition(s.bits.Load())&c != 0 }
-
-func (s *conditions) set(c Condition, on bool) (changed bool) {
-	if on {
-		return Condition(s.bits.Or(uint32(c)))&c != c
+func (m *Manager) readers() core.Readers {
+	return core.Readers{
+		Device: func(k cluster.Key) (*cluster.DeviceRecord, bool) {
+			d, err := m.store.DeviceRecord(k)
+			if err != nil {
+				return nil, false
+			}
+			return d, d.Enabled && !m.cfg.Expired(k, d.Expires)
+		},
+		Activity: func(k cluster.Key) vpn.Activity { return m.engine.Activity(k) },
+		Traffic: func() core.Traffic {
+			s := m.engine.Stats()
+			return core.Traffic{
+				Received: s.RxPackets + s.InitiationsReceived + s.ResponsesReceived,
+				Unknown:  s.UnknownIndex + s.PassedToOwners, Initiations: s.InitiationsSent,
+			}
+		},
+		Flows:       func(k cluster.Key) map[vpn.PartnerID]int { return m.engine.ConnectionsByExit(k) },
+		DirectTrunk: func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },
 	}
-	return Condition(s.bits.And(^uint32(c)))&c != 0
 }
 
-// announcements holds the state behind the ready and unready events.
-type announcements struct {
-	mu   sync.Mutex           // guards the fields below, and orders the events
-	why  map[Condition]string // see SetFault
-	last string               // last result of Manager.unready
-
-	lastCause Condition // the condition behind last
-}
-
-// Results of Manager.unready for which Manager.announce publishes no event.
-const (
-	whileStarting = "starting"
-	whileDrained  = "drained"
-)
-
-// SetFault sets the condition c if the given explanation is not empty, and clears c otherwise. The explanation appears in
-// events. Unlike the result of NotReady, the explanation is not public, so it may contain internal details.
-func (m *Manager) SetFault(c Condition, why string) (changed bool) {
-	a := &m.announcements
-	a.mu.Lock()
-	if a.why[c] == "" || why == "" { // keep the first cause
-		a.why[c] = why
+// report passes a report of the core on, and publishes the event that belongs to it.
+func (m *Manager) report(r core.Report) {
+	m.cfg.Report(r)
+	if taken, ok := r.(core.TakenOver); ok && len(taken.Continued) > 0 {
+		m.cfg.TookOver(taken.Continued)
 	}
-	a.mu.Unlock()
-	return m.Set(c, why != "")
-}
-
-// announce publishes an event when this gateway stops accepting devices, when the reason changes, or when it accepts them again.
-func (m *Manager) announce() {
-	a := &m.announcements
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	reason, cause := m.unready()
-	was := a.last
-	if reason == was || m.Has(Stopping) {
+	if !m.cfg.EventsWanted() {
 		return
 	}
-	e := api.Event{Kind: api.EventReady, GatewayID: m.self.String(), Isolation: cause == Isolated || (reason == "" && a.lastCause == Isolated)}
-	a.last, a.lastCause = reason, cause
-	switch {
-	case reason == whileStarting || reason == whileDrained:
-		return
-	case reason != "":
-		e.Kind, e.Text = api.EventUnready, cmp.Or(a.why[cause], reason)
-	case was == whileStarting:
-		e.Text = "it has started"
+	switch r := r.(type) {
+	case core.Steered:
+		if r.Outcome == core.PassedOn {
+			m.cfg.Publish(api.Event{Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: cluster.KeyString(r.Device)})
+		}
+	case core.Confirmed:
+		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(r.Device)})
+	case core.TakenOver:
+		m.cfg.Publish(api.Event{Kind: api.EventTakenOver, GatewayID: r.Sessions[0].Owner.String(), Count: len(r.Sessions)})
+	}
+}
+
+// Changed must be called when the result of Config.Offer, Config.Silenced or Config.Virtual.All has changed. It does not block.
+func (m *Manager) Changed() { loop.Wake(m.changed) }
+
+// DevicesChanged must be called with the devices that have changed in the store. It does not block.
+func (m *Manager) DevicesChanged(devices []cluster.Key) { m.changedDevices.Add(devices...) }
+
+// OnPeer reacts to a mesh event, which the view already includes.
+func (m *Manager) OnPeer(e mesh.Event) {
+	id := e.Member.ID
+	peer := m.peers.Of(id)
+	if !peer.Alive() { // Fitness must reflect a failure before the election does
+		m.step(core.Changed{})
+	}
+	m.cfg.Virtual.SetClaims(id, peer.Report.Virtual)
+	switch e.Kind {
+	case mesh.Down, mesh.Left:
+		m.gate.peerSynced(id)
+	case mesh.Synced:
+		m.gate.peerSynced(id)
+		loop.Wake(m.synced)
+	case mesh.Heartbeat:
+		if !peer.Port.Answers(time.Now()) {
+			loop.Wake(m.toAsk.C)
+		}
 	default:
-		e.Text = "it takes devices again (before: " + was + ")"
 	}
-	m.cfg.Publish(e)
+	m.step(core.PeerEvent{Kind: e.Kind, ID: id, Silence: e.Member.HeartbeatAge, Returned: e.Returned})
 }
 
-// unready returns why this gateway accepts no devices, or "" if it accepts them. cause is set if the reason is a fault.
-func (m *Manager) unready() (reason string, cause Condition) {
-	switch reason, cause = m.fault(); {
-	case m.cfg.Silenced():
-		return silencedReason, 0
-	case m.Has(Starting):
-		return whileStarting, 0
-	case reason == "" && m.Has(Draining):
-		return whileDrained, 0
-	}
-	return reason, cause
+// WaitSynced waits until a peer has synced with this gateway, for at most maxWait. It fails only if ctx ends.
+func (m *Manager) WaitSynced(ctx context.Context, maxWait time.Duration) error {
+	loop.Wait(ctx, m.synced, time.After(maxWait))
+	return context.Cause(ctx)
 }
 
 const (
@@ -491,23 +362,22 @@ const (
 	pingPoll  = 100 * time.Millisecond
 )
 
-// Ping is a liveness check. It returns once heartbeats are being sent, m.mu can be acquired and the failover loop is responsive,
+// Ping is a liveness check. It returns once heartbeats are being sent, and the core takes its inputs,
 // or when ctx ends. None of these waits for the disk or the network. Run must have been called.
 func (m *Manager) Ping(ctx context.Context) {
 	fresh := pingFresh
 	if m.singleGateway() {
 		fresh += loop.Period
 	}
-	for time.Since(m.lease.lastHeartbeat()) > fresh {
+	for time.Since(m.gate.lastHeartbeat()) > fresh {
 		if loop.Sleep(ctx, pingPoll) != nil {
 			return
 		}
 	}
-	m.isActive(cluster.Key{})              // takes m.mu
-	for range 1 + cap(m.failover.wakeup) { // overfill the channel: the last send completes only if the loop is receiving
+	for range 2 + cap(m.changed) { // overfill the channel: the last send completes only after a whole step
 		select {
 		case <-ctx.Done():
-		case m.failover.wakeup <- struct{}{}:
+		case m.changed <- struct{}{}:
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"slices"
 	"testing"
 
 	"gatemesh/node/api"
@@ -8,7 +9,7 @@ import (
 
 func TestState(t *testing.T) {
 	var silenced, standby bool
-	m := &Manager{drainWakeup: make(chan struct{}, 1), cfg: Config{
+	m := &Manager{changed: make(chan struct{}, 1), cfg: Config{
 		Silenced: func() bool { return silenced },
 		Offer:    func() (int, bool) { return 1, standby },
 		Publish:  func(api.Event) {},
@@ -23,8 +24,8 @@ func TestState(t *testing.T) {
 	is(StateActive, true)
 	standby = true
 	is(StateStandby, true)
-	if !m.Set(Draining, true) || m.Set(Draining, true) || len(m.drainWakeup) != 1 {
-		t.Error("the drain loop is not woken once")
+	if !m.Set(Draining, true) || m.Set(Draining, true) || len(m.changed) != 1 {
+		t.Error("the core is not woken once")
 	}
 	is(StateDraining, true)
 	m.Set(DataplaneDown, true)
@@ -45,4 +46,45 @@ func TestState(t *testing.T) {
 		t.Error("a change is not reported once")
 	}
 	is(StateDraining, true)
+}
+
+func TestAnnouncements(t *testing.T) {
+	var silenced bool
+	var told []string
+	m := &Manager{cfg: Config{
+		Silenced: func() bool { return silenced },
+		Publish: func(e api.Event) {
+			if told = append(told, e.Kind+": "+e.Text); e.Isolation {
+				told = append(told, "by isolation")
+			}
+		},
+	}}
+	m.conditions.set(Starting, true)
+	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
+
+	m.Set(Starting, false)
+	m.SetFault(UplinkDown, "no answer")
+	m.SetFault(HostBroken, "no table")
+	m.SetFault(HostBroken, "")
+	m.SetFault(UplinkDown, "")
+	m.Set(Draining, true)
+	m.Set(Isolated, true)
+	m.Set(Isolated, false)
+	m.Set(Draining, false)
+	m.Set(Isolated, true)
+	m.Set(Isolated, false)
+	silenced = true
+	m.SilencedChanged()
+	want := []string{
+		"ready: it has started", "unready: no answer", "unready: no table", "unready: no answer",
+		"ready: it takes devices again (before: its probe of the network behind it has failed)",
+		"unready: it cannot reach other gateways and receives nothing from devices", "by isolation",
+		"ready: it takes devices again (before: drained)",
+		"unready: it cannot reach other gateways and receives nothing from devices", "by isolation",
+		"ready: it takes devices again (before: it cannot reach other gateways and receives nothing from devices)", "by isolation",
+		"unready: " + silencedReason,
+	}
+	if !slices.Equal(told, want) {
+		t.Errorf("events %q, want %q", told, want)
+	}
 }

@@ -7,8 +7,8 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
 
@@ -17,9 +17,9 @@ const ownersWait = 300 * time.Millisecond
 
 // checkDevices reports devices that expire soon, are locked out, are used twice, or misread their files.
 func (d *Doctor) checkDevices() []api.Check {
-	expiring := d.cfg.Sessions.Expiring()
+	expiring := d.cfg.Expiry.Expiring()
 	all := problem.DevicesExpire.If(expiring != "", "see `gatemesh device list`, and renew with `gatemesh device set NAME --expires 90d`", "%s", expiring)
-	for _, a := range d.cfg.Sessions.Alarms() {
+	for _, a := range d.cfg.Alarms.Alarms() {
 		switch a.Problem {
 		case api.ClockWentBack:
 			all = append(all, problem.DeviceLockedOut.About(a.Name,
@@ -103,7 +103,7 @@ func (d *Doctor) checkDependents() []api.Check {
 	if begin := time.Now(); count == nil || !begin.Before(count.expires) {
 		ctx, cancel := context.WithTimeout(context.Background(), ownersWait)
 		defer cancel()
-		certain, uncertain := d.cfg.Sessions.Dependents(ctx)
+		certain, uncertain := d.cfg.Assessor.Dependents(ctx)
 		count = &dependents{certain, uncertain, begin.Add(loop.CacheTTL(time.Since(begin)))}
 		d.dependents.Store(count)
 	}
@@ -112,7 +112,7 @@ func (d *Doctor) checkDependents() []api.Check {
 	}
 	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
 	if b := d.cfg.Sessions.BalancerOf(d.cfg.Self); b.Address != "" && !b.Checked {
-		hint = session.HealthCheckHint
+		hint = assessment.HealthCheckHint
 	}
 	return []api.Check{problem.DevicesDependent.New(count.String(), hint)}
 }

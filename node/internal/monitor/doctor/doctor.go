@@ -15,8 +15,11 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/alarm"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -34,6 +37,9 @@ type Config struct {
 	Store      *cluster.Store
 	Membership *membership.Manager
 	Sessions   *session.Manager
+	Alarms     *alarm.Monitor
+	Assessor   *assessment.Assessor
+	Expiry     *expiry.Tracker
 	Virtual    *vip.Keeper
 	Data       string // the data directory
 	Now        func() time.Time

@@ -12,8 +12,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/session"
 )
 
 const (
@@ -193,14 +193,14 @@ func (d *Doctor) checkBalancer() []api.Check {
 		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers", b.Address, cluster.SettingLoadBalancer)
 	} else if !b.Checked {
 		c = problem.BalancerUnchecked.New(fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
-			session.HealthCheckHint)
+			assessment.HealthCheckHint)
 	}
 	return []api.Check{c}
 }
 
 // checkFlows reports a load balancer that forgets the flows of this gateway's devices, whether or not the cluster knows of it.
 func (d *Doctor) checkFlows() []api.Check {
-	n, sources := d.cfg.Sessions.ForgottenFlows()
+	n, sources := d.cfg.Alarms.ForgottenFlows()
 	var names []string
 	for _, a := range sources {
 		names = append(names, a.String())

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
@@ -134,7 +135,7 @@ type Snapshot struct {
 	Virtual     map[string]bool   // by virtual address: whether this gateway holds it
 
 	Engine   vpn.Stats
-	Sessions session.Counters
+	Sessions sessionstats.Counters
 	DNS      dns.Counters
 	Store    Store
 	Alerts   Alerts
@@ -309,7 +310,7 @@ func (out sink) handshakes(s vpn.Stats) {
 	out.counter("under_load_seconds_total", "Time during which handshake load was so high that unknown addresses needed a cookie.")(s.UnderLoad.Seconds())
 }
 
-func (out sink) sessions(c session.Counters) {
+func (out sink) sessions(c sessionstats.Counters) {
 	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
 		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
 	})
@@ -322,7 +323,7 @@ func (out sink) sessions(c session.Counters) {
 	out.count("abandoned_takeovers_total", "Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
 
 	buckets := map[float64]uint64{}
-	for i, bound := range session.GapBounds {
+	for i, bound := range sessionstats.GapBounds {
 		buckets[bound.Seconds()] = c.Gaps[i]
 	}
 	gap := describe("failover_gap_seconds", "Time from a failed gateway's last heartbeat until this gateway served the device, per device.")

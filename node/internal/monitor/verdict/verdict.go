@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
@@ -21,7 +22,7 @@ type Cluster struct {
 	Self    string            // name of the evaluating gateway
 	Living  []session.Gateway // including the evaluating gateway
 	Absent  []peers.Gateway   // the other members, with their names
-	Devices []session.Dependency
+	Devices []assessment.Dependency
 	Infrastructure
 
 	GatewayName func(gateway.ID) string
@@ -91,8 +92,8 @@ func (n need) failsWithout(h host) bool {
 	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p gateway.ID) bool { return !slices.Contains(h.nodes, p) })
 }
 
-// assessment answers the question "can the cluster lose any one gateway?".
-type assessment struct {
+// evaluation answers the question "can the cluster lose any one gateway?".
+type evaluation struct {
 	yes, unknown  bool // see api.Overview
 	because, hint string
 	losses        []api.Loss
@@ -117,8 +118,8 @@ type hostFailure struct {
 }
 
 // assess simulates the failure of each host and reports the worst case.
-func assess(m model) assessment {
-	var v assessment
+func assess(m model) evaluation {
+	var v evaluation
 	var worst hostFailure
 	for i, h := range m.hosts {
 		d := m.without(i)

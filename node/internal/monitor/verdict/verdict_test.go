@@ -27,7 +27,7 @@ func TestAssess(t *testing.T) {
 	for _, c := range []struct {
 		hosts   []host
 		absent  []peers.Gateway
-		unsafe  string // "-": none, but the assessment is no
+		unsafe  string // "-": none, but the evaluation is no
 		because string
 	}{
 		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},

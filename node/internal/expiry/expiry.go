@@ -1,0 +1,249 @@
+// Package expiry ends the access of devices at their expiry times.
+//
+// Each gateway judges by its own wall clock. When a device expires, the engine is asked to look the device up again. The lookup
+// fails, and the engine erases the device's session, standby copy and backup peer state.
+package expiry
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+)
+
+const (
+	clockCheck = time.Second     // polling interval, because timers do not notice a wall clock step or a host suspend
+	newsDelay  = 2 * time.Second // devices that reach a stage within this time are reported together
+)
+
+// stage is how near a device is to its expiry.
+type stage int
+
+const (
+	valid stage = iota
+	expiring
+	expired
+)
+
+// expiry is the expiry time and stage of one device.
+type expiry struct {
+	name    string
+	enabled bool
+	at      time.Time
+	stage   stage // decreases only if the expiry time changes, so setting the clock back readmits no device
+}
+
+// due returns when the next stage begins.
+func (e expiry) due() time.Time {
+	if e.stage == valid {
+		return e.at.Add(-api.ExpiryWarning)
+	}
+	return e.at
+}
+
+// expiryGroup summarizes devices by their count and the earliest expiry.
+type expiryGroup struct {
+	count int
+	first expiry
+}
+
+func (g *expiryGroup) add(e expiry) {
+	if g.count++; g.count == 1 || cmp.Or(e.at.Compare(g.first.at), cmp.Compare(e.name, g.first.name)) < 0 {
+		g.first = e
+	}
+}
+
+func (g expiryGroup) String() string {
+	name, at := g.first.name, api.ExpiryText(g.first.at)
+	switch {
+	case g.count == 0:
+		return ""
+	case g.first.stage == expired && g.count == 1:
+		return fmt.Sprintf("device %s has expired", name)
+	case g.first.stage == expired:
+		return fmt.Sprintf("%d devices have expired, starting with %s", g.count, name)
+	case g.count == 1:
+		return fmt.Sprintf("device %s expires at %s", name, at)
+	}
+	return fmt.Sprintf("%d devices expire within %.0f days, starting with %s at %s", g.count, api.ExpiryWarning.Hours()/24, name, at)
+}
+
+// Config is what a Tracker needs. All fields are required.
+type Config struct {
+	Store   *cluster.Store
+	Now     func() time.Time // the wall clock
+	Publish func(api.Event)  // must not block
+	Log     *slog.Logger
+}
+
+// Tracker holds the devices that have an expiry.
+type Tracker struct {
+	cfg        Config
+	changed    *loop.Pending[cluster.Key] // devices to reread from the store
+	newsWakeup chan struct{}              // capacity 1
+
+	mu   sync.Mutex // guards the fields below
+	all  map[cluster.Key]expiry
+	next time.Time                // the advance method has nothing to do before this time
+	soon expiryGroup              // enabled devices that are expiring
+	news [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
+}
+
+// New returns a Tracker. Until it runs, it judges by the clock alone.
+func New(cfg Config) *Tracker {
+	return &Tracker{
+		cfg: cfg, changed: loop.NewPending[cluster.Key](), newsWakeup: make(chan struct{}, 1),
+		all: map[cluster.Key]expiry{},
+	}
+}
+
+// set updates a device's entry from its store record d, which is zero for a deleted device.
+func (x *Tracker) set(k cluster.Key, d cluster.Device) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	old, known := x.all[k]
+	e := expiry{name: d.Name, enabled: d.Enabled, at: d.Expires}
+	if e.at.Equal(old.at) {
+		e.stage = old.stage
+	}
+	if !e.at.IsZero() && e != old {
+		x.all[k], x.next = e, time.Time{}
+	} else if e.at.IsZero() && known {
+		delete(x.all, k)
+		x.next = time.Time{}
+	}
+}
+
+// advance returns the devices that have expired since the last call, and how long to wait before the next call. Expiries earlier
+// than the started argument are not reported as events.
+func (x *Tracker) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if now.Before(x.next) {
+		return nil, x.next.Sub(now)
+	}
+	x.next, x.soon = now.AddDate(100, 0, 0), expiryGroup{}
+	for k, e := range x.all {
+		was := e.stage
+		for e.stage < expired && !now.Before(e.due()) {
+			e.stage++
+			x.all[k] = e
+		}
+		if e.stage > was && e.stage == expired {
+			ended = append(ended, k)
+		}
+		if e.stage > was && e.enabled && e.at.After(started) {
+			x.news[e.stage].add(e)
+		}
+		if e.stage == expiring && e.enabled {
+			x.soon.add(e)
+		}
+		if e.stage < expired && e.due().Before(x.next) {
+			x.next = e.due()
+		}
+	}
+	loop.Wake(x.newsWakeup)
+	return ended, x.next.Sub(now)
+}
+
+// any reports whether any device has an expiry.
+func (x *Tracker) any() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return len(x.all) > 0
+}
+
+// Expired reports whether this gateway refuses a device because of its expiry.
+func (x *Tracker) Expired(d cluster.Device) bool { return x.HasExpired(d.Key, d.Expires) }
+
+// HasExpired is like Expired, for a device with the given expiry time; zero: never.
+func (x *Tracker) HasExpired(k cluster.Key, expires time.Time) bool {
+	if expires.IsZero() {
+		return false
+	}
+	x.mu.Lock()
+	e := x.all[k]
+	x.mu.Unlock()
+	return !x.cfg.Now().Before(expires) || (e.stage == expired && e.at.Equal(expires))
+}
+
+// Expiring returns a one-line summary of the enabled devices that expire within [api.ExpiryWarning], or "" if there are none. It
+// does not read the store.
+func (x *Tracker) Expiring() string {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.soon.String()
+}
+
+// Run calls disconnect with the devices that have just expired, and publishes events, until ctx ends. It fails if the store cannot
+// be read.
+func (x *Tracker) Run(ctx context.Context, disconnect func(...cluster.Key)) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return x.watch(ctx, disconnect) })
+	g.Go(func() error { return x.announce(ctx) })
+	return g.Wait()
+}
+
+func (x *Tracker) watch(ctx context.Context, disconnect func(...cluster.Key)) error {
+	started := x.cfg.Now()
+	x.cfg.Store.Subscribe(func(refs []cluster.Ref) { x.changed.Add(cluster.DeviceKeys(refs)...) })
+	keys := x.cfg.Store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return !d.Expires.IsZero() })
+	for ; ; keys = x.changed.Take() {
+		for _, k := range keys {
+			d, err := x.cfg.Store.Device(k)
+			if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+				return fmt.Errorf("read expiries: %w", err)
+			}
+			x.set(k, d)
+		}
+		ended, wait := x.advance(x.cfg.Now(), started)
+		if len(ended) > 0 {
+			disconnect(ended...)
+			continue
+		}
+		var due <-chan time.Time
+		if x.any() {
+			due = time.After(min(wait, clockCheck))
+		}
+		if !loop.Wait(ctx, x.changed.C, due) {
+			return nil
+		}
+	}
+}
+
+// announce logs expiries and publishes them as events.
+func (x *Tracker) announce(ctx context.Context) error {
+	alarm := false
+	for loop.Wait(ctx, x.newsWakeup, nil) {
+		if loop.Sleep(ctx, newsDelay) != nil {
+			return nil
+		}
+		x.mu.Lock()
+		news, soon := x.news, x.soon
+		clear(x.news[:])
+		x.mu.Unlock()
+		if g := news[expiring]; g.count > 0 {
+			alarm = true
+			x.cfg.Log.Warn("devices expire soon", "count", g.count, "first", g.first.name, "at", g.first.at)
+			x.cfg.Publish(api.Event{Kind: api.EventAlert, Text: g.String()})
+		}
+		if g := news[expired]; g.count > 0 {
+			x.cfg.Log.Info("devices expired", "count", g.count, "first", g.first.name)
+			x.cfg.Publish(api.Event{Kind: api.EventExpired, Text: g.String()})
+		}
+		if alarm && soon.count == 0 {
+			alarm = false
+			x.cfg.Publish(api.Event{Kind: api.EventAlertEnded, Text: "no device is about to expire"})
+		}
+	}
+	return nil
+}

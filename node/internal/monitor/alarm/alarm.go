@@ -1,0 +1,384 @@
+// Package alarm detects the problems of devices that only an administrator can solve: a clock that went back, a key that two
+// machines use, a misread configuration file, and a load balancer that forgets flows.
+package alarm
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
+)
+
+// Both message kinds carry an Alarm. They are resent with each new symptom, so a lost message does no harm.
+const (
+	kindAlarm   mesh.Message[Alarm] = "device-alarm"   // to all gateways
+	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is connected
+)
+
+const (
+	maxAlarms      = 1024
+	lockoutSilence = 30 * time.Second // longer than a device's keepalive
+)
+
+// alarmLife is how long an alarm stays raised after its last symptom.
+var alarmLife = map[string]time.Duration{
+	api.ClockWentBack: 10 * time.Minute, // long, because a device without a keepalive stops retrying after 90 s
+	api.UsedTwice:     alternationWindow,
+	api.FileMisread:   2 * time.Minute,
+}
+
+// Alarm is a problem of a device that only an administrator can solve.
+type Alarm struct {
+	Device    cluster.Key       `cbor:"1,keyasint"`
+	Problem   string            `cbor:"2,keyasint"` // a key of alarmLife
+	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // for UsedTwice: the two source addresses
+	Received  cluster.Received  `cbor:"4,keyasint"` // for ClockWentBack: the timestamp that the device must exceed
+	Name      string            `cbor:"-"`
+
+	until time.Time
+}
+
+// Valid reports whether the problem is known, and strips the IPv6 zones from the addresses. [mesh.Decode] calls it.
+func (a *Alarm) Valid() bool {
+	for i, at := range a.Addresses { // strip zones, which may be arbitrary text
+		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
+	}
+	return alarmLife[a.Problem] != 0
+}
+
+// symptoms tracks, per device, the observations that can raise an alarm.
+type symptoms struct {
+	mu          sync.Mutex // guards the fields below
+	refusals    map[cluster.Key]refusals
+	alternation map[cluster.Key]alternation
+	portChanges map[cluster.Key]portChange
+}
+
+func (s *symptoms) expire(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
+	maps.DeleteFunc(s.alternation, func(_ cluster.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
+}
+
+// shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after deletions.
+func shrunk[K comparable, V any](m map[K]V) map[K]V {
+	const few = 512
+	if len(m) > few {
+		return m
+	}
+	return maps.Collect(maps.All(m))
+}
+
+// Config is what a Monitor needs. All fields are required.
+type Config struct {
+	Self    gateway.ID
+	Store   *cluster.Store
+	Table   *placement.Table
+	Peers   *peers.Tracker
+	Expired func(cluster.Device) bool
+	Log     *slog.Logger
+}
+
+// Monitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call Attach and Run.
+type Monitor struct {
+	cfg      Config
+	engine   *vpn.Gateway
+	mesh     *mesh.Mesh
+	symptoms symptoms
+	alarms   alarms
+}
+
+// New returns a Monitor without alarms.
+func New(cfg Config) *Monitor {
+	return &Monitor{cfg: cfg, symptoms: symptoms{
+		refusals: map[cluster.Key]refusals{}, alternation: map[cluster.Key]alternation{}, portChanges: map[cluster.Key]portChange{},
+	}}
+}
+
+// Attach connects the Monitor to the engine and the mesh, before either runs.
+func (m *Monitor) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
+	m.engine, m.mesh = engine, network
+	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
+	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
+	m.cfg.Table.Subscribe(func(row placement.Session) {
+		if !row.Released && !row.Claimed {
+			m.watchAlternation(row)
+		}
+	})
+}
+
+// Run ends alarms and forgets old symptoms until ctx ends, then returns nil.
+func (m *Monitor) Run(ctx context.Context) error {
+	for expire := loop.After(time.Minute); ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-loop.After(loop.Period):
+			m.endAlarms()
+		case <-expire:
+			expire = loop.After(time.Minute)
+			m.symptoms.expire(time.Now())
+		}
+	}
+}
+
+// Record looks for symptoms in a report of the session core.
+func (m *Monitor) Record(r core.Report) {
+	switch r := r.(type) {
+	case core.Confirmed:
+		m.watchAlternation(placement.Session(r))
+	case core.FileMisread:
+		m.announceAlarm(Alarm{Device: r, Problem: api.FileMisread})
+	case core.PortChanged:
+		m.symptoms.notePort(r, time.Now())
+	case core.Abandoned:
+		m.symptoms.forgetPort(r)
+	}
+}
+
+type alarms struct {
+	mu     sync.Mutex // guards the field below
+	raised []Alarm
+}
+
+// OnStale is the engine's [vpn.StaleFunc].
+func (m *Monitor) OnStale(d vpn.Device, clock time.Time) {
+	if clock.Equal(vpn.TimeOf(d.Received)) { // a duplicate: `gatemesh connect` sends each initiation to several gateways
+		return
+	}
+	m.symptoms.mu.Lock()
+	r := m.symptoms.refusals[d.Key]
+	lockedOut := r.observe(clock, time.Now())
+	m.symptoms.refusals[d.Key] = r
+	m.symptoms.mu.Unlock()
+	if !lockedOut {
+		return
+	}
+	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
+	if row, owned := m.cfg.Table.Owner(d.Key); owned && row.Owner != m.cfg.Self && m.cfg.Peers.Of(row.Owner).Alive() {
+		m.sendAlarm(row.Owner, kindLockout, a)
+		return
+	}
+	m.announceIfSilent(a)
+}
+
+// announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from raising an
+// alarm for a connected device.
+func (m *Monitor) announceIfSilent(a Alarm) {
+	if m.engine.Activity(a.Device).Silence > lockoutSilence {
+		m.announceAlarm(a)
+	}
+}
+
+// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The third address
+// change raises the alarm. Only the owner in that row announces it, because the other gateways may have missed a row.
+func (m *Monitor) watchAlternation(row placement.Session) {
+	m.symptoms.mu.Lock()
+	t := m.symptoms.alternation[row.Device]
+	twice := t.observe(row, time.Now())
+	m.symptoms.alternation[row.Device] = t
+	m.symptoms.mu.Unlock()
+	if twice && row.Owner == m.cfg.Self {
+		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
+		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
+		m.announceAlarm(a)
+	}
+}
+
+func (m *Monitor) announceAlarm(a Alarm) {
+	m.raiseAlarm(a)
+	for _, member := range m.cfg.Peers.View().Linked() {
+		m.sendAlarm(member.ID, kindAlarm, a)
+	}
+}
+
+func (m *Monitor) sendAlarm(to gateway.ID, kind mesh.Message[Alarm], a Alarm) {
+	if err := kind.Send(m.mesh, to, a); err != nil {
+		m.cfg.Log.Debug("device alarm not sent", "to", to, "err", err)
+	}
+}
+
+func alarmHandler(f func(Alarm)) func(gateway.ID, Alarm) error {
+	return func(_ gateway.ID, a Alarm) error { f(a); return nil }
+}
+
+// raiseAlarm starts or prolongs an alarm at this gateway.
+func (m *Monitor) raiseAlarm(a Alarm) {
+	a.until = time.Now().Add(alarmLife[a.Problem])
+	if !m.refreshAlarm(&a) {
+		return
+	}
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	i := slices.IndexFunc(m.alarms.raised, func(o Alarm) bool { return o.Device == a.Device && o.Problem == a.Problem })
+	switch {
+	case i >= 0:
+		m.alarms.raised[i] = a
+	case len(m.alarms.raised) < maxAlarms:
+		m.alarms.raised = append(m.alarms.raised, a)
+		log := m.cfg.Log.With("device", a.Name, "problem", a.Problem)
+		if a.Problem == api.UsedTwice {
+			log = log.With("addresses", a.Addresses)
+		}
+		log.Warn("device alarm raised")
+	}
+}
+
+// refreshAlarm sets the device's name in a and reports whether the alarm still applies.
+func (m *Monitor) refreshAlarm(a *Alarm) bool {
+	d, err := m.cfg.Store.Device(a.Device)
+	if err != nil || !d.Enabled || m.cfg.Expired(d) || time.Now().After(a.until) {
+		return false
+	}
+	a.Name = d.Name
+	received, _ := m.cfg.Table.Timestamps(d.Key)
+	saved, err := m.cfg.Store.Access(d.Key)
+	return a.Problem != api.ClockWentBack || err != nil || !received.Max(saved.Received).After(a.Received)
+}
+
+// endAlarms removes the alarms whose cause is gone.
+func (m *Monitor) endAlarms() {
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	rest := m.alarms.raised[:0]
+	for _, a := range m.alarms.raised {
+		if m.refreshAlarm(&a) {
+			rest = append(rest, a)
+		} else {
+			m.cfg.Log.Info("device alarm ended", "device", a.Name, "problem", a.Problem)
+		}
+	}
+	m.alarms.raised = rest
+}
+
+// Alarms returns up to 1,024 alarms of the whole cluster, sorted by device name. The caller owns the slice.
+func (m *Monitor) Alarms() []Alarm {
+	m.endAlarms()
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+}
+
+const (
+	lockoutRefusals = 3                // consecutive refusals that indicate a lockout
+	maxRetryGap     = 30 * time.Second // a device retries after 5 s and renews its keys after 120 s
+	minRetryGap     = time.Second      // tells a duplicated datagram from a retry
+	retryJitter     = time.Second      // allowed variation of the network delay
+)
+
+// refusals tracks a device's initiations that were refused for their timestamps, to tell a locked-out device from a replay attack. A
+// locked-out device retries every few seconds, and its timestamps advance at the rate of our clock. Replayed initiations look
+// different: their timestamps repeat, or are minutes apart like those of a healthy device.
+type refusals struct {
+	n         int
+	at, clock time.Time // our time and the device's timestamp at the last counted refusal
+}
+
+// observe records a refusal and reports whether the device seems to be locked out. It returns true at most once per minRetryGap.
+func (r *refusals) observe(clock, now time.Time) bool {
+	gap := now.Sub(r.at)
+	switch {
+	case gap < minRetryGap:
+		return false
+	case gap > maxRetryGap || clock.Sub(r.clock.Add(gap)).Abs() >= retryJitter:
+		r.n = 0
+	}
+	r.n, r.at, r.clock = r.n+1, now, clock
+	return r.n >= lockoutRefusals
+}
+
+// alternationWindow is the time within which three address changes, each with new keys, show that two machines use the same private
+// key. Only one of two such machines gets replies. After 15 s without a reply, the other machine starts a handshake and takes the
+// session, and so on. A single device that roams does not look like this, because it changes its address without a handshake.
+const alternationWindow = time.Minute
+
+// alternation tracks the addresses from which a device confirms new keys.
+type alternation struct {
+	entry       gateway.ID
+	index       uint32
+	at          time.Time // when the last keys were confirmed
+	last, other netip.AddrPort
+	changes     [3]time.Time // times of the switches between last and other, newest first
+}
+
+// observe records a confirmed row, and reports whether it is the third switch between two addresses within alternationWindow.
+func (t *alternation) observe(row placement.Session, now time.Time) bool {
+	if row.Index == t.index {
+		return false
+	}
+	moved := row.Entry() != t.entry
+	t.entry, t.index, t.at = row.Entry(), row.Index, now
+	switch {
+	case row.Endpoint == t.last:
+		return false
+	case row.Endpoint != t.other,
+		moved && row.Endpoint.Addr() == t.last.Addr(): // a symmetric NAT uses a different port for each gateway
+		clear(t.changes[:])
+	}
+	t.last, t.other = row.Endpoint, t.last
+	t.changes = [...]time.Time{now, t.changes[0], t.changes[1]}
+	return now.Sub(t.changes[2]) <= alternationWindow
+}
+
+// If a balancer's flow timeout is shorter than the keepalive interval, each keepalive starts a new flow and arrives from a new
+// source port. From the expiry of a flow until the next keepalive, the device is unreachable.
+const (
+	forgottenAfter = 2               // consecutive port changes that indicate an expired flow
+	forgottenFor   = 2 * time.Minute // how long ForgottenFlows includes a device after its last port change
+	keepaliveBytes = 256             // maximum bytes that an idle device sends from one port, including a handshake
+)
+
+type portChange struct {
+	source  netip.Addr
+	at      time.Time
+	rxBytes uint64 // the session's counter at that time
+	inARow  int    // consecutive port changes with only a keepalive in between
+}
+
+// notePort records that a device has a new source port.
+func (s *symptoms) notePort(e core.PortChanged, now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	next := portChange{source: e.Source, at: now, rxBytes: e.RxBytes}
+	if last, ok := s.portChanges[e.Device]; ok && now.Sub(last.at) < forgottenFor && e.RxBytes-last.rxBytes <= keepaliveBytes {
+		next.inARow = last.inARow + 1
+	}
+	s.portChanges[e.Device] = next
+}
+
+func (s *symptoms) forgetPort(k cluster.Key) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.portChanges, k)
+}
+
+// ForgottenFlows counts this gateway's devices whose keepalives each come from a new source port. It also returns the source
+// addresses, sorted.
+func (m *Monitor) ForgottenFlows() (devices int, sources []netip.Addr) {
+	s := &m.symptoms
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.portChanges {
+		if c.inARow >= forgottenAfter && time.Since(c.at) < forgottenFor {
+			devices, sources = devices+1, append(sources, c.source)
+		}
+	}
+	slices.SortFunc(sources, netip.Addr.Compare)
+	return devices, slices.Compact(sources)
+}

@@ -1,0 +1,172 @@
+package assessment
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
+)
+
+const (
+	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
+	// them.
+	pathsWithin = 3 * time.Second
+	// maxAsked limits the number of devices of which the owners are asked whether they are switched off.
+	maxAsked = 512
+)
+
+// outage describes the assumed failure of a device's entry gateway.
+type outage struct {
+	takers []gateway.ID          // the gateways that accept devices
+	hosts  map[gateway.ID]uint64 // of the live gateways, if the entry gateway's whole host fails; otherwise nil
+}
+
+func (a *Assessor) gatewayOutage() (o outage) {
+	for _, g := range a.sessions.Gateways() {
+		if g.Takes {
+			o.takers = append(o.takers, g.Node)
+		}
+	}
+	return o
+}
+
+// spares reports whether gateway id still runs after the failure of entry.
+func (o outage) spares(entry, id gateway.ID) bool {
+	if o.hosts == nil {
+		return id != entry
+	}
+	host, lives := o.hosts[id]
+	return lives && host != o.hosts[entry]
+}
+
+// risk says whether to warn that a device depends on its entry gateway.
+type risk int
+
+const (
+	noRisk risk = iota
+	// riskIfActive is for a device that has a live backup gateway but no NAT mapping. Either a firewall blocks the mapping, or the
+	// device has not loaded its new file, or the device has just been switched off. Only its owner knows whether it is silent.
+	riskIfActive
+	atRisk
+)
+
+// applies reports whether device k is at risk. stats must come from its owner.
+func (r risk) applies(k cluster.Key, stats sessionstats.Stats) bool {
+	silent, _ := stats.Silent(k)
+	return r == atRisk || (r == riskIfActive && !silent)
+}
+
+// riskOf returns what an outage would do to the row's device, and whether that deserves a warning. The assessment noGateway gets
+// none, because the verdict on the whole cluster covers it.
+func (a *Assessor) riskOf(row placement.Session, outlook core.Outlook, o outage) (assessment, risk) {
+	p := a.failoverOptionsOf(row, outlook, o).assessment()
+	switch {
+	case p == noGateway || p.outcome == api.Survives || p.outcome == api.Likely:
+		return p, noRisk
+	case p != untried || !a.hasLiveBackup(row.Device):
+		return p, atRisk
+	case a.store.Now().Sub(row.Since) < pathsWithin:
+		return p, noRisk
+	}
+	return p, riskIfActive
+}
+
+func (a *Assessor) hasLiveBackup(k cluster.Key) bool {
+	f := a.store.DeviceFile(k)
+	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return b.Node != f.Gateway && a.stats.Lives(b.Node) })
+}
+
+// Dependency is a group of devices that the same failure would or might cut off.
+type Dependency struct {
+	Gateway   gateway.ID // their entry gateway
+	Devices   []cluster.Key
+	Uncertain bool   // other gateways may reach the devices, but none has tried
+	Hint      string // advice for the administrator
+}
+
+// dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their owners for at most
+// a second, or until ctx ends.
+func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placement.Session) bool) (all []Dependency) {
+	add := func(k cluster.Key, entry gateway.ID, p assessment) {
+		d := Dependency{Gateway: entry, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
+		i := slices.IndexFunc(all, func(e Dependency) bool {
+			return e.Gateway == d.Gateway && e.Uncertain == d.Uncertain && e.Hint == d.Hint
+		})
+		if i < 0 {
+			i, all = len(all), append(all, d)
+		}
+		all[i].Devices = append(all[i].Devices, k)
+	}
+	asked := map[cluster.Key]gateway.ID{}
+	for row := range a.sessions.Table().Owned() {
+		if !match(row) {
+			continue
+		}
+		switch p, r := a.riskOf(row, a.sessions.Outlook(row), o); {
+		case r == riskIfActive && len(asked) < maxAsked:
+			asked[row.Device] = a.sessions.EntryOf(row)
+		case r != noRisk:
+			add(row.Device, a.sessions.EntryOf(row), p)
+		}
+	}
+	if len(asked) > 0 {
+		stats := a.stats.Stats(ctx, slices.Collect(maps.Keys(asked))...)
+		for k, entry := range asked {
+			if riskIfActive.applies(k, stats) {
+				add(k, entry, untried)
+			}
+		}
+	}
+	slices.SortFunc(all, func(d, e Dependency) int { return cmp.Compare(e.Hint, d.Hint) }) // the same order at all gateways
+	return all
+}
+
+// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. living must be the
+// result of [session.Manager.Gateways]. ctx bounds the queries of other gateways.
+func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gateway) []Dependency {
+	o, now := outage{hosts: map[gateway.ID]uint64{}}, a.store.Now()
+	for _, g := range living {
+		o.hosts[g.Node] = g.Host
+		if g.Takes {
+			o.takers = append(o.takers, g.Node)
+		}
+	}
+	return a.dependencies(ctx, o, func(row placement.Session) bool {
+		_, lives := o.hosts[a.sessions.EntryOf(row)]
+		return lives && a.stats.IsConnected(row, now)
+	})
+}
+
+// Dependents counts the devices with keys that the failure of one gateway would cut off, certainly or possibly. ctx bounds the
+// queries of other gateways.
+func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
+	now := a.store.Now()
+	for _, d := range a.dependencies(ctx, a.gatewayOutage(), func(row placement.Session) bool { return sessionstats.HasKeys(row, now) }) {
+		if d.Uncertain {
+			uncertain += len(d.Devices)
+		} else {
+			certain += len(d.Devices)
+		}
+	}
+	return certain, uncertain
+}
+
+// CertainDependents returns only the first result of Dependents, and queries no other gateway.
+func (a *Assessor) CertainDependents() (n int) {
+	o, now := a.gatewayOutage(), a.store.Now()
+	for row := range a.sessions.Table().Owned() {
+		if p, r := a.riskOf(row, a.sessions.Outlook(row), o); r == atRisk && p.outcome == api.CutOff && sessionstats.HasKeys(row, now) {
+			n++
+		}
+	}
+	return n
+}

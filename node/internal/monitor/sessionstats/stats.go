@@ -1,0 +1,320 @@
+// Package sessionstats answers questions about the sessions of the whole cluster: which devices are connected, their traffic, their
+// last transitions, and which devices have moved between gateways. Nothing in the protocol depends on it.
+package sessionstats
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/monitor/alarm"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
+)
+
+// Config is what a Collector needs. All fields are required.
+type Config struct {
+	Self     gateway.ID
+	Store    *cluster.Store
+	Peers    *peers.Tracker
+	Sessions *session.Manager
+	Alarms   func() []alarm.Alarm
+	Migrated func(Migration)  // called when a migration to this gateway changes; must not block
+	Now      func() time.Time // the wall clock
+	Log      *slog.Logger
+}
+
+// Collector gathers the statistics. Create it with New, pass it the core's reports and the mesh's events, and call Attach and Run.
+type Collector struct {
+	cfg    Config
+	table  *placement.Table
+	engine *vpn.Gateway
+	mesh   *mesh.Mesh
+	moves  *migrationLog
+}
+
+// New returns a Collector that has counted nothing.
+func New(cfg Config) *Collector {
+	return &Collector{cfg: cfg, table: cfg.Sessions.Table(), moves: newMigrationLog(cfg.Self, cfg.Now)}
+}
+
+// Attach connects the Collector to the engine and the mesh, before either runs.
+func (c *Collector) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
+	c.engine, c.mesh = engine, network
+	kindSessionStats.Handle(network, c.onStatsRequest)
+	kindMigrations.Handle(network, c.onMigrations)
+}
+
+// kindSessionStats requests a page of sessionStats, sorted by device key. The request is a list of keys, and the page starts
+// after the first key. Any further keys restrict the result to those devices.
+const kindSessionStats mesh.Method[[]byte, []sessionStats] = "sessions"
+
+const (
+	statsPageSize = 4096        // maximum sessions per reply
+	statsTimeout  = time.Second // timeout for querying all gateways
+	relinkWait    = 50 * time.Millisecond
+)
+
+// sessionStats is one session as its gateway sees it.
+type sessionStats struct {
+	Device    [32]byte       `cbor:"1,keyasint"`
+	Endpoint  netip.AddrPort `cbor:"2,keyasint"`
+	Handshake time.Time      `cbor:"3,keyasint"`
+	Rx        uint64         `cbor:"4,keyasint"`
+	Tx        uint64         `cbor:"5,keyasint"`
+	Since     int64          `cbor:"6,keyasint,omitempty"` // seconds since 1970; 0: unknown
+	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for core.SilentAfter
+
+	gateway gateway.ID // the gateway that reported it
+	rate    float64    // see Stats.Rate
+	hasRate bool
+}
+
+// Stats is a snapshot of the sessions that the gateways reported. The zero value is empty.
+type Stats struct {
+	sessions map[cluster.Key]sessionStats
+	answered map[gateway.ID]bool
+	problems map[cluster.Key][]string
+	reused   bool // see Reuse
+	taken    time.Time
+}
+
+// MeasureRates computes the devices' rates from an earlier snapshot. It modifies s, which must not be shared yet.
+func (s Stats) MeasureRates(earlier Stats) {
+	seconds := s.taken.Sub(earlier.taken).Seconds()
+	for k, is := range s.sessions {
+		was, known := earlier.sessions[k]
+		if !known || seconds <= 0 || is.gateway != was.gateway || is.Rx < was.Rx || is.Tx < was.Tx { // the counters may have restarted
+			continue
+		}
+		is.rate, is.hasRate = float64(is.Rx-was.Rx+is.Tx-was.Tx)/seconds, true
+		s.sessions[k] = is
+	}
+}
+
+// Rate returns the bytes per second from and to a device, and whether MeasureRates has measured them.
+func (s Stats) Rate(k cluster.Key) (float64, bool) { return s.sessions[k].rate, s.sessions[k].hasRate }
+
+// Traffic returns the bytes from and to a device.
+func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessions[k].Tx }
+
+// Silent reports whether a device's gateway has answered, and whether that gateway has not heard the device for [core.SilentAfter].
+func (s Stats) Silent(k cluster.Key) (silent, known bool) {
+	is, known := s.sessions[k]
+	return is.Silent, known
+}
+
+// HasAlarm reports whether a device has Problems.
+func (s Stats) HasAlarm(k cluster.Key) bool { return len(s.problems[k]) > 0 }
+
+// Reuse returns Stats that combine the traffic counters of an older snapshot with this gateway's current state. It queries no
+// other gateway.
+func (c *Collector) Reuse(old Stats) Stats {
+	return Stats{sessions: old.sessions, problems: c.problems(), reused: true}
+}
+
+func (c *Collector) problems() map[cluster.Key][]string {
+	problems := map[cluster.Key][]string{}
+	for _, a := range c.cfg.Alarms() {
+		problems[a.Device] = append(problems[a.Device], a.Problem)
+	}
+	return problems
+}
+
+// Connected returns the rows of the connected devices, according to the session table.
+func (c *Collector) Connected() map[cluster.Key]placement.Session {
+	rows, now := map[cluster.Key]placement.Session{}, c.cfg.Store.Now()
+	for row := range c.table.Owned() {
+		if c.IsConnected(row, now) {
+			rows[row.Device] = row
+		}
+	}
+	return rows
+}
+
+// ConnectedAt returns the gateway that serves a device, according to the session table.
+func (c *Collector) ConnectedAt(k cluster.Key) (gateway gateway.ID, ok bool) {
+	row, owned := c.table.Owner(k)
+	return row.Owner, owned && c.IsConnected(row, c.cfg.Store.Now())
+}
+
+// LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that the session
+// table no longer has, it returns [cluster.Store.LastSeen].
+func (c *Collector) LastHandshake(k cluster.Key) time.Time {
+	if row, ok := c.table.Latest(k); ok && row.Endpoint.IsValid() { // a row without an endpoint may record an unanswered initiation
+		return row.Handshake
+	}
+	return c.cfg.Store.LastSeen(k)
+}
+
+// IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that works.
+func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
+	return HasKeys(row, now) && c.routeLives(row)
+}
+
+// HasKeys reports whether the keys of a row's last handshake can still be used.
+func HasKeys(row placement.Session, now time.Time) bool {
+	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
+}
+
+// Lives reports whether a gateway is this one, or alive.
+func (c *Collector) Lives(id gateway.ID) bool { return id == c.cfg.Self || c.cfg.Peers.Of(id).Alive() }
+
+// routeLives reports whether both the owner and the entry gateway of a row are alive.
+func (c *Collector) routeLives(row placement.Session) bool {
+	return c.Lives(row.Owner) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
+}
+
+// Device is the session of one device.
+type Device struct {
+	Connected        bool
+	CutOff           bool           // a gateway has the device's keys, but the device's entry gateway is dead
+	Silent           bool           // Connected, but not heard for core.SilentAfter
+	Gateway          gateway.ID     // valid if Connected
+	Endpoint         netip.AddrPort // valid if Connected
+	Handshake        time.Time      // time of the last handshake; zero if none is known
+	Since            time.Time      // when Gateway began to serve the device; zero if unknown
+	RxBytes, TxBytes uint64         // since the last handshake or takeover; 0 if its gateway did not answer
+	Problems         []string       // the Problem of each of the device's alarms
+}
+
+// Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
+func (c *Collector) Device(k cluster.Key, stats Stats) Device {
+	owner, owned := c.table.Owner(k)
+	s, connected := stats.sessions[k]
+	d := Device{Handshake: owner.Handshake, RxBytes: s.Rx, TxBytes: s.Tx, Problems: stats.problems[k]}
+	if s.Handshake.After(d.Handshake) {
+		d.Handshake = s.Handshake
+	}
+	if stats.reused {
+		connected, s.Endpoint = owned && c.IsConnected(owner, c.cfg.Store.Now()), owner.Endpoint
+	} else if !connected && owned && !stats.answered[owner.Owner] && c.cfg.Peers.Of(owner.Owner).Alive() {
+		connected, s.Endpoint = true, owner.Endpoint
+	}
+	d.CutOff = connected && owned && !c.routeLives(owner)
+	if connected && owned && !d.CutOff {
+		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
+		d.Silent = s.Silent && s.gateway == owner.Owner
+		if s.gateway == owner.Owner && s.Since > 0 {
+			d.Since = time.Unix(s.Since, 0).UTC()
+		}
+	}
+	return d
+}
+
+// Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not respond
+// within a second.
+func (c *Collector) Stats(ctx context.Context, devices ...cluster.Key) Stats {
+	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
+	defer cancel()
+	members := c.cfg.Peers.View().Linked()
+	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool { _, owned := c.table.Owner(k); return owned }) {
+		members = nil // none of them is connected
+	}
+	answers := make([][]sessionStats, len(members))
+	errs := make([]error, len(members))
+	var g errgroup.Group
+	for i, member := range members {
+		g.Go(func() error {
+			answers[i], errs[i] = c.requestStats(ctx, member.ID, devices)
+			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil { // the link may just have been replaced
+				answers[i], errs[i] = c.requestStats(ctx, member.ID, devices)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // no error is returned
+	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[gateway.ID]bool{c.cfg.Self: true}}
+	stats.problems, stats.taken = c.problems(), time.Now()
+	for _, s := range c.ownSessionStats(devices) {
+		stats.sessions[s.Device] = s
+	}
+	for i, member := range members {
+		if errs[i] != nil {
+			c.cfg.Log.Debug("no session statistics from a gateway", "id", member.ID, "err", errs[i])
+			continue
+		}
+		stats.answered[member.ID] = true
+		for _, s := range answers[i] {
+			s.gateway = member.ID
+			if old, ok := stats.sessions[s.Device]; !ok || s.Handshake.After(old.Handshake) {
+				stats.sessions[s.Device] = s
+			}
+		}
+	}
+	return stats
+}
+
+// requestStats fetches all pages of session statistics from one gateway.
+func (c *Collector) requestStats(ctx context.Context, id gateway.ID, devices []cluster.Key) (all []sessionStats, err error) {
+	var after [32]byte
+	for {
+		request := slices.Clone(after[:])
+		for _, k := range devices {
+			request = append(request, k[:]...)
+		}
+		page, err := kindSessionStats.Call(ctx, c.mesh, id, request)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, page...)
+		if len(page) < statsPageSize {
+			return all, nil
+		}
+		last := page[len(page)-1].Device
+		if bytes.Compare(last[:], after[:]) <= 0 {
+			return nil, errors.New("session statistics are not in order")
+		}
+		after = last
+	}
+}
+
+func (c *Collector) onStatsRequest(_ context.Context, _ gateway.ID, payload []byte) ([]sessionStats, error) {
+	const size = len(cluster.Key{})
+	if len(payload) == 0 || len(payload)%size != 0 {
+		return nil, errors.New("no key given")
+	}
+	var devices []cluster.Key
+	for k := range slices.Chunk(payload[size:], size) {
+		devices = append(devices, cluster.Key(k))
+	}
+	page := slices.DeleteFunc(c.ownSessionStats(devices), func(s sessionStats) bool {
+		return bytes.Compare(s.Device[:], payload[:size]) <= 0
+	})
+	slices.SortFunc(page, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
+	return page[:min(len(page), statsPageSize)], nil
+}
+
+// ownSessionStats returns this gateway's confirmed sessions with the given devices, or all of them if devices is empty.
+func (c *Collector) ownSessionStats(devices []cluster.Key) []sessionStats {
+	var sessions []vpn.Session
+	if len(devices) == 0 {
+		sessions = c.engine.Sessions()
+	}
+	for _, k := range devices {
+		sessions = append(sessions, c.engine.Session(k))
+	}
+	out := make([]sessionStats, 0, len(sessions))
+	for _, s := range sessions {
+		if s.Confirmed {
+			out = append(out, sessionStats{
+				Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.RxBytes, Tx: s.TxBytes,
+				Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter, gateway: c.cfg.Self,
+			})
+		}
+	}
+	return out
+}

@@ -1,0 +1,283 @@
+package core
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/wgconf"
+	"gatemesh/node/internal/clientkind"
+	"gatemesh/vpn"
+)
+
+// onBackupPeer records the NAT mapping of a device's backup peer, and checks whether the device needs help.
+func (c *Core) onBackupPeer(e BackupPeerEvent) {
+	if e.PayloadTo.IsValid() && !wgconf.Unused.Contains(e.PayloadTo) { // the file routes nothing else to a backup peer
+		c.emit(FileMisread(e.Device))
+	}
+	if e.Endpoint.Addr().Zone() != "" {
+		return // a mapping cannot store an IPv6 zone, and a link-local device needs no mapping
+	}
+	was, _ := c.peek(e.Device).paths.address(c.self)
+	changed := c.setPath(e.Device, c.self, e.Endpoint)
+	if !e.Endpoint.IsValid() {
+		return
+	}
+	d, booted := c.device(e.Device), e.NewKeys && !e.Rekey
+	c.partition.heardBackupPeer(booted, c.now)
+	row, owned := c.table.Owner(d.key)
+	if changed || booted { // resend our handshake response: it may have gone to the wrong port, or come too early
+		if to, ok := c.backupRoute(d); ok {
+			c.emit(RepeatResponse{d.key, to})
+			c.emit(TryDirect{d.key, to, vpn.DirectTrial})
+		}
+	} else if row.Roaming == placement.Missed {
+		c.confirmMiss(d, row)
+	}
+	switch silent := row.Owner == c.self && !c.heardWithin(d.key, SilentAfter); {
+	case booted:
+		c.reportChange(d.key, e.Initiated.UnixMilli())
+		c.notePresence(d, presence{boot: e.Initiated.UnixMilli()})
+	case !owned, !c.lives(row.Owner), changed && row.Claimed:
+		c.notePresence(d, presence{})
+	case row.Owner == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
+		c.notePresence(d, presence{moved: true})
+	case silent:
+		c.suspectReload(d, row)
+	}
+}
+
+// suspectReload notes a presence for one of this gateway's devices, if the endpoint in the device's file may be dead. A reload of the
+// file, as by `wg syncconf`, restores that endpoint without a handshake. Only the backup peers are heard from then on, and from a new
+// port unless the file sets one. So the signs of a reload are a silent session, and a NAT mapping that changes its port.
+//
+// A healthy device shows these signs too. So unless the endpoint is known to belong to a dead gateway, the handshake must not be able
+// to teach the device an unsafe address.
+func (c *Core) suspectReload(d *device, row placement.Session) {
+	f := c.fileOf(d.key)
+	if f.Client != nil || c.lives(f.Gateway) || c.isVirtual(endpointIn(f)) {
+		return
+	}
+	unsafe := func(n gateway.ID) bool { return !c.maySendDirectly(n, row) }
+	if !f.Gateway.IsZero() || !slices.ContainsFunc(c.liveMappings(d), unsafe) {
+		c.notePresence(d, presence{reloaded: true})
+	}
+}
+
+// hasMoved reports whether a device has changed networks while its session still has the old address. The arguments "was" and "is"
+// are the previous and the current address of the device's backup peer.
+//
+// Two conditions must hold. First, the current address differs from the session's address, within the same IP version. That alone
+// also happens behind a balancer. So second, the backup peer's address has changed or, if it had no previous address, the session is
+// silent.
+func hasMoved(was, is, session netip.Addr, silent bool) bool {
+	return (was.IsValid() || silent) && was != is && is != session && is.BitLen() == session.BitLen()
+}
+
+// backupRoute returns the route through this gateway's NAT mapping for a device, and whether this gateway may use it.
+func (c *Core) backupRoute(d *device) (to vpn.Route, ok bool) {
+	at, open := d.paths.address(c.self)
+	row, known := c.table.Latest(d.key)
+	if !known || (row.Released && !c.lives(row.Entry())) { // the device is reconnecting, and any gateway may respond
+		row = placement.Session{Device: d.key, Owner: c.self}
+	}
+	row.Endpoint = at
+	return c.directTo(row, at), open && c.maySendDirectly(c.self, row)
+}
+
+// answerAtBackupPeer sends a handshake response a second time, to the backup peer's NAT mapping, if the first copy went to a
+// different address. Either address may fail. Behind a symmetric NAT, the initiation's source address is open only to the gateway
+// that received the initiation. And the NAT mapping is stale if the device has rebooted since opening it.
+func (c *Core) answerAtBackupPeer(d *device, answered netip.AddrPort) {
+	if c.addressOf(d.key, answered) == answered || vpn.IsStream(answered) {
+		return
+	}
+	if to, ok := c.backupRoute(d); ok {
+		c.emit(RepeatResponse{d.key, to})
+	}
+}
+
+// maxGuesses bounds the initiations that one keepalive with an unknown index causes.
+const maxGuesses = 4
+
+// guessBackupPeers identifies the senders of keepalives with an unknown index. They come from devices that moved while this gateway
+// restarted. It starts a handshake with each device that could have sent a keepalive: a device that has no NAT mapping here, and
+// whose owner sees it at the keepalive's IP address. A wrong guess is harmless, because only the right device can respond.
+func (c *Core) guessBackupPeers(from []netip.AddrPort) {
+	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
+	for _, at := range from {
+		byHost[at.Addr()] = append(byHost[at.Addr()], at)
+	}
+	var rows []placement.Session
+	for row := range c.table.Owned() {
+		if byHost[row.Endpoint.Addr()] != nil {
+			rows = append(rows, row)
+		}
+	}
+	slices.SortFunc(rows, func(a, b placement.Session) int { return compareKeys(a.Device, b.Device) })
+	for _, row := range rows {
+		near := byHost[row.Endpoint.Addr()]
+		at := near[max(0, slices.Index(near, row.Endpoint))]
+		if !c.read.Activity(row.Device).HasBackupPeer && guesses[at] < maxGuesses && c.hasBackupPeer(row.Device, c.self) {
+			guesses[at]++
+			c.emit(ResumeBackupPeer{Device: row.Device, Endpoint: at})
+		}
+	}
+}
+
+// A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then initiate a
+// handshake with the device, because a client keeps only one handshake in progress. Gateways see different loads and could
+// disagree, so an arbiter chooses the initiator. The arbiter is the device's owner if that is alive, and otherwise the
+// highest-ranked gateway with a NAT mapping.
+
+// presence is a message from a backup peer which shows that a device is online and may be unserved.
+type presence struct {
+	at       time.Time
+	boot     int64 // see Path.Boot; after a restart, the device may have lost all its keys
+	moved    bool  // the device has changed networks, so its endpoint may no longer work; see hasMoved
+	reloaded bool  // the device may send to a dead endpoint again; see Core.suspectReload
+}
+
+// notePresence schedules the decision on a presence. Several presences from the same boot count as one.
+func (c *Core) notePresence(d *device, n presence) {
+	if old := d.presence; old != nil && (n.boot == 0 || (old.boot != 0 && c.now.Sub(old.at) < presenceWait)) {
+		return
+	}
+	n.at, d.presence = c.now, &n
+	c.setDeviceTimer(d, timerPresence, presenceWait)
+}
+
+// decidePresence arranges a handshake with a device that has contacted a backup gateway, if no gateway serves the device.
+func (c *Core) decidePresence(d *device) {
+	n, row := d.presence, c.rowOf(d.key)
+	if d.presence = nil; c.arbiter(d, row) != c.self {
+		return
+	}
+	c.observeAgain()
+	if dial, again := c.factsOf(d, *n, row).decide(); dial {
+		c.arrangeDial(d, row)
+	} else if again {
+		d.presence = n
+		c.setDeviceTimer(d, timerPresence, failoverInterval)
+	}
+}
+
+// arbiter returns the gateway that decides which gateway initiates a handshake with the row's device, or zero if there is none.
+func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
+	if c.lives(row.Owner) {
+		return row.Owner
+	}
+	var open []placement.Candidate
+	for _, n := range c.liveMappings(d) {
+		open = append(open, placement.Candidate{Node: n, Capacity: 1})
+	}
+	return cmp.Or(placement.Successors(d.key, row.Owner, open)...)
+}
+
+// presenceFacts is what the arbiter knows when it decides whether a presence calls for a handshake with the device. When a device
+// boots, its backup peers send initiations to the backup gateways, and its main peer sends one to the configured endpoint.
+type presenceFacts struct {
+	age        time.Duration // time since the presence arrived
+	booted     bool
+	served     bool // this gateway serves the device, with keys that the device still has
+	fixed      bool // the device's client does not roam, and can contact its live entry gateway by itself
+	answered   bool // since the device booted, a gateway has responded to an initiation from its main peer
+	held       bool // this gateway must wait before it takes the device over, for example in a partition
+	inMinority bool // the majority side of a partition may be serving the device
+
+	awaitsLast bool // the device should return to its last gateway, but has no NAT mapping for that gateway yet
+}
+
+// decide returns whether to initiate a handshake now, or else whether to decide again later.
+func (f presenceFacts) decide() (dial, again bool) {
+	switch {
+	case f.served, f.fixed, f.inMinority && !f.booted, f.age > presenceTTL:
+		return false, false
+	case f.held, f.answered && f.age < answeredWait, f.awaitsLast && f.age < lastPathWait:
+		return false, true
+	}
+	return true, false
+}
+
+func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFacts {
+	file, p := c.fileOf(d.key), &c.partition
+	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
+	f := presenceFacts{
+		age: c.now.Sub(n.at), booted: n.boot != 0, inMinority: p.inMinority,
+		fixed: hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Owner) && c.lives(c.entryOf(row)),
+		held:  p.holdsBack(row.Owner), awaitsLast: c.awaitsLastPath(d, row),
+	}
+	if f.booted { // both timestamps are of the device's clock
+		received, _ := c.table.Timestamps(d.key)
+		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
+		f.held = p.holdsBackRequester(row.Owner)
+	}
+	rejoins := p.state == rejoining && row.Owner == c.self // this gateway may be about to learn that others have taken over
+	f.held = f.held || rejoins || c.world.Own.Starting || c.world.Own.Silenced
+	doubt := f.booted || (n.reloaded && !c.underWay(d))
+	if n.moved {
+		to, usable := c.backupRoute(d)
+		doubt = usable && to.Addr.Addr() != row.Endpoint.Addr() && !c.underWay(d)
+	}
+	f.served = row.Owner == c.self && !row.Claimed &&
+		(!doubt || c.heardWithin(d.key, f.age) || (f.answered && c.keyedWithin(d.key, f.age+sameBoot)))
+	return f
+}
+
+// awaitsLastPath reports whether a device should return to its last gateway but has no NAT mapping for it yet. A waking client
+// opens its mappings one by one.
+func (c *Core) awaitsLastPath(d *device, row placement.Session) bool {
+	last := c.lastGateway(d.key)
+	if last.IsZero() || !c.fileNames(d.key, last) {
+		return false
+	}
+	open := c.liveMappings(d)
+	criteria, loads := c.initiatorChoice(row, append(open, last))
+	return !slices.Contains(open, last) && criteria.PrefersLast(loads)
+}
+
+// initiatorChoice returns the placement criteria of a device and the loads of the given gateways.
+func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (placement.Criteria, []placement.Load) {
+	own := c.ownLoad()
+	own.Pending = c.steering.pending
+	criteria := c.criteria(row.Device, c.homeOf(row), func(gateway.ID) bool { return true })
+	return criteria, within(func(n gateway.ID) bool { return slices.Contains(gateways, n) }, append(c.peerLoads(), own))
+}
+
+// arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise the gateway
+// that the policy chooses.
+func (c *Core) arrangeDial(d *device, row placement.Session) {
+	if row.Owner == c.self && d.paths.has(c.self) && c.takes() {
+		c.dialMapping(d.key, c.self)
+	} else if initiator, ok := c.steering.placer.Initiator(c.initiatorChoice(row, c.liveMappings(d))); ok {
+		c.requestDial(initiator, d.key)
+	}
+}
+
+// requestDial asks a gateway, possibly this one, to initiate a handshake with a device. If the request is lost, the backup peer's
+// next message causes another.
+func (c *Core) requestDial(initiator gateway.ID, k cluster.Key) {
+	if initiator == c.self {
+		c.dialMapping(k, c.self)
+		return
+	}
+	c.countSteered(initiator)
+	c.emit(RequestDial{initiator, k})
+}
+
+// dialMapping initiates a handshake through this gateway's NAT mapping for a device, on behalf of an arbiter.
+func (c *Core) dialMapping(k cluster.Key, arbiter gateway.ID) {
+	at, open := c.peek(k).paths.address(c.self)
+	if !open || !c.ready() || c.world.Own.Stopping {
+		return
+	}
+	d := c.device(k)
+	if !d.phase.sends() {
+		c.startPending(d, arbiter)
+	}
+	c.handshake(d, AtBackupPeer, c.directTo(c.rowOf(k), at))
+}

@@ -1,0 +1,55 @@
+package core
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestPresenceDecision(t *testing.T) {
+	for name, c := range map[string]struct {
+		presenceFacts
+		call, again bool
+	}{
+		"nobody serves it":                  {presenceFacts{}, true, false},
+		"it would not follow":               {presenceFacts{booted: true, fixed: true}, false, false},
+		"served":                            {presenceFacts{booted: true, served: true}, false, false},
+		"its handshake is under way":        {presenceFacts{booted: true, answered: true}, false, true},
+		"the response was lost":             {presenceFacts{booted: true, answered: true, age: answeredWait}, true, false},
+		"no path to its last gateway yet":   {presenceFacts{awaitsLast: true}, false, true},
+		"no path to its last gateway":       {presenceFacts{awaitsLast: true, age: lastPathWait}, true, false},
+		"a keepalive on the smaller side":   {presenceFacts{inMinority: true}, false, false},
+		"a boot on the smaller side":        {presenceFacts{booted: true, inMinority: true}, true, false},
+		"this gateway may not act yet":      {presenceFacts{held: true}, false, true},
+		"this gateway may not act for long": {presenceFacts{held: true, age: time.Minute}, false, false},
+	} {
+		if call, again := c.decide(); call != c.call || again != c.again {
+			t.Errorf("%s: call %v, again %v", name, call, again)
+		}
+	}
+}
+
+func addresses(text string) (all []netip.Addr) {
+	for s := range strings.FieldsSeq(text) {
+		all = append(all, netip.MustParseAddr(s))
+	}
+	return all
+}
+
+func TestHasMoved(t *testing.T) {
+	for wasIsSession, want := range map[string]bool{
+		"10.2.0.7 198.51.100.7 10.2.0.7":     true,
+		"10.2.0.7 198.51.100.7 198.51.100.7": false, // the session has followed
+		"10.2.0.7 10.2.0.7 10.0.0.40":        false, // a new port, behind a balancer
+		"10.2.0.7 198.51.100.7 2001:db8::7":  false,
+	} {
+		a := addresses(wasIsSession)
+		if hasMoved(a[0], a[1], a[2], false) != want || hasMoved(a[0], a[1], a[2], true) != want {
+			t.Errorf("%s: want %t", wasIsSession, want)
+		}
+		if hasMoved(netip.Addr{}, a[1], a[2], false) || (a[0] != a[1] && hasMoved(netip.Addr{}, a[1], a[2], true) != want) {
+			t.Errorf("%s, after the path has closed: want %t if the session is silent, otherwise false", wasIsSession, want)
+		}
+	}
+}

@@ -1,0 +1,204 @@
+// Package core decides which gateway serves a device. It is a state machine in the style of etcd's raft: [Core.Step] takes the
+// time and one [Input], and returns [Effect] values for its caller to apply. The package starts no goroutine, reads no clock and
+// does no I/O, so package session and the simulator in the tests run the same code. docs/design/failover.md explains the protocol.
+//
+//	phase.go      the phases of a device, and the rows and engine events that change them: start here
+//	steering.go   which gateway answers a handshake     failover.go   a gateway has died
+//	move.go       which gateway should serve a device   transfer.go   handing a session to that gateway
+//	handshake.go  when this gateway initiates           proxy.go      routes through another gateway
+//	partition.go  have the peers died, or is this gateway cut off?
+package core
+
+import (
+	"log/slog"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/vip"
+	"gatemesh/vpn"
+)
+
+// Config is what a Core needs. All fields are required.
+type Config struct {
+	Self gateway.ID
+	// Table is the Core's replicated state, as the log is raft's. Only the Core writes this gateway's rows. The caller replicates
+	// the table, and passes the rows of other gateways in as [RemoteRow].
+	Table *placement.Table
+	Read  Readers
+	Peers int    // number of other gateways in the store
+	Seed  uint64 // for all random choices
+	Log   *slog.Logger
+}
+
+// Readers look up facts that are too many, or change too often, to be part of a [World]. Like the reads of raft's Storage, they
+// change nothing and return at once. They do not reflect the effects of the current step.
+type Readers struct {
+	// Device returns a device's read-only record, or nil if the device is not enrolled, and whether the device may connect.
+	Device   func(cluster.Key) (record *cluster.DeviceRecord, allowed bool)
+	Activity func(cluster.Key) vpn.Activity
+	Traffic  func() Traffic
+
+	// Only rebalancing needs the following two.
+	Flows       func(cluster.Key) map[vpn.PartnerID]int // number of a device's open connections, by exit
+	DirectTrunk func(gateway.ID) bool                   // whether the trunk to a gateway works without a fallback
+}
+
+// Traffic counts the messages between this gateway and all devices.
+type Traffic struct {
+	Received    uint64 // authentic messages
+	Unknown     uint64 // messages under keys that this gateway lacks
+	Initiations uint64 // sent
+}
+
+// World is the state around a Core at one moment. The Core does not modify what a World refers to.
+type World struct {
+	Wall     time.Time // the clock of the rows; it must not go back
+	Own      Own
+	Peers    peers.View
+	Virtual  []vip.Status // the virtual addresses of the live gateways
+	Settings *Settings    // not nil; a new pointer means that the settings have changed
+}
+
+// Own is the state of this gateway, as far as the Core does not decide it.
+type Own struct {
+	Sessions, Capacity int
+	Standby            bool
+	Full               bool // as in its heartbeats
+
+	Starting   bool // it does not know yet which gateway serves which device
+	Unready    bool // it is starting, or a fault keeps it from accepting devices
+	Faulty     bool // it must not decrypt the traffic of devices that it can proxy instead
+	Silenced   bool // the other members refuse it
+	Draining   bool // it accepts no devices
+	Evacuating bool // all its devices must move to other gateways
+	Relievable bool // it is evacuating, and holds a virtual address that another gateway is about to take
+	Stopping   bool // the process is exiting
+	Closing    bool // it is stopping or has lost its data plane, so it cannot stay on as a proxy
+
+	Address peers.AddressKind // of its public address
+	Source  netip.Addr        // its public address, if datagrams can be sent from there
+}
+
+// Core is the state of one gateway. It is not safe for concurrent use.
+type Core struct {
+	self  gateway.ID
+	table *placement.Table
+	read  Readers
+	rnd   *rand.Rand
+	log   *slog.Logger
+
+	// The arguments and the result of the current step.
+	now   time.Time
+	world World
+	out   []Effect
+
+	devices    map[cluster.Key]*device
+	all        []*device // the values of devices, in an order that does not depend on chance
+	byEndpoint map[netip.AddrPort]*device
+	gateways   map[gateway.ID]*peer
+	heap       timerHeap
+	timers     timers // those that belong to no device or peer
+
+	reviewed     reviewed
+	partition    partitionWatch
+	failover     failover
+	rehandshakes rehandshakes
+	steering     steering
+	copies       copies
+	moves        moves
+	toDial       deviceQueue
+	reconnection *reconnection // nil: none is running
+}
+
+// reviewed is the World as of the last review.
+type reviewed struct {
+	own        Own
+	settings   *Settings
+	virtual    []vip.Status
+	successors []Successor
+	overflow   placement.Overflow
+}
+
+// New returns a Core that knows no sessions. The time is on the monotonic clock, like that of [Core.Step].
+func New(cfg Config, now time.Time) *Core {
+	c := &Core{
+		self: cfg.Self, table: cfg.Table, read: cfg.Read, rnd: rand.New(rand.NewPCG(cfg.Seed, 0)), log: cfg.Log,
+		now: now, world: World{Settings: new(Settings)},
+		devices: map[cluster.Key]*device{}, byEndpoint: map[netip.AddrPort]*device{}, gateways: map[gateway.ID]*peer{},
+		steering: steering{placer: placement.NewPlacer(cfg.Self)},
+		failover: failover{planned: deviceQueue{bit: inPlanned}},
+		copies:   copies{queue: deviceQueue{bit: inCopies}, paced: now},
+		moves:    moves{unsettled: deviceQueue{bit: inUnsettled}},
+		toDial:   deviceQueue{bit: inDial},
+	}
+	c.partition.partition = partition{started: now, peers: cfg.Peers}
+	return c
+}
+
+// Step applies an input, appends the resulting effects to out, and returns the extended slice. The caller must apply the effects
+// in order before the next step. The time is on the monotonic clock of [peers.View], and must not go back.
+//
+// A nil input only updates the time and the World, for the methods that report the Core's state.
+func (c *Core) Step(now time.Time, w World, in Input, out []Effect) []Effect {
+	c.now, c.world, c.out = now, w, out
+	if in != nil {
+		in.step(c)
+	}
+	out, c.out = c.out, nil
+	return out
+}
+
+// Due returns when the Core needs a [Tick], or the zero time if it needs none.
+func (c *Core) Due() time.Time {
+	if len(c.heap.timers) == 0 {
+		return time.Time{}
+	}
+	return c.heap.timers[0].at
+}
+
+func (c *Core) emit(e Effect) { c.out = append(c.out, e) }
+
+// stamp returns the least epoch for a new row. The table raises it above the epochs that it knows.
+func (c *Core) stamp() uint64 { return uint64(c.world.Wall.UnixMilli()) << 16 }
+
+// ready reports whether this gateway is able to serve devices. It ignores capacity and draining.
+func (c *Core) ready() bool { return !c.world.Own.Unready && !c.partition.muted }
+
+// takes reports whether this gateway accepts devices.
+func (c *Core) takes() bool { return c.ready() && !c.world.Own.Draining }
+
+// review reacts to the changes of the World since the last review.
+func (c *Core) review() {
+	was, w := c.reviewed, &c.world
+	c.reviewed = reviewed{w.Own, w.Settings, w.Virtual, Successors(w.Peers), c.steering.overflow}
+	holdersChanged := !slices.EqualFunc(w.Virtual, was.virtual, vip.Status.Equal)
+	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow || !slices.Equal(c.reviewed.successors, was.successors) {
+		c.emit(SuccessorsChanged{})
+		for d := range c.sending() {
+			c.reviewCopy(d)
+		}
+	}
+	if holdersChanged {
+		c.setTimer(timerHoldersMoved, 0)
+	}
+	if holdersChanged || w.Own.Silenced != was.own.Silenced {
+		c.setTimer(timerFailover, 0)
+	}
+	if w.Settings != was.settings {
+		for d := range c.sending() {
+			c.checkPreferred(d)
+		}
+	}
+	if w.Own.Standby != was.own.Standby {
+		c.moves.demoted = w.Own.Standby
+	}
+	if (w.Own.Standby && !was.own.Standby) || (w.Own.Evacuating && !was.own.Evacuating) {
+		c.planRound(0)
+	}
+}

@@ -1,0 +1,203 @@
+package core
+
+import (
+	"iter"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// device is all that this gateway knows about a device, apart from the rows in the session table. Every gateway has a record of
+// each device with a NAT mapping, so the state that few devices have is behind pointers, which are nil for the others.
+type device struct {
+	key     cluster.Key
+	phase   Phase
+	queues  uint8 // the bits of the deviceQueue values that contain the device
+	timers  timers
+	history []transition // oldest first
+
+	// The session at this gateway.
+	endpoint    netip.AddrPort // see Core.byEndpoint
+	imported    bool           // the device was taken over, and has not rekeyed since
+	unconfirmed bool           // the device was taken over with its keys, and has not been heard since
+	proxied     bool           // this gateway's row has a proxy
+	standby     standbyCopy
+	invited     *vpn.Route // the route before the takeover, until the device is first heard here
+	move        *move
+	repair      *repair
+	silence     *silence
+
+	// Before there is a session.
+	decision  *decision
+	steeredBy gateway.ID // the gateway that received the initiation of the pending handshake; zero: none is pending
+	takeover  *takeover
+	presence  *presence
+	dial      *dialTarget
+
+	paths paths
+}
+
+// repair is the state of the attempts to restore a device's route.
+type repair struct {
+	searched    []gateway.ID // the gateways that have initiated a handshake since the device's proxy died
+	nextSearch  time.Time
+	directRetry time.Time // for a device in state placement.Missed: end of the second attempt; see confirmMiss
+	misrouted   time.Time // when a misrouted message last caused a handshake
+}
+
+func (d *device) repairing() *repair {
+	if d.repair == nil {
+		d.repair = new(repair)
+	}
+	return d.repair
+}
+
+// device returns the record of a device, and adds the record if there is none.
+func (c *Core) device(k cluster.Key) *device {
+	d := c.devices[k]
+	if d == nil {
+		d = &device{key: k}
+		c.devices[k], c.all = d, append(c.all, d)
+		c.setTimerOnce(timerTidy, tidyInterval)
+	}
+	return d
+}
+
+// noDevice stands in for a missing record.
+var noDevice device
+
+// peek returns the record of a device for reading.
+func (c *Core) peek(k cluster.Key) *device {
+	if d := c.devices[k]; d != nil {
+		return d
+	}
+	return &noDevice
+}
+
+// sending yields the devices to which this gateway sends.
+func (c *Core) sending() iter.Seq[*device] {
+	return func(yield func(*device) bool) {
+		for _, d := range c.all {
+			if d.phase.sends() && !yield(d) {
+				return
+			}
+		}
+	}
+}
+
+// own returns this gateway's row of a device, or the zero value.
+func (c *Core) own(d *device) placement.Session {
+	row, _ := c.table.Own(d.key)
+	return row
+}
+
+// rowOf returns the row of a device's owner, or a new row if there is none.
+func (c *Core) rowOf(k cluster.Key) placement.Session {
+	row, owned := c.table.Owner(k)
+	if !owned {
+		row = placement.Session{Device: k, Since: c.world.Wall, Handshake: c.world.Wall}
+	}
+	return row
+}
+
+func (c *Core) heardWithin(k cluster.Key, d time.Duration) bool {
+	return c.read.Activity(k).Silence <= d
+}
+func (c *Core) keyedWithin(k cluster.Key, d time.Duration) bool {
+	return c.read.Activity(k).KeyAge <= d
+}
+
+// setEndpoint records where the device of a session is. An invalid address removes the record.
+func (c *Core) setEndpoint(d *device, at netip.AddrPort) {
+	delete(c.byEndpoint, d.endpoint)
+	if other := c.byEndpoint[at]; other != nil {
+		other.endpoint = netip.AddrPort{}
+	}
+	if d.endpoint = at; at.IsValid() {
+		c.byEndpoint[at] = d
+	}
+}
+
+// tidy frees what has expired, and removes the records that hold nothing.
+func (c *Core) tidy() {
+	recovering := c.rehandshakes.wanted(&c.partition.partition, c.now)
+	c.all = slices.DeleteFunc(c.all, func(d *device) bool {
+		d.decision = d.lastDecision(c.now)
+		d.history = slices.DeleteFunc(d.history, func(t transition) bool { return c.world.Wall.Sub(time.UnixMilli(t.at)) > historyLife })
+		if !recovering {
+			d.silence = nil
+		}
+		if d.isIdle() {
+			c.setEndpoint(d, netip.AddrPort{})
+			delete(c.devices, d.key)
+		}
+		return d.isIdle()
+	})
+	if len(c.all) > 0 {
+		c.setTimer(timerTidy, tidyInterval)
+	}
+}
+
+func (d *device) isIdle() bool {
+	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history)+len(d.paths.open) == 0 && d.decision == nil && d.dial == nil
+}
+
+// The bits of device.queues.
+const (
+	inPlanned = 1 << iota
+	inCopies
+	inUnsettled
+	inDial
+)
+
+// deviceQueue is a set of devices that keeps their order.
+type deviceQueue struct {
+	bit     uint8
+	devices []*device
+}
+
+func (q *deviceQueue) add(d *device) {
+	if d.queues&q.bit == 0 {
+		d.queues |= q.bit
+		q.devices = append(q.devices, d)
+	}
+}
+
+// take removes and returns the first n devices, or all devices if there are fewer.
+func (q *deviceQueue) take(n int) []*device {
+	n = min(n, len(q.devices))
+	taken := q.devices[:n:n]
+	if q.devices = q.devices[n:]; len(q.devices) == 0 {
+		q.devices = nil
+	}
+	for _, d := range taken {
+		d.queues &^= q.bit
+	}
+	return taken
+}
+
+func (q *deviceQueue) takeAll() []*device { return q.take(len(q.devices)) }
+
+func keysOf(devices []*device) []cluster.Key {
+	keys := make([]cluster.Key, len(devices))
+	for i, d := range devices {
+		keys[i] = d.key
+	}
+	return keys
+}
+
+// onDevicesChanged reacts to new records in the store.
+func (c *Core) onDevicesChanged(keys []cluster.Key) {
+	for _, k := range keys {
+		c.updateDialTarget(k)
+		if d := c.devices[k]; d != nil && d.phase != None && c.preferred(k) != nil {
+			d.moving().attempts = nil // they may have been for another preference
+			c.checkPreferred(d)
+		}
+	}
+}

@@ -1,0 +1,45 @@
+package core
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/session/vip"
+)
+
+func TestDialSchedule(t *testing.T) {
+	for _, test := range []struct {
+		name                      string
+		persistent, owned, served bool
+		want                      []int64 // seconds
+	}{
+		{name: "last seen there", want: []int64{0, 6, 12}},
+		{name: "with a keepalive", persistent: true, want: []int64{0, 6, 12, 42, 72, 102}},
+		{name: "its owner is dead", persistent: true, owned: true, want: []int64{108, 114, 120}},
+		{name: "served", persistent: true, owned: true, served: true},
+	} {
+		c := dialTarget{persistent: test.persistent, owed: quickDials}
+		var got []int64
+		for s := range int64(130) {
+			now := time.Unix(s, 0)
+			if at, ok := c.due(); ok && !now.Before(at) && c.check(test.owned, test.served, now) {
+				got = append(got, s)
+			}
+		}
+		if !slices.Equal(got, test.want) {
+			t.Errorf("%s: calls at %v, want %v", test.name, got, test.want)
+		}
+	}
+}
+
+func TestChooseInitiator(t *testing.T) {
+	oldest, holder, configured := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
+	all := []gateway.ID{oldest, holder, configured}
+	for n, want := range []gateway.ID{{}, oldest, holder, configured} {
+		if got := chooseInitiator(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
+			t.Errorf("of %d gateways %v calls, want %v", n, got, want)
+		}
+	}
+}

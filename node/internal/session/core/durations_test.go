@@ -1,0 +1,49 @@
+package core
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+func TestDurations(t *testing.T) {
+	for _, c := range []struct {
+		why             string
+		shorter, longer time.Duration
+	}{
+		{"a gateway stops sending before others declare it dead", FenceLease, mesh.MinSuspectAfter},
+		{"one late heartbeat does not close the fence", 2 * mesh.HeartbeatInterval, FenceLease},
+		{"the next heartbeat opens the fence again", fencePause, mesh.HeartbeatInterval},
+		{"the fence waits for a sync whenever the mesh has closed its links", fenceGap, mesh.StallGap + 1},
+		{"a peer leaves this side of a partition before it is declared dead", heardWithin, mesh.MinSuspectAfter},
+		{"a healthy peer stays on this side", mesh.HeartbeatInterval, heardWithin},
+		{"an export is imported before its keys' age is too far off", TransferTimeout, vpn.MaxTransit + 1},
+		{"a gateway that cannot receive is isolated before it renews imported keys", tryTime, vpn.MinRenewal},
+		{"the first successor's keepalives end before the second successor acts", lastKeepaliveRetry, rankDelay},
+		{"the former owner waits for those keepalives", lastKeepaliveRetry, successorGrace},
+		{"a claim is given back before its handshake is repeated", claimTimeout, vpn.RekeyTimeout},
+		{"a live owner takes a tested device back before the test passes", rehandshakeSilence + rehandshakeInterval, peerTestStay},
+		{"the majority side reacts to misrouted messages first", rehandshakeSilence + rehandshakeInterval, yieldPause},
+		{"a gateway that cannot receive gives up while owners still take their devices back", firstRetry * (1 + 4 + 16), rehandshakeEnd},
+		{"a duplicated initiation is not taken for a retry", retryGap, vpn.RekeyTimeout},
+		{"a channel in use is reviewed before the engine closes it", ChannelReview, vpn.RekeyTimeout},
+		{"a standby gateway returns a device before the device rekeys", returnAfter, vpn.RekeyAfterTime},
+		{"mappings outlast a restart until the backup peers rekey", vpn.RekeyAfterTime + 25*time.Second, formerPathLife},
+		{"a presence waits for the last gateway's mapping", lastPathWait, presenceTTL},
+		{"a dead gateway's devices are dialled only after its successors have given up", vpn.RekeyAttemptTime, failoverDialTime},
+	} {
+		if c.shorter >= c.longer {
+			t.Errorf("%s only if %v < %v", c.why, c.shorter, c.longer)
+		}
+	}
+}
+
+func TestEveryReasonIsExplained(t *testing.T) {
+	for r := range LastAddress + 1 {
+		if r.String() == "" {
+			t.Errorf("reason %d has no text", r)
+		}
+	}
+}

@@ -1,0 +1,376 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+)
+
+// failover is the state of the takeovers from gateways that are down.
+type failover struct {
+	down    []gateway.ID // gateways whose devices are to be planned for
+	planned deviceQueue  // devices that have had a takeover since the last review
+	due     []*device    // devices whose takeover timers have fired in this tick
+	state   partitionState
+	test    *peerTest // nil: none is running
+}
+
+// takeover is the plan to take a device over, unless another gateway does so first.
+type takeover struct {
+	row   placement.Session // of the gateway that is down
+	delay time.Duration     // for this gateway's rank among the successors; it starts again whenever the takeover is held back
+}
+
+// onPeerEvent reacts to an event of the mesh.
+func (c *Core) onPeerEvent(e PeerEvent) {
+	if e.ID.IsZero() {
+		return
+	}
+	p := c.peer(e.ID)
+	c.estimate(c.world.Peers.Of(e.ID))
+	switch e.Kind {
+	case mesh.Up:
+		c.startReports(p)
+		c.setTimerOnce(timerProxies, ChannelReview)
+		c.setTimerOnce(timerRebalance, rebalanceInterval)
+	case mesh.Synced:
+		c.startReports(p)
+		c.cancelFailover(e.ID)
+		c.planRound(0)
+		if e.Returned {
+			c.recoverDevices()
+		}
+	case mesh.Down, mesh.Left:
+		p.wasDown = true
+		c.endReports(p)
+		if e.Silence > heardWithin { // it may have been cut off, so the re-handshakes start over
+			c.partition.changed = c.now
+		}
+		c.planFailoverSoon(e.ID)
+		c.takeBackFrom(e.ID)
+	default:
+	}
+	c.review()
+}
+
+func (c *Core) planFailoverSoon(dead gateway.ID) {
+	c.failover.down = append(c.failover.down, dead)
+	c.setTimer(timerFailover, 0)
+}
+
+// reviewFailover does all that depends on the partition state. It runs when that state changes, and repeatedly while a takeover or
+// a re-handshake may become due.
+func (c *Core) reviewFailover() {
+	if c.world.Own.Silenced {
+		return
+	}
+	f, p := &c.failover, &c.partition
+	c.observe()
+	down := f.down
+	f.down = nil
+	for _, dead := range down {
+		c.planFailover(dead)
+		c.onProxyDown(dead)
+	}
+	c.noteNonRoaming()
+	c.runPeerTest()
+	waiting := c.reviewTakeovers()
+	if was := f.state; p.state != was {
+		f.state = p.state
+		c.onPartitionState(was)
+	}
+	c.rehandshakeSilent()
+	if f.test != nil || (waiting && !p.muted && !p.othersLive()) {
+		c.setTimerOnce(timerFailover, failoverInterval)
+	} else if c.rehandshakes.wanted(&p.partition, c.now) || (waiting && !p.muted) {
+		c.setTimerOnce(timerFailover, rehandshakeInterval)
+	}
+}
+
+// planFailover plans the takeover of each device of a dead gateway: at once if this gateway is the device's first successor,
+// otherwise later by its rank.
+func (c *Core) planFailover(dead gateway.ID) {
+	for _, d := range c.failover.planned.devices {
+		if d.takeover != nil && d.takeover.row.Owner == dead && c.rowOf(d.key).Owner == dead {
+			c.cancelTakeover(d)
+		}
+	}
+	answered := c.takeOverAnswered(dead)
+	rows := slices.DeleteFunc(c.table.OwnedBy(dead), func(row placement.Session) bool { return answered[row.Device] })
+	c.log.Info("taking over", "from", dead, "devices", len(rows)+len(answered))
+	alive := c.failoverCandidates()
+	if c.world.Own.Evacuating && len(alive) > 1 {
+		alive = alive[1:] // omit this gateway, as the others do
+	}
+	for _, row := range rows {
+		if rank := slices.Index(c.successors(row, alive), c.self); rank >= 0 {
+			d := c.device(row.Device)
+			c.cancelTakeover(d)
+			d.takeover = &takeover{row, time.Duration(rank) * rankDelay}
+			c.failover.planned.add(d)
+		}
+	}
+}
+
+// takeOverAnswered takes over the devices whose last initiation this gateway has passed to a dead gateway, with no newer row since.
+// The dead gateway may have responded, and died before its row was replicated. Such a device would keep sending there, and no other
+// gateway knows its address.
+func (c *Core) takeOverAnswered(dead gateway.ID) map[cluster.Key]bool {
+	if c.world.Peers.Of(dead).Alive() || c.partition.muted || c.partition.replies(dead) { // that gateway may be alive
+		return nil
+	}
+	var rows []placement.Session
+	taken := map[cluster.Key]bool{}
+	for _, d := range c.all {
+		if d.decision == nil || d.decision.target != dead || c.now.Sub(d.decision.at) >= unconfirmedTTL {
+			continue
+		}
+		if row := c.rowOf(d.key); row.Epoch <= d.decision.epoch {
+			row.Owner, row.Endpoint, row.Proxy = dead, d.decision.from, c.self // this gateway received the initiation
+			rows, taken[d.key] = append(rows, row), true
+		}
+	}
+	c.takeOver(rows, OwnerDown)
+	return taken
+}
+
+func (c *Core) cancelTakeover(d *device) {
+	d.takeover = nil
+	c.stop(&d.timers, timerTakeover)
+}
+
+// reviewTakeovers runs the timer of each planned takeover that is not held back, and reports whether any takeover is planned.
+func (c *Core) reviewTakeovers() (planned bool) {
+	for _, d := range c.failover.planned.takeAll() {
+		if d.takeover == nil {
+			continue
+		}
+		c.failover.planned.add(d)
+		if c.holdsBack(d.takeover.row) {
+			c.stop(&d.timers, timerTakeover)
+		} else if !d.timers.running(timerTakeover) {
+			c.setDeviceTimer(d, timerTakeover, d.takeover.delay)
+		}
+	}
+	return len(c.failover.planned.devices) > 0
+}
+
+// holdsBack reports whether the takeover of the row's device must wait, because the row's owner may still serve the device.
+func (c *Core) holdsBack(row placement.Session) bool {
+	p := &c.partition
+	held := p.holdsBack(row.Owner)
+	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) { // the owner reaches the device only through this gateway
+		held = p.holdsBackRequester(row.Owner)
+	}
+	return held || c.world.Own.Silenced || c.awaitsHolder(row)
+}
+
+// takeOverDue takes over the devices whose timers have fired, unless another gateway has taken them.
+func (c *Core) takeOverDue() {
+	var rows []placement.Session
+	for _, d := range c.failover.due {
+		if d.takeover == nil || c.holdsBack(d.takeover.row) {
+			continue
+		}
+		planned := d.takeover.row
+		c.cancelTakeover(d)
+		switch row, known := c.table.Latest(d.key); {
+		case !known || (row.Released && row.Epoch < planned.Epoch): // the owner has restarted and forgotten the device
+			rows = append(rows, planned)
+		case !row.Released && row.Owner == planned.Owner && !c.world.Peers.Of(row.Owner).Alive():
+			rows = append(rows, row)
+		}
+	}
+	c.failover.due = nil
+	c.takeOver(rows, OwnerDown)
+}
+
+// takeOver makes this gateway the owner of the rows' devices. Sessions whose keys it holds continue without a handshake, and are
+// claimed in one write. For each other device it starts a handshake, and the device is confirmed only if that succeeds.
+//
+// Any reason other than OwnerDown means that the owner has just transferred the sessions. The routes in the given rows are then
+// newer than those in the table.
+func (c *Core) takeOver(rows []placement.Session, why Reason) {
+	if len(rows) == 0 {
+		return
+	}
+	batch, claims := TakeOver{reason: why, sessions: rows}, make([]placement.Session, 0, len(rows))
+	for _, row := range rows {
+		d, route := c.device(row.Device), c.routeTo(row, why != OwnerDown)
+		d.invited = nil
+		if entry := c.entryOf(row); entry != c.self {
+			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
+		}
+		if !c.read.Activity(d.key).HasImport {
+			if !d.phase.tries() {
+				c.enter(d, Initiating, why, row.Owner)
+			}
+			c.handshake(d, why, route)
+			continue
+		}
+		c.confirmPending(d)
+		c.endClaim(d)
+		d.unconfirmed, d.proxied = true, route.Proxy != vpn.PartnerID{}
+		c.enter(d, Claimed, why, row.Owner)
+		row.Endpoint, row.Proxy = route.Addr, route.Proxy
+		if why != OwnerDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
+			route.Addr, _ = d.paths.address(c.self)
+		}
+		claims, batch.Imports = append(claims, row), append(batch.Imports, DeviceRoute{d.key, route})
+	}
+	c.table.Claim(claims, c.stamp())
+	c.emit(batch)
+	if why == OwnerDown {
+		c.setTimerOnce(timerHoldersMoved, 0) // a virtual address may have moved meanwhile
+	}
+}
+
+// onTookOver completes a takeover.
+func (c *Core) onTookOver(t TookOver) {
+	report := TakenOver{Cause: api.MoveFailover, Sessions: t.sessions}
+	if t.reason == OwnerDrains {
+		report.Cause = api.MoveDrain
+	} else if t.reason == OwnerSpreads {
+		report.Cause = api.MoveSpread
+	}
+	for _, imported := range t.Imports {
+		d := c.device(imported.Device)
+		own := c.own(d)
+		if slices.Contains(t.Failed, d.key) {
+			if !imported.Route.Addr.IsValid() {
+				imported.Route.Addr = own.Endpoint
+			}
+			c.handshake(d, UnusableCopy, imported.Route)
+			continue
+		}
+		if t.reason != OwnerDown && c.isBalanced(own) { // imported keys cannot roam
+			c.handshake(d, BalancerMoves, vpn.Route{})
+		}
+		report.Continued = append(report.Continued, d.key)
+		d.imported, d.standby = true, standbyCopy{}
+		c.setEndpoint(d, own.Endpoint)
+		c.setDeviceTimer(d, timerCopy, copyAfterTakeover)
+		c.repeatKeepalive(d)
+		c.onArrival(d)
+	}
+	c.emit(report)
+	c.log.Info("took over", "with keys", len(report.Continued), "by handshake", len(t.sessions)-len(report.Continued))
+}
+
+// cancelFailover cancels the handshakes with the devices of a gateway that has come back.
+func (c *Core) cancelFailover(back gateway.ID) {
+	for _, d := range c.all {
+		if d.phase != Initiating || c.rowOf(d.key).Owner != back {
+			continue
+		}
+		c.emit(Abandoned(d.key))
+		if own, ok := c.table.Own(d.key); !ok || own.Released {
+			c.drop(d, OwnerReturned, back) // the engine may still have the keys of a withdrawn claim
+			continue
+		}
+		c.emit(CancelInitiate(d.key)) // this gateway was passive before the handshake
+		c.enter(d, d.sendingPhase(), OwnerReturned, back)
+		c.applyRow(d)
+	}
+}
+
+// prolongClaim extends the claim on a device that has sent an initiation, to give the device time to confirm the response.
+// Otherwise the previous owner could take the device back, and this gateway would drop the keys that the device is about to use.
+func (c *Core) prolongClaim(d *device) {
+	if t := d.timers.find(timerClaim); t != nil && t.at.Before(c.now.Add(confirmTimeout)) {
+		c.setDeviceTimer(d, timerClaim, confirmTimeout)
+	}
+}
+
+// onClaimTimeout gives back a device that has not responded to the first handshake after its takeover.
+//
+// The claim stays if the device cannot respond until a load balancer has moved its flow. No other gateway could reach the device
+// either, and the gateway that gets the flow needs the claim to know where to forward the datagrams.
+func (c *Core) onClaimTimeout(d *device) {
+	if own := c.own(d); !c.isBalanced(own) || c.lives(own.Entry()) {
+		c.giveBack(d, NoAnswer)
+	}
+}
+
+// giveBack withdraws a claim, so that the previous owner or the next successor can try. This gateway keeps sending initiations
+// until some gateway reaches the device.
+func (c *Core) giveBack(d *device, why Reason) {
+	c.endClaim(d)
+	if d.phase.sends() {
+		c.table.Withdraw(d.key)
+		c.enter(d, Initiating, why, gateway.ID{})
+		c.emit(Withdrawn(d.key))
+	}
+}
+
+func (c *Core) endClaim(d *device) {
+	d.unconfirmed = false
+	c.stop(&d.timers, timerClaim)
+}
+
+// abandonTakeovers ends all takeovers that no device has answered. Otherwise the pending handshakes would draw the devices away
+// from other gateways as soon as the network is back.
+func (c *Core) abandonTakeovers() {
+	for _, d := range c.all {
+		if d.unconfirmed {
+			c.giveBack(d, CutOff)
+		}
+		if d.phase == Initiating {
+			c.drop(d, CutOff, gateway.ID{})
+		}
+	}
+}
+
+// onPartitionState performs the one-time actions for entering a partition state.
+func (c *Core) onPartitionState(was partitionState) {
+	switch p := &c.partition; {
+	case p.state == trying:
+		c.testReceiving()
+	case p.state == yielding:
+		c.log.Warn("other gateways are running but unreachable over the mesh; not taking over their devices",
+			"hint", "check the firewalls for the mesh port")
+		c.abandonTakeovers()
+		c.planAgain()
+	case p.state == connected && was == testingPeers: // the plans may rely on successors that have since become unreachable
+		c.planAgain()
+	case p.state == isolated:
+		c.log.Warn("isolated: this gateway reaches no device and few or no gateways; leaving the devices to the other gateways",
+			"hint", "check this host's network and firewall")
+		c.abandonTakeovers()
+		c.planAgain()
+	case was == isolated:
+		c.log.Info("no longer isolated: receiving from the network again")
+	}
+}
+
+// testReceiving tests whether this gateway can receive from devices. It uses handshakes, because stock clients respond to nothing
+// else.
+func (c *Core) testReceiving() {
+	for _, row := range c.sample(c.table.OwnedBy(c.self)) {
+		c.handshake(c.device(row.Device), TestsReceiving, vpn.Route{})
+	}
+}
+
+// planAgain replans the takeovers from all unreachable gateways.
+func (c *Core) planAgain() {
+	for _, id := range c.partition.unreachable {
+		c.planFailoverSoon(id)
+	}
+}
+
+// Unconfirmed returns the number of sessions in the engine that another gateway may count too: devices that were taken over and
+// have not responded.
+func (c *Core) Unconfirmed() (n int) {
+	for _, d := range c.all {
+		if d.unconfirmed || (d.phase == Initiating && c.read.Activity(d.key).Confirmed) {
+			n++
+		}
+	}
+	return n
+}

@@ -1,0 +1,242 @@
+package core
+
+import (
+	"cmp"
+	"iter"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// HandshakeMode selects the method of [vpn.Gateway] that starts a handshake.
+type HandshakeMode uint8
+
+// The values of HandshakeMode. The last three use the route of the device's session, and do nothing without a session.
+const (
+	Initiate     HandshakeMode = iota // with retransmissions
+	InitiateNow                       // the same, even if the last initiation is recent
+	InitiateOnce                      // without retransmissions, because the address is uncertain
+	Rehandshake                       // outdates the initiations of all other gateways
+	Recheck                           // is ignored by a device that another gateway has contacted meanwhile
+	Renew                             // replaces imported keys early
+)
+
+func modeOf(why Reason) HandshakeMode {
+	switch why {
+	case ProxyReturned, HolderMoved, AtBackupPeer:
+		return InitiateNow
+	case Unserved, Restarted, NewAddress:
+		return InitiateOnce
+	case WentSilent, ForeignClaim, TestsReceiving:
+		return Rehandshake
+	case Rechecks:
+		return Recheck
+	case BalancerMoves:
+		return Renew
+	default:
+		return Initiate
+	}
+}
+
+// handshake is the only function that starts a handshake with a device. It claims nothing: the device is confirmed if it responds.
+// The route is ignored by the modes that use the route of the session.
+func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
+	h := Handshake{Device: d.key, Mode: modeOf(why), Route: route}
+	if h.Mode == Rehandshake {
+		h.Lead = c.lead()
+	}
+	if h.Mode < Rehandshake && !d.phase.tries() {
+		c.enter(d, Initiating, why, gateway.ID{})
+	} else {
+		c.record(d, why, gateway.ID{})
+	}
+	c.emit(h)
+}
+
+// lead returns how far the most advanced peer clock is ahead of ours, up to maxLead. It includes the clocks of dead peers.
+func (c *Core) lead() (lead time.Duration) {
+	for g := range c.world.Peers.All() {
+		lead = max(lead, g.Lead)
+	}
+	return min(lead, maxLead)
+}
+
+// While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its silent
+// devices. Suppose that gateway B is cut off from owner A, claims A's device, and dies before A learns of the claim. A stock client
+// would keep sending to B forever; A's re-handshake brings the device back. A also sends re-handshakes, less often, if B seems to
+// have exited, because a firewall that rejects connections looks like an exit.
+const (
+	// quickRehandshakes is the number of attempts without backoff. One is not enough: the other gateway may initiate again, and
+	// old keys last until the second handshake.
+	quickRehandshakes = 3
+	rehandshakeBatch  = 200 // maximum handshakes per rehandshakeInterval
+)
+
+// rehandshake starts a re-handshake with a device, unless no gateway has failed lately.
+func (c *Core) rehandshake(d *device, why Reason) {
+	testing := c.reconnection != nil && c.reconnection.test != nil // a re-handshake would falsify the result
+	if d.phase.sends() && c.rehandshakes.wanted(&c.partition.partition, c.now) && !testing {
+		c.handshake(d, why, vpn.Route{})
+	}
+}
+
+// rehandshakeSilent starts the re-handshakes that are due.
+//
+// Idle devices may sleep if the only gateways that are missing have said goodbye. Such a gateway has made no claim that is unknown
+// here, so one handshake since its stop proves that the device is here. That does not hold for a device that may be configured for
+// the stopped gateway, because the device sends there again when it reboots.
+func (c *Core) rehandshakeSilent() {
+	p, r := &c.partition.partition, &c.rehandshakes
+	due := r.due(p, c.silences, c.now)
+	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
+	for _, d := range due {
+		a := c.read.Activity(d.key)
+		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.failed) || !c.lives(c.fileOf(d.key).Gateway) {
+			c.rehandshake(d, WentSilent)
+		}
+	}
+}
+
+// silences yields each device to which this gateway sends, with the time since its last message or its takeover.
+func (c *Core) silences(yield func(*device, time.Duration) bool) {
+	for d := range c.sending() {
+		if a := c.read.Activity(d.key); a.Route.Addr.IsValid() && !yield(d, a.Silence) {
+			return
+		}
+	}
+}
+
+// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier attempts.
+// The minority side waits much longer, but still tries eventually, because the other side may have died.
+func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
+	switch {
+	case inMinority:
+		return slowRehandshake << (2 * min(attempts, 2))
+	case !urgent && attempts > 0:
+		return slowRehandshake
+	case attempts < quickRehandshakes:
+		return rehandshakeSilence
+	}
+	return [...]time.Duration{idleAfter, idleRetry, slowRehandshake}[min(attempts-quickRehandshakes, 2)]
+}
+
+// rehandshakes is the schedule of the re-handshakes with silent devices.
+type rehandshakes struct {
+	last    time.Time // time of the last round
+	backlog bool      // the last round skipped devices that have had no re-handshake yet
+}
+
+// silence is the state of the re-handshakes with one device.
+type silence struct {
+	changed  time.Time // the value of partition.changed for which the other fields are valid
+	attempts int
+	at       time.Time // time of the last re-handshake
+	found    time.Time // when the device was last found silent
+	stayed   bool      // the device still sent here by itself after stayTime, so it gets no minority backoff
+}
+
+// wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does not show.
+func (r *rehandshakes) wanted(p *partition, now time.Time) bool {
+	return p.anyUnreachable || r.recent(p, now)
+}
+
+// recent reports whether the failure is so recent that even idle devices get re-handshakes. After that period, only a busy device
+// that goes silent gets one.
+//
+// Re-handshakes with busy devices must continue for as long as a gateway is unreachable, because that gateway may repeat its
+// peerTest forever. The test takes one device. If the owner does not take the device back, the testing gateway concludes that the
+// owner is dead and takes all devices.
+func (r *rehandshakes) recent(p *partition, now time.Time) bool {
+	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
+}
+
+// urgent reports whether the re-handshakes are caused by an unreachable gateway, rather than by a gateway that has exited.
+func (r *rehandshakes) urgent(p *partition, now time.Time) bool {
+	age := now.Sub(p.changed)
+	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.anyUnreachable || r.backlog))
+}
+
+// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active come first.
+func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) (due []*device) {
+	if !r.wanted(p, now) || now.Sub(r.last) < rehandshakeInterval || (p.state != connected && !(p.state == rejoining && p.hearsPeer)) {
+		return nil
+	}
+	r.last = now
+	overdue, urgent, recent := map[*device]time.Duration{}, r.urgent(p, now), r.recent(p, now)
+	for d, silent := range silences {
+		if silent < rehandshakeSilence {
+			continue
+		}
+		if d.silence == nil || !d.silence.changed.Equal(p.changed) {
+			d.silence = &silence{changed: p.changed}
+		}
+		s := d.silence
+		inMinority := s.update(p, silent, now)
+		if !recent && (inMinority || silent > idleAfter || s.attempts >= quickRehandshakes) {
+			continue
+		}
+		if min(silent, now.Sub(s.at)) >= rehandshakeBackoff(s.attempts, inMinority, urgent || !recent) {
+			overdue[d], due = silent+time.Duration(s.attempts)*time.Hour, append(due, d)
+		}
+	}
+	slices.SortFunc(due, func(a, b *device) int { return cmp.Compare(overdue[a], overdue[b]) })
+	n := min(len(due), rehandshakeBatch)
+	r.backlog = urgent && slices.ContainsFunc(due[n:], func(d *device) bool { return d.silence.at.IsZero() })
+	for _, d := range due[:n] {
+		d.silence.attempts, d.silence.at = d.silence.attempts+1, now
+	}
+	return due[:n]
+}
+
+// update records that the device has been silent for the given time, and reports whether it gets the backoff of the minority side.
+func (s *silence) update(p *partition, silent time.Duration, now time.Time) (inMinority bool) {
+	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(p.changed) > stayTime)
+	inMinority = p.inMinority && !s.stayed && !(p.passed && s.at.IsZero())
+	if now.Sub(s.found) > rehandshakeReset && !inMinority {
+		s.attempts = 0
+	}
+	if silent > idleAfter && !inMinority {
+		s.attempts = max(s.attempts, quickRehandshakes-1)
+	}
+	s.found = now
+	return inMinority
+}
+
+// Suppose that gateway B wrongly claims a non-roaming device from its owner A. The client keeps sending to A, but it also accepts
+// B's messages, which have higher counters. From then on the client rejects A's messages as replays, so A needs new keys. The usual
+// trigger for a re-handshake is a silent device, but A still hears this device. The next two functions detect the case otherwise.
+
+// onUnknownResponse schedules a re-handshake with the device at the given address, which has responded to an initiation that this
+// gateway never sent. So another gateway has claimed the device during a partition, and the device has sent its response here.
+func (c *Core) onUnknownResponse(from netip.AddrPort) {
+	if d := c.byEndpoint[from]; d != nil {
+		c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
+	}
+}
+
+// recoverDevices runs when a gateway B is back that may have taken this gateway for dead.
+//
+// B may have sent initiations to this gateway's devices. An initiation alone makes a stock client roam to B, which lacks its keys.
+// A keepalive brings the client back, which would otherwise take 15 s. B may also have claimed a device with the same keys, and
+// then withdrawn the claim. Such a device needs new keys.
+func (c *Core) recoverDevices() {
+	for _, row := range c.table.OwnedBy(c.self) {
+		d := c.device(row.Device)
+		c.emit(Keepalive(d.key))
+		c.repeatKeepalive(d)
+		if c.table.ClaimWithdrawn(row) {
+			c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
+		}
+	}
+}
+
+// repeatKeepalive schedules two more keepalives to a device that should roam to this gateway.
+func (c *Core) repeatKeepalive(d *device) {
+	if !d.timers.running(timerKeepalive) {
+		c.setDeviceTimer(d, timerKeepalive, keepaliveRetry)
+	}
+	c.setDeviceTimer(d, timerLastKeepalive, lastKeepaliveRetry)
+}

@@ -1,0 +1,182 @@
+package core
+
+import (
+	"net/netip"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+// Input is something that has happened. A Core may retain the slices and maps of an input.
+type Input interface{ step(*Core) }
+
+// Time and the World.
+type (
+	// Tick runs the timers that are due; see [Core.Due].
+	Tick struct{}
+	// Heartbeat says that this gateway has made a heartbeat.
+	Heartbeat struct{}
+	// Changed says that the [World] has changed, other than by a [PeerEvent].
+	Changed struct{}
+	// DevicesChanged lists devices whose records in the store have changed.
+	DevicesChanged []cluster.Key
+	// Started passes the routes that the devices had before this gateway started. The Core contacts the devices there.
+	Started struct {
+		Routes map[cluster.Key]cluster.LastRoute
+	}
+)
+
+func (Tick) step(c *Core)              { c.tick() }
+func (Heartbeat) step(c *Core)         { c.observe(); c.updateLoads(); c.review() }
+func (Changed) step(c *Core)           { c.observe(); c.review() }
+func (in DevicesChanged) step(c *Core) { c.onDevicesChanged(in) }
+func (in Started) step(c *Core)        { c.startReconnection(in.Routes) }
+
+// From the engine.
+type (
+	// SessionEvent is an event of a device's session.
+	SessionEvent vpn.Event
+	// Initiation is an authentic handshake initiation. The answer is [Respond], or none if the initiation goes to another gateway.
+	Initiation struct {
+		Device  cluster.Key
+		From    vpn.Route
+		Message []byte // the Core only passes it on
+	}
+	// BackupPeerEvent is a message from a device's backup peer, or the end of its NAT mapping.
+	BackupPeerEvent vpn.BackupPeerEvent
+	// UnknownBackupPeers lists the sources of keepalives that may be meant for this gateway's previous process.
+	UnknownBackupPeers []netip.AddrPort
+	// UnknownSource is the source of a message that may be meant for a gateway that formerly had this gateway's address.
+	UnknownSource netip.AddrPort
+	// UnknownResponse is the source of a response to an initiation that this gateway has not sent.
+	UnknownResponse netip.AddrPort
+	// Misrouted is a transport message with a receiver index that the engine does not know. Its source may be forged.
+	Misrouted struct {
+		Index   uint32
+		From    vpn.Route
+		Message []byte // the Core only passes it on; nil if another gateway has forwarded the message
+	}
+	// HeardThrough says that another gateway, From.Proxy, has forwarded an authentic message over the mesh. The answer is
+	// [UseRoute], or none if the device's route stays.
+	HeardThrough struct {
+		Device cluster.Key
+		From   vpn.Route
+	}
+	// Wanted says that a packet for a device of a [DialTarget] was dropped, because the device has no session.
+	Wanted cluster.Key
+)
+
+func (in SessionEvent) step(c *Core)       { c.onSessionEvent(vpn.Event(in)) }
+func (in Initiation) step(c *Core)         { c.steer(in) }
+func (in BackupPeerEvent) step(c *Core)    { c.onBackupPeer(in) }
+func (in UnknownBackupPeers) step(c *Core) { c.guessBackupPeers(in) }
+func (in UnknownSource) step(c *Core)      { c.onUnknownSource(netip.AddrPort(in)) }
+func (in UnknownResponse) step(c *Core)    { c.onUnknownResponse(netip.AddrPort(in)) }
+func (in Misrouted) step(c *Core)          { c.routeMisrouted(in) }
+func (in HeardThrough) step(c *Core)       { c.routeThrough(in.Device, in.From) }
+func (in Wanted) step(c *Core)             { c.onWanted(cluster.Key(in)) }
+
+// From other gateways.
+type (
+	// PeerEvent is an event of the mesh, which World.Peers already includes.
+	PeerEvent struct {
+		Kind     mesh.EventKind
+		ID       gateway.ID
+		Silence  time.Duration // age of the gateway's last heartbeat
+		Returned bool          // see [mesh.Event]
+	}
+	// RemoteRow is a row that has become the highest-ranking row of its device in a merge; see [placement.Table.Subscribe].
+	RemoteRow placement.Session
+	// SteeredInitiation is what another gateway has sent for a [SendInitiation].
+	SteeredInitiation struct {
+		Initiation
+		Sender   gateway.ID
+		Returned bool
+		Channel  uint32 // the number of the proxy channel that the sender has opened; 0: none
+		Load     int    // the sender's sessions plus its handshakes in progress; 0: unknown
+	}
+	// Handover is what another gateway has sent for a [Transfer]. The engine has imported the sessions. The answer is [Refused].
+	Handover struct {
+		Sender   gateway.ID
+		Sessions []TransferredSession
+		Spread   bool
+	}
+	// KeepaliveRequest is what another gateway has sent for a [RequestKeepalive].
+	KeepaliveRequest struct {
+		Sender gateway.ID
+		Device cluster.Key
+		Route  vpn.Route
+	}
+	// DialRequest is what another gateway has sent for a [RequestDial].
+	DialRequest struct {
+		Sender gateway.ID
+		Device cluster.Key
+	}
+	// PathReport is what another gateway has sent for a [ReportPaths]. The answer is [FormerPaths].
+	PathReport struct {
+		Sender gateway.ID
+		Paths  []Path
+		First  bool
+	}
+)
+
+func (in PeerEvent) step(c *Core)         { c.onPeerEvent(in) }
+func (in RemoteRow) step(c *Core)         { c.onRemoteRow(placement.Session(in)) }
+func (in SteeredInitiation) step(c *Core) { c.onSteered(in) }
+func (in Handover) step(c *Core)          { c.onHandover(in) }
+func (in KeepaliveRequest) step(c *Core)  { c.onKeepaliveRequest(in) }
+func (in DialRequest) step(c *Core)       { c.dialMapping(in.Device, in.Sender) }
+func (in PathReport) step(c *Core)        { c.onPathReport(in) }
+
+// The results of effects.
+type (
+	// NotSent says that a [SendInitiation] has failed. It must be the next input. The answer is [Respond].
+	NotSent Initiation
+	// TookOver is the result of a [TakeOver]. It must be the next input.
+	TookOver struct {
+		TakeOver
+		Failed []cluster.Key // devices whose imported sessions were unusable
+	}
+	// Copied is the result of a [Copy].
+	Copied struct {
+		Copy
+		Taken []cluster.Key
+	}
+	// FlowsCopied says that a [CopyFlows] to this gateway has ended, with or without success.
+	FlowsCopied gateway.ID
+	// NotExported lists the devices of a [Transfer] that the engine could not export. It must be the next input.
+	NotExported []cluster.Key
+	// TransferEnded is the result of a [Transfer].
+	TransferEnded struct {
+		To     gateway.ID
+		Taken  []cluster.Key
+		Failed bool // no reply came, so the successor may have taken any of the devices
+	}
+	// PathsReported is the result of a [ReportPaths].
+	PathsReported struct {
+		To     gateway.ID
+		Former []Path // see [FormerPaths]
+		Failed bool
+	}
+	// NetworkProbed says that a [ProbeNetwork] has succeeded. Its value is when the probe began.
+	NetworkProbed time.Time
+	// Resolved is the result of a [Resolve] that has found at least one address.
+	Resolved struct {
+		Resolve
+		Addrs []netip.AddrPort
+	}
+)
+
+func (in NotSent) step(c *Core)       { c.onNotSent(in) }
+func (in TookOver) step(c *Core)      { c.onTookOver(in) }
+func (in Copied) step(c *Core)        { c.onCopied(in) }
+func (in FlowsCopied) step(c *Core)   { c.transferBatch(c.peer(gateway.ID(in))) }
+func (in NotExported) step(c *Core)   { c.onNotExported(in) }
+func (in TransferEnded) step(c *Core) { c.onTransferEnded(in) }
+func (in PathsReported) step(c *Core) { c.onPathsReported(in) }
+func (in NetworkProbed) step(c *Core) { c.partition.network = time.Time(in); c.observe() }
+func (in Resolved) step(c *Core)      { c.onResolved(in) }

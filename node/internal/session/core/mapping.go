@@ -1,0 +1,264 @@
+package core
+
+import (
+	"bytes"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+	"unique"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+)
+
+// maxDevices bounds the memory that other gateways' reports can use.
+const maxDevices = 1 << 20
+
+// Path is the NAT mapping of a device's backup peer: the address at which one gateway sees the device.
+type Path struct {
+	Device   cluster.Key    `cbor:"1,keyasint"`
+	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid if the mapping has closed
+	Boot     int64          `cbor:"3,keyasint,omitempty"` // when the backup peer restarted, in Unix milliseconds by its clock; 0: it has not
+}
+
+// path is a Path within a device's record. Every gateway stores the mappings of all gateways, so it is packed into 32 bytes.
+type path struct {
+	gateway unique.Handle[gateway.ID]
+	ip      [16]byte
+	port    uint16
+}
+
+func newPath(n gateway.ID, at netip.AddrPort) path {
+	return path{unique.Make(n), at.Addr().As16(), at.Port()}
+}
+
+func (p path) addr() netip.AddrPort {
+	return netip.AddrPortFrom(netip.AddrFrom16(p.ip).Unmap(), p.port)
+}
+
+// paths holds the NAT mappings of one device.
+type paths struct {
+	open    []path
+	session path      // the session's entry gateway and endpoint; zero: unknown
+	since   time.Time // when the first mapping opened
+}
+
+func (p *paths) index(n gateway.ID) int {
+	return slices.IndexFunc(p.open, func(p path) bool { return p.gateway.Value() == n })
+}
+
+func (p *paths) has(n gateway.ID) bool { return p.index(n) >= 0 }
+
+// address returns the address at which a gateway sees the device.
+func (p *paths) address(n gateway.ID) (at netip.AddrPort, open bool) {
+	if i := p.index(n); i >= 0 {
+		return p.open[i].addr(), true
+	}
+	return netip.AddrPort{}, false
+}
+
+// gateways returns the gateways, including dead ones, that have a mapping. The caller owns the slice.
+func (p *paths) gateways() (all []gateway.ID) {
+	for _, open := range p.open {
+		all = append(all, open.gateway.Value())
+	}
+	return all
+}
+
+// set records the address at which a gateway sees the device, and reports whether it changed. An invalid address removes the mapping.
+func (p *paths) set(n gateway.ID, at netip.AddrPort, now time.Time) (changed bool) {
+	switch i := p.index(n); {
+	case i >= 0 && p.open[i].addr() == at, i < 0 && !at.IsValid():
+		return false
+	case !at.IsValid() && len(p.open) == 1:
+		*p = paths{}
+	case !at.IsValid():
+		p.open = slices.Delete(p.open, i, i+1)
+	case i >= 0:
+		p.open[i] = newPath(n, at)
+	case len(p.open) == 0:
+		*p = paths{open: []path{newPath(n, at)}, since: now}
+	default:
+		p.open = append(p.open, newPath(n, at))
+	}
+	return true
+}
+
+// follow records the address at which the entry gateway sees the device. If the change shows that the mapping of gateway self is
+// stale, follow removes that mapping and returns true. Addresses seen by different entry gateways are not compared.
+func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (left bool) {
+	if len(p.open) == 0 || !at.IsValid() {
+		return false
+	}
+	was, is, i := p.session, newPath(entry, at), p.index(self)
+	p.session = is
+	if i < 0 || was == is || was.gateway != is.gateway {
+		return false
+	}
+	return p.open[i].ip == was.ip && (is.ip != was.ip || p.open[i].port == was.port) && p.set(self, netip.AddrPort{}, time.Time{})
+}
+
+// setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address removes the
+// mapping.
+func (c *Core) setPath(k cluster.Key, n gateway.ID, at netip.AddrPort) (changed bool) {
+	if c.devices[k] == nil && (!at.IsValid() || len(c.devices) >= maxDevices) {
+		return false
+	}
+	d := c.device(k)
+	was, _ := d.paths.address(n)
+	if !d.paths.set(n, at, c.now) {
+		return false
+	}
+	if n == c.self {
+		c.reportChange(k, 0)
+	}
+	row, owned := c.table.Owner(k)
+	if owned && len(d.paths.open) > 0 && d.paths.session == (path{}) {
+		d.paths.session = newPath(row.Entry(), row.Endpoint)
+	}
+	if owned && row.Owner == c.self {
+		c.reviewCopy(d)
+		if at.IsValid() && n != c.self { // another gateway may reach the device now
+			d.allowTransfer()
+			d.endSearch()
+		}
+		if was.Addr() == at.Addr() {
+			c.suspectReload(d, row)
+		}
+	}
+	return true
+}
+
+// closeLeftPath removes this gateway's NAT mapping for a device if the owner's row shows that the device has moved. The backup
+// peer reveals its new address only with its next keepalive; until then the row's endpoint is the better guess.
+func (c *Core) closeLeftPath(d *device, row placement.Session) {
+	was, _ := d.paths.address(c.self)
+	if d.paths.follow(row.Entry(), row.Endpoint, c.self) {
+		c.emit(CloseBackupPeer{Device: d.key, Endpoint: was}) // otherwise a late event for the last keepalive would reopen the mapping
+		c.reportChange(d.key, 0)
+	}
+}
+
+// pathsOf returns a gateway's NAT mappings.
+func (c *Core) pathsOf(n gateway.ID) (all []Path) {
+	for _, d := range c.all {
+		if at, open := d.paths.address(n); open {
+			all = append(all, Path{Device: d.key, Endpoint: at})
+		}
+	}
+	return all
+}
+
+// pathReports is what must still be reported to a peer. Each gateway reports all its NAT mappings on a new link, and after that only
+// changes. Keepalives and rekeys do not change a mapping, so they cause no report.
+type pathReports struct {
+	wanted   bool // the peer is alive
+	all      bool
+	changed  map[cluster.Key]int64 // the values are Path.Boot
+	inFlight bool                  // one RPC at a time keeps the reports in order
+}
+
+func (c *Core) startReports(p *peer) {
+	p.reports.wanted, p.reports.all = true, true
+	c.stop(&p.timers, timerFormerPaths)
+	c.reportSoon(p)
+}
+
+func (c *Core) endReports(p *peer) {
+	p.reports = pathReports{inFlight: p.reports.inFlight}
+	c.setPeerTimer(p, timerFormerPaths, formerPathLife)
+}
+
+// reportChange schedules a report of a device's NAT mapping to all peers. The boot time may be 0.
+func (c *Core) reportChange(k cluster.Key, boot int64) {
+	for g := range c.world.Peers.All() {
+		p := c.peer(g.ID)
+		if !p.reports.wanted {
+			continue
+		}
+		if p.reports.changed == nil {
+			p.reports.changed = map[cluster.Key]int64{}
+		}
+		if boot != 0 || p.reports.changed[k] == 0 {
+			p.reports.changed[k] = boot
+		}
+		c.reportSoon(p)
+	}
+}
+
+func (c *Core) reportSoon(p *peer) {
+	if !p.reports.inFlight && !p.timers.running(timerReport) {
+		c.setPeerTimer(p, timerReport, 0)
+	}
+}
+
+// reportPaths sends a peer what it lacks.
+func (c *Core) reportPaths(p *peer) {
+	backlog := p.reports
+	if !backlog.all && len(backlog.changed) == 0 {
+		return
+	}
+	r := ReportPaths{To: p.id, First: backlog.all, Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife}
+	if backlog.all {
+		r.Paths = c.pathsOf(c.self)
+	}
+	for _, k := range slices.SortedFunc(maps.Keys(backlog.changed), compareKeys) {
+		at, _ := c.peek(k).paths.address(c.self)
+		r.Paths = append(r.Paths, Path{k, at, backlog.changed[k]})
+	}
+	p.reports = pathReports{wanted: true, inFlight: true}
+	c.emit(r)
+}
+
+func compareKeys(a, b cluster.Key) int { return bytes.Compare(a[:], b[:]) }
+
+// onPathsReported ends a report. It restores the NAT mappings of this gateway's previous process, except where the engine already
+// has a newer mapping.
+func (c *Core) onPathsReported(in PathsReported) {
+	p, pause := c.peer(in.To), reportPause
+	p.reports.inFlight = false
+	if in.Failed {
+		p.reports.all, pause = p.reports.wanted, reportRetry
+	}
+	c.setPeerTimer(p, timerReport, pause)
+	for _, former := range in.Former {
+		if !c.read.Activity(former.Device).HasBackupPeer {
+			c.setPath(former.Device, c.self, former.Endpoint)
+			c.emit(ResumeBackupPeer(former))
+			c.setTimerOnce(timerRestoredPaths, max(c.partition.started.Add(formerPathLife).Sub(c.now), 0))
+		}
+	}
+}
+
+// onPathReport records the NAT mappings of another gateway.
+func (c *Core) onPathReport(r PathReport) {
+	if r.First {
+		listed := make(map[cluster.Key]bool, len(r.Paths))
+		for _, p := range r.Paths {
+			listed[p.Device] = true
+		}
+		former := slices.DeleteFunc(c.pathsOf(r.Sender), func(p Path) bool { return listed[p.Device] })
+		for _, p := range former {
+			c.setPath(p.Device, r.Sender, netip.AddrPort{})
+		}
+		c.emit(FormerPaths(former))
+	}
+	for _, p := range r.Paths {
+		c.setPath(p.Device, r.Sender, p.Endpoint)
+		if d := c.devices[p.Device]; d != nil && p.Boot != 0 {
+			c.notePresence(d, presence{boot: p.Boot})
+		}
+	}
+}
+
+// expirePaths removes the NAT mappings of a gateway that has stayed down. For this gateway, it removes the restored mappings that
+// no device has confirmed.
+func (c *Core) expirePaths(n gateway.ID) {
+	for _, p := range c.pathsOf(n) {
+		if n != c.self || !c.read.Activity(p.Device).HasBackupPeer {
+			c.setPath(p.Device, n, netip.AddrPort{})
+		}
+	}
+}

@@ -1,0 +1,34 @@
+package core
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/internal/gateway"
+)
+
+func TestPathClosesWhenDeviceLeaves(t *testing.T) {
+	self, owner, other := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
+	at := netip.MustParseAddrPort
+	for name, c := range map[string]struct {
+		hasMapping string
+		by         gateway.ID
+		seen       string // after the owner saw 192.0.2.1:1
+		closes     bool
+	}{
+		"it stays":                        {"192.0.2.1:1", owner, "192.0.2.1:1", false},
+		"another network":                 {"192.0.2.1:2", owner, "198.51.100.1:1", true},
+		"another port":                    {"192.0.2.1:1", owner, "192.0.2.1:3", true},
+		"one mapping of several changes":  {"192.0.2.1:2", owner, "192.0.2.1:3", false},
+		"the backup peer moved first":     {"198.51.100.1:2", owner, "198.51.100.1:1", false},
+		"another owner sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
+	} {
+		var p paths
+		p.set(self, at(c.hasMapping), time.Time{})
+		p.session = newPath(owner, at("192.0.2.1:1"))
+		if left := p.follow(c.by, at(c.seen), self); left != c.closes || left != (len(p.open) == 0) {
+			t.Errorf("%s: closed %v, paths %v", name, left, p.gateways())
+		}
+	}
+}

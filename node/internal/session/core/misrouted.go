@@ -1,0 +1,82 @@
+package core
+
+import (
+	"net/netip"
+	"time"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/node/internal/peers"
+)
+
+// routeMisrouted finds the device by the receiver index of a message. The source of the message is never answered.
+//
+//	owner is another gateway, alive ──────────► pass the message on
+//	owner is another gateway, dead, keys held ► take the device over, open the message
+//	the same without keys, behind a balancer ─► take the device over by a handshake, if it sends from its known endpoint
+//	owner is this gateway ────────────────────► the device made keys with a gateway that died with them: new handshake
+//	                                            at its known endpoint
+//	unknown, from the endpoint of a device ───► see rehandshakeAt
+func (c *Core) routeMisrouted(in Misrouted) {
+	owner, ok := c.table.ByIndex(in.Index)
+	from := in.From.Addr
+	switch {
+	case !ok && in.Message != nil:
+		c.rehandshakeAt(from)
+	case ok && owner.Owner == c.self:
+		if in.Message != nil { // the session may have moved here while the message was queued
+			c.emit(Decrypt{Message: in.Message, From: from})
+		}
+		if d := c.device(owner.Device); from == owner.Endpoint && d.phase.sends() && c.mayReact(d, 0) {
+			c.handshake(d, ForeignKeys, c.routeTo(owner, false))
+		}
+	case !ok || in.Message == nil: // forward only once, to avoid loops between gateways that disagree
+	case c.world.Peers.Of(owner.Owner).Alive():
+		c.emit(SendDatagram{in, owner.Owner})
+	case c.read.Activity(owner.Device).HasImport && c.mayReact(c.device(owner.Device), 0):
+		c.takeOver([]placement.Session{owner}, OwnerDown)
+		c.emit(Decrypt{in.Message, from, in.From})
+	case c.isBalanced(owner) && from == owner.Endpoint && c.mayReact(c.device(owner.Device), 0):
+		owner.Proxy, owner.Local = c.self, in.From.Local // act as the entry gateway, or the handshake would not reach the device
+		c.takeOver([]placement.Session{owner}, OwnerDown)
+	}
+}
+
+// rehandshakeAt starts a handshake with this gateway's device at the given address, from which a message has come with keys that
+// are in no row.
+//
+// That happens only after a takeover or during a partition. The device first negotiates keys with a gateway B that this gateway
+// cannot reach. A delayed message from this gateway then makes the device roam back. The device now sends here, but with B's keys.
+func (c *Core) rehandshakeAt(from netip.AddrPort) {
+	d := c.byEndpoint[from]
+	if d == nil || (!d.imported && !c.world.Peers.Any(func(g peers.Gateway) bool { return g.Missed })) {
+		return
+	}
+	var pause time.Duration
+	if !d.imported {
+		pause = uncertainPause
+		if c.partition.inMinority {
+			pause = yieldPause
+		}
+	}
+	if own := c.own(d); !own.Released && own.Endpoint == from && !d.phase.leaves() && c.mayReact(d, pause) {
+		c.handshake(d, ForeignKeys, c.routeTo(own, false))
+	}
+}
+
+// mayReact limits the handshakes and takeovers that misrouted messages cause to one per device per misroutedInterval.
+//
+// If another gateway may still serve the device, the caller must pass a nonzero pause. The first message then only starts the
+// pause, and a message after the pause causes the handshake. The first message may have been in flight while the device rekeyed.
+func (c *Core) mayReact(d *device, pause time.Duration) bool {
+	r := d.repairing()
+	age := c.now.Sub(r.misrouted)
+	switch {
+	case age < misroutedInterval:
+		return false
+	case pause > 0 && age >= 2*misroutedInterval:
+		r.misrouted = c.now.Add(pause - misroutedInterval)
+		return false
+	}
+	r.misrouted = c.now
+	return true
+}

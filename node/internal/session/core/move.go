@@ -1,0 +1,289 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+)
+
+// Live gateways move devices among themselves in rounds. Each round asks wantedOwner about the devices that may have to move, and
+// transfers them. The next round begins when all transfers have ended, and tries the devices again that were refused or came back.
+
+// moves is the schedule of the rounds.
+type moves struct {
+	unsettled deviceQueue // devices that may have to move although this gateway keeps others
+	demoted   bool        // this gateway has become a standby, and still has devices from before
+	inFlight  int         // number of peers with a transfer
+	again     bool        // a round became due while transfers were in flight
+
+	reliefEnd, reliefCheck time.Time // see awaitsRelief
+
+	rebalanced time.Time // the last round of rebalancing
+	unbalanced bool      // that round has moved devices
+}
+
+// move is the state of a device's transfers.
+type move struct {
+	to      gateway.ID // the successor in the last transfer
+	since   time.Time  // when the successor took the session
+	lingers bool       // the session is kept for transferLinger, even if the successor confirms the device at once
+
+	missed    []gateway.ID // successors that failed to reach the device, while others remain to try
+	keepUntil time.Time    // no successor reached the device; it is not transferred before this time
+	attempts  []attempt
+}
+
+// attempt is a transfer for the sake of a preference or of the load. If the device comes back, the attempt is not repeated for
+// returnAgain, unless the other gateway restarts.
+type attempt struct {
+	to          gateway.ID
+	takes, made time.Time // when the gateway began to accept devices, and when it took the device
+}
+
+func (d *device) moving() *move {
+	if d.move == nil {
+		d.move = new(move)
+	}
+	return d.move
+}
+
+// allowTransfer forgets that successors have failed to reach a device.
+func (d *device) allowTransfer() {
+	if d.move != nil {
+		d.move.missed, d.move.keepUntil = nil, time.Time{}
+	}
+}
+
+// mustKeep reports whether a device must not be transferred yet, because no successor reached it last time.
+func (c *Core) mustKeep(d *device) bool {
+	return d.move != nil && !c.world.Own.Stopping && c.now.Before(d.move.keepUntil)
+}
+
+// attempted reports whether a device has lately been given to a gateway, and has not stayed there.
+func (c *Core) attempted(d *device, to gateway.ID) bool {
+	return d.move != nil && slices.ContainsFunc(d.move.attempts, func(a attempt) bool {
+		return a.to == to && a.takes.Equal(c.world.Peers.Of(to).TakesSince) && c.now.Sub(a.made) < returnAgain
+	})
+}
+
+// planRound schedules a round, unless one is due earlier.
+func (c *Core) planRound(after time.Duration) { c.setTimerOnce(timerRound, after) }
+
+// unsettle makes a round within the given time look at a device.
+func (c *Core) unsettle(d *device, within time.Duration) {
+	c.moves.unsettled.add(d)
+	c.planRound(within)
+}
+
+// onArrival checks whether a device that this gateway has begun to serve must move on.
+func (c *Core) onArrival(d *device) {
+	c.checkPreferred(d)
+	if c.world.Own.Evacuating {
+		c.planRound(0)
+	} else if c.world.Own.Standby {
+		c.planRound(roundPause)
+	}
+}
+
+func (c *Core) checkPreferred(d *device) {
+	if c.misplaced(d) {
+		c.unsettle(d, rebalanceInterval)
+	}
+}
+
+// misplaced reports whether a device prefers other gateways.
+func (c *Core) misplaced(d *device) bool {
+	in := c.preferred(d.key)
+	return in != nil && !in(c.self)
+}
+
+// round is what wantedOwner needs to know about all devices together.
+type round struct {
+	linked   []Successor
+	standby  map[gateway.ID]int    // how many more devices a standby gateway may give to each active gateway
+	prefer   map[gateway.ID]int    // how many more devices each stable gateway may get because they prefer it
+	balanced map[*device]Successor // the plan of rebalancing
+}
+
+// wantedOwner is the only function that decides whether a device of this gateway should be served by another live gateway. It
+// returns that gateway, or zero if the device stays. The first rule that applies decides. (For a device that has no owner yet,
+// see responder; for one whose owner is dead, see successors.)
+func (c *Core) wantedOwner(d *device, own placement.Session, r *round) (Successor, Reason) {
+	switch {
+	case c.mustKeep(d):
+	case c.world.Own.Evacuating:
+		return c.bestOf(d, own, r.linked), Evacuation
+	case c.mustLeaveProxy(own) || c.mustJoinEntry(own):
+		return c.bestOf(d, own, r.linked), LeavesProxy
+	case len(r.standby) > 0 && (c.moves.demoted || !c.keyedWithin(d.key, returnAfter)):
+		active := where(r.linked, func(n gateway.ID) bool { _, hadRoom := r.standby[n]; return hadRoom })
+		return withRoom(c.bestOf(d, own, active), r.standby), LeavesStandby
+	case c.misplaced(d):
+		preferred := c.preferred(d.key)
+		return withRoom(c.firstOf(own, where(r.linked, func(n gateway.ID) bool {
+			return preferred(n) && r.prefer[n] > 0 && !c.attempted(d, n) && (c.proxiesWell(n) || c.reaches(n, own))
+		})), r.prefer), Preferred
+	}
+	return r.balanced[d], Rebalanced
+}
+
+// where returns the successors that are in a group.
+func where(all []Successor, in placement.Group) []Successor {
+	return slices.DeleteFunc(slices.Clone(all), func(s Successor) bool { return !in(s.Node) })
+}
+
+// withRoom uses up one place at a successor. It returns zero if there is none left.
+func withRoom(to Successor, room map[gateway.ID]int) Successor {
+	if room[to.Node] <= 0 {
+		return Successor{}
+	}
+	room[to.Node]--
+	return to
+}
+
+// bestOf returns the candidate that is most likely to reach a device. It prefers candidates that have not just failed to reach the
+// device, and among these the candidates that need no proxy.
+func (c *Core) bestOf(d *device, own placement.Session, candidates []Successor) Successor {
+	entry := c.firstSuccessor(own)
+	untried := func(n gateway.ID) bool { return d.move == nil || !slices.Contains(d.move.missed, n) }
+	direct := func(n gateway.ID) bool { return n == entry || c.maySendDirectly(n, own) }
+	for _, better := range []placement.Group{untried, direct} {
+		if rest := where(candidates, better); len(rest) > 0 {
+			candidates = rest
+		}
+	}
+	return c.firstOf(own, candidates)
+}
+
+// newRound returns a round with the room of the other gateways. For preferences, this gateway uses only a share of each gateway's
+// room, because other gateways may give devices to the same gateway concurrently.
+func (c *Core) newRound(balanced map[*device]Successor) *round {
+	r := &round{linked: LinkedSuccessors(c.world.Peers), standby: map[gateway.ID]int{}, prefer: map[gateway.ID]int{}, balanced: balanced}
+	for _, s := range r.linked {
+		g, wait := c.world.Peers.Of(s.Node), newcomerAfter
+		room := g.Load.Capacity - g.Load.Sessions
+		if s.Standby || s.Full || room <= 0 {
+			continue
+		}
+		if c.world.Own.Standby {
+			r.standby[s.Node] = room
+		}
+		if c.peer(s.Node).wasDown {
+			wait = stableAfter
+		}
+		if c.now.Sub(g.TakesSince) >= wait {
+			r.prefer[s.Node] = min(max(room/len(r.linked), 1), placement.MaxBatch)
+		}
+	}
+	return r
+}
+
+// moveRound transfers each device that wantedOwner wants elsewhere. The argument is the plan of rebalancing, or nil.
+func (c *Core) moveRound(balanced map[*device]Successor) {
+	m, own := &c.moves, &c.world.Own
+	if m.again = m.inFlight > 0; m.again || c.awaitsRelief() {
+		return
+	}
+	m.demoted = m.demoted && own.Sessions > 0
+	devices := m.unsettled.takeAll()
+	for _, d := range devices {
+		if d.phase != None && c.misplaced(d) {
+			m.unsettled.add(d)
+		}
+	}
+	if own.Evacuating || own.Standby {
+		devices = c.all
+	}
+	r := c.newRound(balanced)
+	for _, d := range devices {
+		if !d.phase.sends() {
+			continue
+		}
+		row := c.own(d)
+		if to, why := c.wantedOwner(d, row, r); !to.Node.IsZero() && !c.keepNonRoaming(d, row, to.Node) {
+			c.queueTransfer(d, to, why)
+		}
+	}
+	c.startTransfers(r.linked)
+	if m.inFlight == 0 {
+		c.endRound()
+	}
+}
+
+// endRound schedules the next round.
+func (c *Core) endRound() {
+	switch own := &c.world.Own; {
+	case c.moves.again:
+		c.planRound(0)
+	case (own.Evacuating || own.Standby) && slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
+		c.planRound(roundPause)
+	case len(c.moves.unsettled.devices) > 0:
+		c.planRound(rebalanceInterval)
+	}
+}
+
+// awaitsRelief reports whether an evacuation must wait for another gateway to take this gateway's virtual addresses. If so, it
+// schedules the next round.
+func (c *Core) awaitsRelief() bool {
+	m := &c.moves
+	if c.world.Own.Relievable && m.reliefEnd.IsZero() {
+		m.reliefEnd = c.now.Add(ReliefTimeout)
+	}
+	if c.world.Own.Relievable && c.now.Before(m.reliefEnd) && !c.now.Before(m.reliefCheck) {
+		m.reliefCheck = c.now.Add(ReliefPoll)
+	}
+	if c.now.Before(m.reliefCheck) {
+		c.planRound(m.reliefCheck.Sub(c.now))
+		return true
+	}
+	m.reliefEnd = time.Time{}
+	return false
+}
+
+// keepNonRoaming reports whether a device must stay here because the successor can reach it neither directly nor through this
+// gateway. If so, it suspends the device's transfers for keepUnreachable.
+func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) bool {
+	follows := (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
+	if follows || c.entryOf(own) != c.self || c.canProxy(to) || c.world.Own.Stopping {
+		return false
+	}
+	d.moving().keepUntil = c.now.Add(keepUnreachable)
+	return true
+}
+
+// Remaining returns the devices that this gateway serves, proxies, or has transferred without a confirmation so far. The number
+// "kept" says how many of these devices no other gateway reaches. The argument is the result of [Core.Proxied].
+func (c *Core) Remaining(proxied []placement.Session) (devices []cluster.Key, kept int) {
+	for _, row := range proxied {
+		if !c.peek(row.Device).phase.leaves() {
+			devices = append(devices, row.Device)
+			if !row.Claimed && c.entryOf(row) == c.self && !c.hasOtherPath(row) {
+				kept++
+			}
+		}
+	}
+	for _, d := range c.all {
+		if d.phase.sends() || d.phase.leaves() {
+			devices = append(devices, d.key)
+		}
+		if d.phase.sends() && c.mustKeep(d) {
+			kept++
+		}
+	}
+	return devices, kept
+}
+
+// HasLeft reports whether another gateway serves a device, without this gateway's help.
+func (c *Core) HasLeft(k cluster.Key) bool {
+	row, owned := c.table.Owner(k)
+	return owned && row.Owner != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
+}
+
+// NeedsProxy reports whether the row's owner normally must not send to the device directly. When the proxy stops, the owner does so
+// anyway, within ChannelReview.
+func (c *Core) NeedsProxy(row placement.Session) bool {
+	return !c.isBalanced(row) && !c.maySendDirectly(row.Owner, row)
+}

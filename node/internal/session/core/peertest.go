@@ -1,0 +1,202 @@
+package core
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// A peer test lets an outnumbered gateway A find out whether gateway B is dead, when B does not reply to liveness requests. A starts
+// a handshake with one of B's devices, which moves the device to A. If B is alive, B notices the silence and takes the device back
+// by a re-handshake.
+//
+// To see whether that has happened, A sends a second initiation (a recheck), with a timestamp just after that of its first. A client
+// ignores an initiation that is older than the last one it accepted, and B's initiation would be newer. So the device responds to
+// the recheck only if B has not taken it back.
+const (
+	peerTestGrowth = 3 // factor by which each attempt enlarges the set of devices, because some are switched off
+	recheckCount   = 3 // attempts of the second initiation
+)
+
+const takenBackWarning = "a device was taken back by an unreachable gateway, so that gateway is still running; leaving the devices to the other gateways"
+
+// peerTestResult is the outcome of a peerTest.
+type peerTestResult uint8
+
+const (
+	peerTestOpen       peerTestResult = iota
+	peerTestPassed                    // the device has stayed, or there is none to test
+	peerTestTakenBack                 // another gateway has taken the device back
+	peerTestUnanswered                // no device has answered
+)
+
+// peerTest is the state of one test of whether the unreachable gateways are dead.
+type peerTest struct {
+	began      time.Time // when the search for a device began or, once t.tested is set, when the rechecks began
+	next       time.Time // time of the next attempt
+	waiting    []placement.Session
+	initiated  []*testHandshake
+	tested     *testHandshake // nil: no device has answered yet
+	confirming bool           // one device already seems to have been taken back
+	dialsOwn   bool           // if no other device responds, this gateway's own devices are tried next
+}
+
+// testHandshake is a handshake that a peerTest has started with one device.
+type testHandshake struct {
+	session  placement.Session
+	sent     time.Time
+	answered time.Time // zero: no response yet
+	atPeer   time.Time // when a live, linked peer became the device's owner; zero if no such peer owns it
+}
+
+// runPeerTest starts, advances or ends the test according to the partition state.
+func (c *Core) runPeerTest() {
+	f, p := &c.failover, &c.partition
+	if p.state != testingPeers {
+		if f.test != nil {
+			c.endTestHandshakes(f.test.initiated, p.mayClaim() && p.anyUnreachable)
+		}
+		f.test = nil
+		return
+	}
+	if f.test == nil {
+		f.test = c.newPeerTest()
+	}
+	result := c.advancePeerTest(f.test)
+	if result == peerTestOpen {
+		return
+	}
+	if result == peerTestTakenBack {
+		c.log.Warn(takenBackWarning)
+	}
+	c.endTestHandshakes(f.test.initiated, result == peerTestPassed)
+	f.test, p.peerTest = nil, result
+	c.observe()
+}
+
+// newPeerTest returns a test over the devices of unreachable gateways. It sorts them by how likely they are to respond, then by
+// this gateway's rank as their successor.
+func (c *Core) newPeerTest() *peerTest {
+	type choice struct {
+		takeover
+		doubt int
+	}
+	var choices []choice
+	p := &c.partition
+	for _, d := range c.failover.planned.devices {
+		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Owner) || p.replies(d.takeover.row.Owner) {
+			continue
+		}
+		next := choice{takeover: *d.takeover}
+		if c.nonRoaming(next.row) {
+			next.doubt = 2
+		} else if !d.paths.has(c.self) && next.row.Roaming != placement.Follows {
+			next.doubt = 1
+		}
+		choices = append(choices, next)
+	}
+	c.rnd.Shuffle(len(choices), func(i, j int) { choices[i], choices[j] = choices[j], choices[i] })
+	slices.SortStableFunc(choices, func(a, b choice) int { return cmp.Or(cmp.Compare(a.doubt, b.doubt), cmp.Compare(a.delay, b.delay)) })
+	t := &peerTest{began: c.now, dialsOwn: p.retries == 0}
+	for _, next := range choices {
+		t.waiting = append(t.waiting, next.row)
+	}
+	return t
+}
+
+// advancePeerTest sends the initiations that are due and returns the result so far.
+func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
+	for _, h := range t.initiated {
+		row, owned := c.table.Owner(h.session.Device)
+		if !owned || row.Owner == c.self || !c.world.Peers.Of(row.Owner).Linked() {
+			h.atPeer = time.Time{}
+		} else if h.atPeer.IsZero() {
+			h.atPeer = c.now
+		}
+		if h.answered.IsZero() && (!h.atPeer.IsZero() || c.keyedWithin(h.session.Device, c.now.Sub(h.sent))) {
+			h.answered = c.now
+		}
+	}
+	if t.tested == nil {
+		return c.findTestDevice(t)
+	}
+	result := c.recheckTestDevice(t)
+	if result != peerTestTakenBack || t.confirming {
+		return result
+	}
+	// The device may merely be asleep, or the initiations may have been lost. Confirm with a second device.
+	c.endTestHandshakes([]*testHandshake{t.tested}, false)
+	t.initiated = slices.DeleteFunc(t.initiated, func(h *testHandshake) bool { return h == t.tested })
+	t.tested, t.confirming, t.began, t.next = nil, true, c.now, c.now
+	return c.findTestDevice(t)
+}
+
+// findTestDevice starts handshakes with a growing number of devices until one responds.
+func (c *Core) findTestDevice(t *peerTest) peerTestResult {
+	i := slices.IndexFunc(t.initiated, func(h *testHandshake) bool { return !h.answered.IsZero() })
+	noDevice, timedOut := len(t.waiting)+len(t.initiated) == 0, c.now.Sub(t.began) >= tryTime
+	switch {
+	case i >= 0:
+		t.tested = t.initiated[i]
+		t.began = c.now.Add(max(0, peerTestStay-c.now.Sub(t.tested.answered)))
+		t.next = t.began
+	case t.confirming && (noDevice || timedOut):
+		return peerTestTakenBack
+	case noDevice:
+		return peerTestPassed
+	case timedOut:
+		return peerTestUnanswered
+	case !c.now.Before(t.next):
+		if t.dialsOwn && !t.confirming && c.now.Sub(t.began) >= tryTime/2 { // the other gateways' devices may all be switched off
+			c.testReceiving()
+			t.dialsOwn = false
+		}
+		n := min(len(t.waiting), (peerTestGrowth-1)*len(t.initiated)+1)
+		for _, s := range t.waiting[:n] {
+			c.handshake(c.device(s.Device), TestsPeers, c.routeTo(s, false)) // copied keys would lock out a live owner
+			t.initiated = append(t.initiated, &testHandshake{session: s, sent: c.now})
+		}
+		t.waiting, t.next = t.waiting[n:], c.now.Add(peerTestStep)
+	}
+	return peerTestOpen
+}
+
+// recheckTestDevice determines whether the tested device has stayed on this side of the partition.
+func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
+	h := t.tested
+	step := max(peerTestStep, 2*h.answered.Sub(h.sent)) // each initiation cancels the handshake of the previous one
+	switch rechecking := c.now.Sub(t.began); {
+	case !h.atPeer.IsZero():
+		// A linked peer c.now owns the device. Wait before passing the test: the peer may have taken the device for a test of its own,
+		// and it withdraws its row if that test fails.
+		if c.now.Sub(h.atPeer) > peerTestStay+(2*recheckCount+1)*step {
+			return peerTestPassed
+		}
+	case rechecking > 0 && c.keyedWithin(h.session.Device, rechecking):
+		return peerTestPassed
+	case rechecking >= recheckCount*step:
+		return peerTestTakenBack
+	case !c.now.Before(t.next):
+		c.handshake(c.device(h.session.Device), Rechecks, vpn.Route{})
+		t.next = c.now.Add(step)
+	}
+	return peerTestOpen
+}
+
+// endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the failover.
+// Silent devices are left to their owners.
+func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
+	for _, h := range handshakes {
+		switch d := c.device(h.session.Device); {
+		case keep && d.phase.sends():
+			c.emit(Kept(h.session))
+		case d.phase == Initiating, d.phase.sends() && !c.heardWithin(d.key, peerTestStep):
+			c.table.Withdraw(d.key)
+			c.drop(d, TestEnded, gateway.ID{})
+		}
+	}
+}

@@ -1,0 +1,307 @@
+package core
+
+import (
+	"bytes"
+	"net/netip"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// Phase is this gateway's relation to a device.
+//
+// A takeover has two steps. Gateway B first claims the device from its owner A, which permits B to send. B confirms the device only
+// when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In between, A stops sending
+// but keeps receiving. If B dies or does not reach the device, A needs new keys to send again, because B may already have used
+// higher message counters. If two gateways claim a device at once, the gateway whose row has the lower (Epoch, Owner) yields.
+type Phase uint8
+
+// The values of Phase. docs/design/failover.md has a diagram.
+const (
+	None         Phase = iota // no keys, or the keys are about to be dropped
+	Initiating                // a handshake was started, and nothing is claimed
+	Claimed                   // taken over with copied keys, and not heard since: sends and receives
+	Active                    // sends and receives
+	Passive                   // claimed by another gateway: only receives
+	Transferring              // offered to a successor: only receives, and buffers the packets for the device
+	Transferred               // taken by that successor: only receives, and forwards the packets for the device
+)
+
+// String returns the phase in lower case.
+func (p Phase) String() string {
+	return [...]string{"none", "initiating", "claimed", "active", "passive", "transferring", "transferred"}[p]
+}
+
+func (p Phase) sends() bool  { return p == Claimed || p == Active }
+func (p Phase) tries() bool  { return p == Initiating || p.sends() }
+func (p Phase) leaves() bool { return p == Transferring || p == Transferred }
+
+// enter is the only function that changes the phase of a device. The other gateway is the one that the reason refers to, or zero.
+func (c *Core) enter(d *device, next Phase, why Reason, other gateway.ID) {
+	if d.phase.leaves() && !next.leaves() {
+		c.emit(EndForward{Device: d.key, Deliver: why == TransferRefused})
+		c.stop(&d.timers, timerLinger)
+	}
+	if next != d.phase {
+		d.phase = next
+		c.record(d, why, other)
+	}
+}
+
+// sendingPhase returns the phase in which this gateway sends to a device.
+func (d *device) sendingPhase() Phase {
+	if d.unconfirmed {
+		return Claimed
+	}
+	return Active
+}
+
+// onRemoteRow handles a row that another gateway wrote.
+func (c *Core) onRemoteRow(row placement.Session) {
+	if row.Proxy == c.self {
+		c.emit(ReviewChannels{row.Device})
+	}
+	if d := c.devices[row.Device]; d != nil {
+		if !row.Released && !row.Claimed {
+			c.closeLeftPath(d, row)
+		}
+		c.applyRow(d)
+	}
+	// The row of a gateway that is down here has come through a third gateway. Either it is late, or that gateway is about to link.
+	if row.Owner != c.self && !row.Released && c.world.Peers.Of(row.Owner).Down() {
+		if p := c.peer(row.Owner); !p.timers.running(timerRecheck) {
+			c.setPeerTimer(p, timerRecheck, reconnectGrace)
+		}
+	}
+}
+
+// applyRow brings the phase of a device into line with the device's highest-ranking row.
+func (c *Core) applyRow(d *device) {
+	row, known := c.table.Latest(d.key)
+	foreign := known && row.Owner != c.self && !row.Released
+	switch {
+	case d.phase == None, !foreign && d.phase.tries():
+	case !foreign: // the other gateway's row is released or gone
+		if d.phase.leaves() {
+			c.noteMiss(d)
+		}
+		c.reclaim(d, GivenBack, gateway.ID{})
+	case d.phase.leaves() && d.move.lingers && !row.Claimed: // see endLinger
+	case !row.Claimed:
+		c.drop(d, ConfirmedElsewhere, row.Owner)
+	case d.phase == Initiating:
+		c.drop(d, ClaimedElsewhere, row.Owner)
+	case d.phase.sends():
+		c.enter(d, Passive, ClaimedElsewhere, row.Owner)
+		c.emit(Pause(d.key))
+	}
+}
+
+// drop ends a device's session. This gateway's row is released when the engine reports the end.
+func (c *Core) drop(d *device, why Reason, other gateway.ID) {
+	if row, owned := c.table.Owner(d.key); owned && d.phase == Transferring { // the successor's row has overtaken its reply
+		c.emit(Forward{d.key, row.Owner})
+	}
+	c.enter(d, None, why, other)
+	c.emit(Drop(d.key))
+}
+
+// reclaim claims a device that another gateway has had, and replaces all its keys by a handshake. A stopping gateway has no time
+// for that, and resumes instead.
+func (c *Core) reclaim(d *device, why Reason, other gateway.ID) {
+	if c.world.Own.Stopping {
+		c.resume(d, why, other)
+	} else if own, ok := c.claimAgain(d, why, other); ok {
+		c.handshake(d, why, c.routeTo(own, false))
+	}
+}
+
+// resume claims a device and sends with its current keys, which the next round then transfers to another successor.
+func (c *Core) resume(d *device, why Reason, other gateway.ID) {
+	if _, ok := c.claimAgain(d, why, other); ok {
+		c.emit(Unpause(d.key))
+		c.planRound(0)
+	}
+}
+
+// claimAgain turns this gateway's last row of a device into a claim, and returns the row.
+func (c *Core) claimAgain(d *device, why Reason, other gateway.ID) (own placement.Session, ok bool) {
+	if own, ok = c.table.Own(d.key); !ok { // the row has expired
+		c.drop(d, why, other)
+		return own, false
+	}
+	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && at.Addr != own.Endpoint { // the device has roamed during the pause
+		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
+	}
+	c.enter(d, d.sendingPhase(), why, other)
+	c.table.Claim([]placement.Session{own}, c.stamp())
+	d.proxied = !own.Proxy.IsZero()
+	return own, true
+}
+
+// onSessionEvent writes an event of the engine to the session table.
+func (c *Core) onSessionEvent(e vpn.Event) {
+	d := c.device(e.Device)
+	owner, owned := c.table.Owner(d.key)
+	row := rowAfter(c.self, c.own(d), owner.Owner == c.self, e)
+	switch e.Kind {
+	case vpn.Answered:
+		c.table.Put(row)
+		c.answerAtBackupPeer(d, e.Endpoint)
+		c.prolongClaim(d)
+	case vpn.Initiating:
+		c.table.Put(row)
+		c.onInitiating(d, e, owner.Endpoint)
+	case vpn.Confirmed:
+		c.onConfirmed(d, row, owner, e)
+	case vpn.Roamed:
+		c.setEndpoint(d, e.Endpoint)
+		if owned && owner.Owner == c.self {
+			row.Roaming = c.learnRoute(d, e)
+			c.table.Put(row)
+			c.onNewRoute(d, row)
+		}
+	case vpn.HeardWhilePaused:
+		c.onStillHeard(d)
+	case vpn.Ended:
+		c.table.Put(row)
+		c.onEnded(d, e, owner.Owner == c.self)
+	}
+}
+
+// rowAfter returns this gateway's row of a device after an event. The "own" argument is the last row that this gateway wrote, and
+// "ours" says whether that row owns the device.
+//
+// A gateway that neither owns the device nor has keys for it writes a released row. Such a row only preserves the device's
+// timestamps for replay protection.
+func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) placement.Session {
+	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another gateway has claimed the device
+	row := own
+	row.Device, row.Owner = e.Device, self
+	row.MergeReceived(cluster.Received{Reset: e.ClockReset, Timestamp: e.Received})
+	if bytes.Compare(row.Sent[:], e.Sent[:]) < 0 {
+		row.Sent = e.Sent
+	}
+	switch e.Kind {
+	case vpn.Confirmed:
+		row.Released, row.Handshake = false, e.At
+		row.Endpoint, row.Local, row.Proxy = e.Endpoint, e.Local, e.Proxy
+		if e.Index != row.Index {
+			row.Index, row.Previous = e.Index, row.Index
+		}
+		if !ours {
+			row.Since = e.At
+		}
+	case vpn.Roamed:
+		row.Endpoint, row.Local, row.Proxy = e.Endpoint, e.Local, e.Proxy
+	case vpn.Ended:
+		row.Released = true
+	default:
+		row.Released = !live
+	}
+	if row.Handshake.IsZero() {
+		row.Handshake = e.At
+	}
+	return row
+}
+
+// onConfirmed makes this gateway the owner of a device that has sent a message under this gateway's keys. The "owner" argument is
+// the row that owned the device until now, or zero.
+func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
+	c.setEndpoint(d, e.Endpoint)
+	c.stop(&d.timers, timerLookup)
+	d.imported = e.Imported
+	// If another gateway has claimed the device since the import, the message proves nothing, because it may be older than that
+	// claim. The imported keys are also unsafe for sending, because the other gateway may have used higher counters.
+	if e.Imported && (d.phase == Passive || d.phase.leaves()) {
+		return
+	}
+	last, _ := c.table.Latest(d.key)
+	row.Roaming, row.Home = c.learnRoute(d, e), c.learnHome(d, e, last)
+	c.table.Confirm(row, c.stamp())
+	c.endClaim(d)
+	c.confirmPending(d)
+	c.enter(d, Active, confirmation(e), row.Proxy)
+	c.emit(Confirmed(row))
+	if !owner.Owner.IsZero() && owner.Owner != c.self {
+		c.repeatKeepalive(d)
+	}
+	d.standby = standbyCopy{}
+	c.stop(&d.timers, timerCopy)
+	c.onNewRoute(d, row)
+	c.onArrival(d)
+}
+
+func confirmation(e vpn.Event) Reason {
+	switch {
+	case e.Imported:
+		return Followed
+	case e.Initiator:
+		return Responded
+	}
+	return Connected
+}
+
+// onNewRoute reacts to a row of this gateway that has a new route, or new keys.
+func (c *Core) onNewRoute(d *device, row placement.Session) {
+	d.proxied = !row.Proxy.IsZero()
+	c.closeLeftPath(d, row)
+	c.reviewCopy(d)
+}
+
+// onInitiating reacts to an initiation that the engine is about to send. The address is that of the device's session.
+func (c *Core) onInitiating(d *device, e vpn.Event, session netip.AddrPort) {
+	if d.unconfirmed && !d.timers.running(timerClaim) {
+		c.setDeviceTimer(d, timerClaim, claimTimeout)
+	}
+	if d.dial != nil && d.dial.hasName() && e.Endpoint == session {
+		c.setDeviceTimer(d, timerLookup, responseWait)
+	}
+	c.noteInitiation(e)
+}
+
+// onEnded forgets a session that the engine has ended. The "owned" flag says whether this gateway was still the owner.
+//
+// If the engine has dropped a session that this gateway owns, onEnded starts a new handshake. That happens when two gateways confirm
+// the device at the same time and both drop it. Without the handshake, no gateway would serve the device.
+func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
+	_, allowed := c.read.Device(d.key)
+	why := Expired
+	if !allowed {
+		why = Revoked
+	}
+	c.enter(d, None, why, gateway.ID{})
+	c.setEndpoint(d, netip.AddrPort{})
+	c.endClaim(d)
+	c.stop(&d.timers, timerCopy)
+	c.stop(&d.timers, timerLookup)
+	d.imported, d.standby, d.invited = false, standbyCopy{}, nil
+	d.endSearch()
+	d.allowTransfer()
+	c.emit(Abandoned(d.key))
+	if owned && allowed && e.Dropped && e.Endpoint.IsValid() {
+		c.reclaim(d, DroppedByBoth, gateway.ID{})
+	}
+}
+
+// onStillHeard reacts to a device that sends to this gateway although another gateway has claimed it.
+//
+// This gateway normally takes the device back, because the device's NAT may block all other gateways. It does not if it is stopping,
+// or remains the device's proxy.
+func (c *Core) onStillHeard(d *device) {
+	own := &c.world.Own
+	switch {
+	case d.phase == Passive && !own.Stopping:
+		c.reclaim(d, StillHeard, gateway.ID{})
+	case d.phase != Transferred:
+	case c.becomesProxy(d) && own.Faulty: // without keys it only proxies, and never decrypts
+		c.drop(d, OnlyProxy, d.move.to)
+	case c.becomesProxy(d) || own.Stopping || c.now.Sub(d.move.since) < successorGrace:
+		c.emit(RequestKeepalive{d.move.to, d.key, c.read.Activity(d.key).Route})
+	default:
+		c.noteMiss(d)
+		c.reclaim(d, StillHeard, d.move.to)
+	}
+}

@@ -1,0 +1,369 @@
+package core
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// A proxy opens a proxy channel with each initiation that it forwards. An owner opens a channel when it takes a device over, or
+// when it receives from the device through another gateway. Both ends keep the channel as long as the session's row refers to it.
+
+// zoneless reports whether a route has no IPv6 zone. Zones are host-specific and cannot be stored in a row.
+func zoneless(r vpn.Route) bool { return r.Addr.Addr().Zone() == "" && r.Local.Zone() == "" }
+
+// rowBy returns a row in which only the device and its route are set.
+func rowBy(k cluster.Key, r vpn.Route) placement.Session {
+	return placement.Session{Device: k, Endpoint: r.Addr, Local: r.Local, Proxy: r.Proxy}
+}
+
+// through returns the route to the row's device through a proxy.
+func through(proxy gateway.ID, row placement.Session) vpn.Route {
+	return vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: proxy}
+}
+
+// directTo returns the route, without a proxy, to the row's device at the given address.
+func (c *Core) directTo(row placement.Session, at netip.AddrPort) vpn.Route {
+	r := vpn.Route{Addr: at}
+	if source := c.world.Own.Source; source.IsValid() && at.Addr().Is4() && !c.hasPrivateEndpoint(row) {
+		r.Local = source
+	}
+	return r
+}
+
+// withDirect returns the proxied route r, extended so that the given direct address is tried too.
+func (c *Core) withDirect(k cluster.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
+	r.Direct, r.DirectLocal = at, c.directTo(rowBy(k, r), at).Local
+	return r
+}
+
+// addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which another
+// gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
+func (c *Core) addressOf(k cluster.Key, seen netip.AddrPort) netip.AddrPort {
+	if own, open := c.peek(k).paths.address(c.self); open {
+		return own
+	}
+	return seen
+}
+
+// openRoute opens the owner's end of the route's proxy channel, and reports whether that is possible. The number is 0 unless the
+// proxy has opened its end.
+func (c *Core) openRoute(k cluster.Key, r vpn.Route, number uint32) bool {
+	if !r.Addr.IsValid() || !zoneless(r) || !c.world.Peers.Of(r.Proxy).Port.Addr.IsValid() {
+		return false
+	}
+	c.emit(OpenChannel{vpn.Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy}, number})
+	return true
+}
+
+// routeTo returns the route for a takeover of the row's device, or for a handshake with the device. If a proxy may be needed, the
+// route tries both the proxy and the direct path. The transferred argument is true if the row's owner is handing the device over.
+func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
+	entry := c.entryOf(row)
+	if entry == c.self || (c.sharesAddress(row) && !c.lives(entry)) {
+		return vpn.Route{Addr: row.Endpoint, Local: row.Local}
+	}
+	r := through(entry, row)
+	if c.isBalanced(row) && c.openRoute(row.Device, r, 0) {
+		return r
+	}
+	direct, allowed := c.addressOf(row.Device, row.Endpoint), c.maySendDirectly(c.self, row)
+	wanted := transferred || c.isVirtual(row.Local) || entry != row.Owner || c.nonRoaming(row) || !allowed
+	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) { // a dead entry gateway may come back
+		return c.directTo(row, direct)
+	}
+	if allowed {
+		return c.withDirect(row.Device, r, direct)
+	}
+	return r
+}
+
+// answerRoute returns the route for the response to an initiation that another gateway has passed on.
+func (c *Core) answerRoute(in SteeredInitiation) vpn.Route {
+	r := vpn.Route{Addr: in.From.Addr, Local: in.From.Local, Proxy: in.Sender}
+	row := rowBy(in.Device, r)
+	switch {
+	case in.Channel == 0 || !c.openRoute(in.Device, r, in.Channel):
+		return c.directTo(row, r.Addr)
+	case c.nonRoaming(c.latestAt(in.Device, r.Addr, in.Sender, r.Local)) || !c.maySendDirectly(c.self, row):
+		return r
+	case !c.allowsDirect(c.self, row, false): // our NAT uses the public address only in the backup peer's flow
+		return c.withDirect(in.Device, r, c.addressOf(in.Device, r.Addr))
+	}
+	return c.withDirect(in.Device, r, r.Addr)
+}
+
+// routeThrough makes a gateway the proxy of a device, after that gateway has forwarded an authentic message over the mesh. That
+// happens when the device has a new port, or its proxy has restarted.
+func (c *Core) routeThrough(k cluster.Key, r vpn.Route) {
+	d := c.peek(k)
+	own, _ := c.table.Own(k)
+	balanced := c.isBalanced(rowBy(k, r)) // a balancer has closed the old route
+	late := c.entryOf(own) == c.self && !own.Claimed && !own.Released && c.world.Wall.Sub(own.Handshake) < lateMessageTime
+	usable := balanced || (!late && !c.awaitsHolderReview(own, r) && c.canProxy(r.Proxy))
+	if !d.phase.tries() || !usable || !c.openRoute(k, r, 0) {
+		return
+	}
+	if own.Proxy.IsZero() && !balanced && c.maySendDirectly(c.self, rowBy(k, r)) {
+		r = c.withDirect(k, r, own.Endpoint)
+	}
+	c.emit(UseRoute(r))
+}
+
+// channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.
+func (c *Core) channelOf(row placement.Session) vpn.Channel {
+	channel := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}
+	if row.Proxy == c.self {
+		channel.Partner, channel.AtProxy = row.Owner, true
+	} else if row.Owner != c.self || row.Proxy.IsZero() {
+		return vpn.Channel{}
+	}
+	return channel
+}
+
+// UsesChannel reports whether a session uses a proxy channel.
+func (c *Core) UsesChannel(channel vpn.Channel) bool {
+	if channel.AtProxy {
+		row, owned := c.table.Owner(channel.Device)
+		return owned && channel == c.channelOf(row) && c.lives(row.Owner)
+	}
+	own, _ := c.table.Own(channel.Device)
+	return channel == c.channelOf(own) && (!own.Released || c.peek(channel.Device).phase == Initiating)
+}
+
+// Proxied returns the rows of the other gateways' sessions that use one of the given channels. The caller owns the slice.
+func (c *Core) Proxied(channels []vpn.Channel) (rows []placement.Session) {
+	for _, channel := range channels {
+		if row, owned := c.table.Owner(channel.Device); owned && channel.AtProxy && channel == c.channelOf(row) {
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+// reviewProxies closes unused proxy channels, and reroutes the devices whose proxy has restarted or is leaving.
+func (c *Core) reviewProxies() {
+	c.setTimer(timerProxies, ChannelReview)
+	c.emit(ReviewChannels(nil))
+	var fresh []gateway.ID // proxies that may have lost their channels
+	successors := Successors(c.world.Peers)
+	for g := range c.world.Peers.All() {
+		p, was := c.peer(g.ID), c.peer(g.ID).proxies
+		p.proxies = Successor{}
+		if i := slices.IndexFunc(successors, func(s Successor) bool { return s.Node == g.ID }); i >= 0 && g.CanProxy(c.now) {
+			if p.proxies = successors[i]; p.proxies != was {
+				fresh = append(fresh, g.ID)
+			}
+		}
+	}
+	for _, d := range c.all {
+		if d.invited != nil && slices.Contains(fresh, d.invited.Proxy) {
+			c.dialThroughEntry(d)
+		}
+		if !d.proxied || d.phase == None {
+			continue
+		}
+		if own := c.own(d); !own.Released || d.phase == Initiating {
+			c.reviewProxied(d, own, slices.Contains(fresh, own.Proxy))
+		}
+	}
+}
+
+// reviewProxied repairs the route of a device whose row at this gateway has a proxy. The fresh argument is true if the proxy may
+// have lost the channel's state.
+func (c *Core) reviewProxied(d *device, own placement.Session, fresh bool) {
+	switch {
+	case fresh && (own.Released || own.Claimed): // the device could not respond to a takeover while its proxy was down
+		c.redial(d, ProxyReturned, own)
+	case fresh:
+		c.resumeProxy(d, own)
+	case !c.lives(own.Proxy) && c.losesEntry(own) && !c.awaitsTransfer(d, own):
+		c.searchNext(d, own)
+	case c.mustLeaveProxy(own), c.mustJoinEntry(own):
+		c.unsettle(d, 0)
+	case c.lives(own.Proxy) && c.losesEntry(own) && !own.Released && !c.isBalanced(own): // a stopping proxy waits for this attempt
+		c.tryDirect(own, own.Endpoint, vpn.DirectTrial)
+	}
+}
+
+// tryDirect tries to reach the row's device at this gateway's NAT mapping, or else at the given address.
+func (c *Core) tryDirect(row placement.Session, seen netip.AddrPort, period time.Duration) {
+	c.emit(TryDirect{row.Device, c.directTo(row, c.addressOf(row.Device, seen)), period})
+}
+
+// resumeProxy reopens the channel of a device whose proxy has returned. While the proxy was away, this gateway has sent to the
+// device directly. The device may thus have learned an address that it cannot use, so it gets a message through the proxy alone.
+func (c *Core) resumeProxy(d *device, own placement.Session) {
+	r := through(own.Proxy, own)
+	if !c.openRoute(d.key, r, 0) || c.isBalanced(own) || c.maySendDirectly(c.self, own) {
+		return
+	}
+	c.emit(Reroute{d.key, r})
+	if !c.keyedWithin(d.key, vpn.RekeyAfterTime) {
+		c.redial(d, ProxyReturned, own)
+	}
+}
+
+// redial starts another handshake on the row's route, unless another gateway has the device.
+func (c *Core) redial(d *device, why Reason, row placement.Session) {
+	if d.phase.tries() {
+		c.handshake(d, why, c.routeTo(row, false))
+	}
+}
+
+// dialThroughEntry starts a handshake with a device that was taken over from its entry gateway and has never responded here, when
+// that gateway has restarted. The device probably still sends to the entry gateway, or cannot send to any other.
+func (c *Core) dialThroughEntry(d *device) {
+	if own := c.own(d); own.Proxy.IsZero() && own.Roaming != placement.Follows {
+		c.redial(d, ProxyReturned, rowBy(d.key, *d.invited))
+	}
+}
+
+// onProxyDown tries to reach the devices of a dead proxy directly. The attempts continue until each device is heard.
+func (c *Core) onProxyDown(dead gateway.ID) {
+	for _, d := range c.all {
+		if !d.proxied {
+			continue
+		}
+		switch own := c.own(d); {
+		case own.Proxy != dead || own.Released:
+		case c.sharesAddress(own):
+			c.emit(Reroute{d.key, vpn.Route{Addr: own.Endpoint, Local: own.Local}})
+		case !c.isBalanced(own):
+			if c.maySendDirectly(c.self, own) {
+				c.tryDirect(own, own.Endpoint, vpn.DirectTrial)
+			}
+			c.reviewProxied(d, own, false)
+		}
+	}
+}
+
+// awaitsTransfer reports whether a device is about to be transferred away from its proxy. A new handshake would prevent that.
+func (c *Core) awaitsTransfer(d *device, own placement.Session) bool {
+	return !c.mustKeep(d) && !own.Released && c.mustLeaveProxy(own)
+}
+
+// searchNext takes the next step of the search for a device whose proxy is dead. Each gateway with a NAT mapping initiates a
+// handshake in turn, beginning with this gateway. The device's Roaming state is ignored, because it may be out of date.
+func (c *Core) searchNext(d *device, own placement.Session) {
+	c.observeAgain()
+	if c.partition.holdsBack(own.Proxy) || c.isBalanced(own) { // an unreachable proxy may be serving the device itself
+		return
+	}
+	open, r := placement.Prefer(c.liveMappings(d), func(n gateway.ID) bool { return n == c.self }), d.repairing()
+	i := slices.IndexFunc(open, func(n gateway.ID) bool { return !slices.Contains(r.searched, n) })
+	if i >= 0 && d.phase.tries() && !c.now.Before(r.nextSearch) {
+		r.searched, r.nextSearch = append(r.searched, open[i]), c.now.Add(searchPause)
+		c.requestDial(open[i], d.key)
+	}
+}
+
+// endSearch forgets the attempts to restore a device's route.
+func (d *device) endSearch() {
+	if d.repair != nil {
+		*d.repair = repair{misrouted: d.repair.misrouted}
+	}
+}
+
+// hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts devices.
+func (c *Core) hasOtherPath(row placement.Session) bool {
+	return !c.nonRoaming(row) && slices.ContainsFunc(c.peek(row.Device).paths.gateways(), func(n gateway.ID) bool {
+		return n != row.Owner && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
+	})
+}
+
+// mustLeaveProxy reports whether a device should be transferred because its proxy drains or is dead.
+func (c *Core) mustLeaveProxy(row placement.Session) bool {
+	return !row.Proxy.IsZero() && !row.Claimed && c.entryOf(row) == row.Proxy && !c.peerTakes(row.Proxy) && c.hasOtherPath(row)
+}
+
+// mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry gateway cannot
+// act as a proxy, or cannot proxy full-size packets.
+func (c *Core) mustJoinEntry(row placement.Session) bool {
+	entry := c.entryOf(row)
+	return entry != c.self && c.peerTakes(entry) && !c.proxiesWell(entry)
+}
+
+// learnRoute handles a Confirmed or Roamed event before its row is written, and returns the device's new Roaming state.
+func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
+	last, _ := c.table.Latest(d.key)
+	known, served := last.RoamingAt(e.Endpoint), last.Owner == c.self && !last.Released
+	invited := d.invited != nil || (served && !last.Proxy.IsZero())
+	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
+		invited = c.wasSteered(d)
+	} else if e.Endpoint != last.Endpoint && !c.hasBackupPeer(d.key, c.self) {
+		invited = false // the device responds from another address, so something else, such as a balancer, led it here
+	}
+	d.invited = nil
+	d.endSearch()
+	if vpn.IsStream(e.Endpoint) { // a TCP connection says nothing about how the device roams over UDP
+		return known
+	}
+	row := placement.Session{Device: d.key, Owner: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
+	if served && e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr() && c.mayBeBalanced(row) {
+		c.emit(PortChanged{d.key, e.Endpoint.Addr(), c.read.Activity(d.key).RxBytes})
+	}
+	switch {
+	case c.isBalanced(row): // the balancer chose the gateway, not the device
+		return placement.RoamingUnknown
+	case !row.Proxy.IsZero():
+		return c.learnProxied(d, row, last, known)
+	case invited && !(e.Local.IsValid() && e.Local == last.Local): // same local address: a virtual address moved, not the device
+		return known.After(true, c.hasBackupPeer(d.key, c.self))
+	case known == placement.Missed: // without a proxy, confirmMiss cannot test the mapping
+		return placement.RoamingUnknown
+	}
+	return known
+}
+
+// learnProxied is the part of learnRoute for a device that was heard through a proxy, on the route of the given row.
+func (c *Core) learnProxied(d *device, row, last placement.Session, known placement.Roaming) placement.Roaming {
+	if c.world.Own.Evacuating && c.virtualOf(last).Holder == row.Proxy { // the address moved first; the device did not fail to roam
+		return known
+	}
+	if !c.maySendDirectly(c.self, row) { // the direct path is not tried
+		return known
+	}
+	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has changed
+	// since that attempt, send just one keepalive.
+	open, served := d.paths.has(c.self), last.Owner == c.self && !last.Released
+	at, period := row.Endpoint, vpn.DirectTrial
+	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
+		at = last.Endpoint
+	} else if served && !last.Claimed && last.Endpoint == row.Endpoint && !open {
+		period = 0
+	}
+	c.tryDirect(row, at, period)
+	if period > 0 { // a late reply through the proxy would make the device roam back
+		c.repeatKeepalive(d)
+	}
+	// Ignore a NAT mapping that the latest configuration file does not list. The mapping may be left over from the previous file,
+	// because it stays open for minutes. A failure to follow that mapping does not show that the client is non-roaming.
+	return known.After(false, open && c.fileNames(d.key, c.self))
+}
+
+// confirmMiss decides whether a device in state placement.Missed is really non-roaming. It is called for each keepalive that a
+// backup peer sends from its known address.
+//
+// The first attempt to reach the device directly may have failed only because the NAT mapping had expired. The keepalive may just
+// have reopened the mapping on the same port, so the first keepalive starts a second attempt. If the device still uses its proxy
+// after that attempt, it is marked placement.Fixed.
+func (c *Core) confirmMiss(d *device, row placement.Session) {
+	to, usable := c.backupRoute(d)
+	if row.Owner != c.self || row.Claimed || row.Proxy.IsZero() || !usable {
+		return
+	}
+	if r := d.repairing(); r.directRetry.IsZero() {
+		r.directRetry = c.now.Add(vpn.DirectTrial)
+		c.emit(TryDirect{d.key, to, vpn.DirectTrial})
+		c.repeatKeepalive(d)
+	} else if a := c.read.Activity(d.key); a.Silence <= c.now.Sub(r.directRetry) && a.Route.Proxy == row.Proxy {
+		row.Roaming = placement.Fixed
+		c.table.Put(row)
+	}
+}

@@ -1,0 +1,49 @@
+package core
+
+import (
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
+)
+
+func TestAllowsDirect(t *testing.T) {
+	positions := [...]position{{}, {privateSource: true}, {privateSource: true, hasMapping: true}, {privateEndpoint: true, privateSource: true}}
+	for kind, want := range map[peers.AddressKind][len(positions)]bool{
+		0:                                  {true, true, true, true},
+		PrivateAddress:                     {false, false, false, true},
+		PrivateAddress | TranslatedAddress: {false, false, false, false},
+		TranslatedAddress:                  {false, false, true, true},
+		TranslatedAddress | OneToOneNAT:    {true, false, true, true},
+	} {
+		for i, p := range positions {
+			if addressWorks(kind, p) != want[i] {
+				t.Errorf("kind %03b, %+v: want %t", kind, p, want[i])
+			}
+		}
+	}
+}
+
+func TestSendsTo(t *testing.T) {
+	const own, shared, name = "192.0.2.1:51820", "192.0.2.100:51820", "vpn.example.org:51820"
+	client, first := new(cluster.Client), gateway.ID{1}
+	for what, c := range map[string]struct {
+		file      cluster.DeviceFile
+		preferred string
+		want      bool
+	}{
+		"imported":                     {},
+		"older file":                   {cluster.DeviceFile{Endpoint: own, Gateway: first}, shared, false},
+		"the shared address":           {cluster.DeviceFile{Endpoint: shared}, "", true},
+		"public name":                  {cluster.DeviceFile{Endpoint: name}, "", true},
+		"client":                       {cluster.DeviceFile{Endpoint: own, Gateway: first, Client: client}, "", true},
+		"client with --endpoint":       {cluster.DeviceFile{Endpoint: own, Client: client}, "", false},
+		"client with this balancer":    {cluster.DeviceFile{Endpoint: own, Client: client}, shared, true},
+		"client with another balancer": {cluster.DeviceFile{Client: client}, own, false},
+	} {
+		if got := sendsTo(Balancer{Address: shared}, &c.file, c.preferred, "vpn.example.org"); got != c.want {
+			t.Errorf("%s: %v", what, got)
+		}
+	}
+}

@@ -1,0 +1,188 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// Steering places a device only when the device connects, and a device with a keepalive never reconnects. A gateway that joins
+// or returns would therefore stay idle. So each gateway compares the loads, and transfers its surplus as in a drain. A moved
+// device's open flows keep their exit, and reach the exit over a trunk.
+
+// rebalanceTarget is a gateway to which rebalancing may transfer devices.
+type rebalanceTarget struct {
+	Successor
+	settled  time.Time // only devices that connected before this time may move; by World.Wall
+	newcomer bool
+	proxied  bool // this gateway and the target can be each other's proxy
+}
+
+// rebalance plans the moves that even out the loads, if a plan is due, and runs a round with the plan.
+func (c *Core) rebalance() {
+	c.setTimer(timerRebalance, rebalanceInterval)
+	m, linked := &c.moves, LinkedSuccessors(c.world.Peers)
+	exact := m.unbalanced || slices.ContainsFunc(linked, func(s Successor) bool {
+		return c.now.Sub(c.world.Peers.Of(s.Node).TakesSince) < rebalanceExactly
+	})
+	if m.inFlight > 0 || (!exact && c.now.Sub(m.rebalanced) < rebalanceReview) {
+		return
+	}
+	targets, awaited := c.rebalanceTargets(linked)
+	plan := map[*device]Successor{}
+	for _, move := range c.planRebalancing(targets, awaited, exact) {
+		d := c.device(move.Device)
+		plan[d] = linked[slices.IndexFunc(linked, func(s Successor) bool { return s.Node == move.To })]
+		m.unsettled.add(d)
+	}
+	if m.rebalanced, m.unbalanced = c.now, len(plan) > 0; m.unbalanced {
+		c.moveRound(plan)
+	}
+}
+
+// rebalanceTargets returns the gateways that may get devices now, and the gateways that have not accepted devices for long
+// enough yet. A gateway without a direct trunk is in neither list.
+func (c *Core) rebalanceTargets(linked []Successor) (targets []rebalanceTarget, awaited []gateway.ID) {
+	for _, s := range linked {
+		if s.Standby || !c.read.DirectTrunk(s.Node) {
+			continue
+		}
+		g := c.world.Peers.Of(s.Node)
+		to := rebalanceTarget{Successor: s, settled: c.world.Wall.Add(-stableAfter), proxied: c.proxiesWell(s.Node)}
+		running, wait := c.now.Sub(g.TakesSince), stableAfter
+		if to.newcomer = c.isNewcomer(s.Node, running); to.newcomer {
+			to.settled = latest(to.settled, c.world.Settings.admitted(s.Node))
+			if !g.Report.Forwarding.Missed { // or else it may be about to evacuate
+				wait = newcomerAfter
+			}
+		}
+		if running < wait {
+			awaited = append(awaited, s.Node)
+		} else {
+			targets = append(targets, to)
+		}
+	}
+	return targets, awaited
+}
+
+// isNewcomer reports whether a gateway that has accepted devices for the given time has just joined.
+func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
+	admitted := c.world.Settings.admitted(n)
+	return running < newcomerFor && !c.peer(n).wasDown &&
+		admitted.After(c.world.Settings.admitted(c.self)) && c.world.Wall.Sub(admitted) < running+newcomerStart
+}
+
+// planRebalancing returns the moves of one round. Devices of other sites return to their sites first. Then the gateways of this
+// gateway's site, or all gateways if it has no site, even out their loads.
+func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, exact bool) []placement.Transfer {
+	settings, own := c.world.Settings, &c.world.Own
+	if !settings.Rebalance || len(targets) == 0 || own.Evacuating || own.Silenced || !c.ready() {
+		return nil
+	}
+	if c.partition.inMinority { // the other side may serve these devices by now, and a transfer would take them away
+		return nil
+	}
+	b := placement.Balance{Self: c.self, Loads: c.Loads(), Policy: settings.Policy, Exact: exact}
+	for i, l := range b.Loads {
+		b.Loads[i].Sessions = c.table.Count(l.Node) // unlike the heartbeats, the table never counts a moving device twice
+	}
+	site := func(n gateway.ID) string { return settings.Members[n].Site }
+	abroad := slices.DeleteFunc(slices.Clone(targets), func(to rebalanceTarget) bool {
+		return site(to.Node) == "" || site(to.Node) == site(c.self)
+	})
+	returns := c.possibleMoves(abroad, func(row placement.Session, to gateway.ID) bool {
+		return site(c.homeOf(row)) == site(to) && c.preferred(row.Device) == nil
+	})
+	returns = slices.DeleteFunc(returns, func(t placement.Transfer) bool { return t.Route == placement.Proxied })
+	if moves := b.PlanReturn(returns); len(moves) > 0 {
+		return moves
+	}
+	if in := settings.siteOf(c.self); in != nil {
+		b.Loads = within(in, b.Loads)
+	}
+	if len(b.Owed()) == 0 { // the usual case, which needs no look at the devices
+		return nil
+	}
+	possible := c.possibleMoves(targets, func(row placement.Session, to gateway.ID) bool {
+		preferred := c.preferred(row.Device)
+		return preferred == nil || preferred(to)
+	})
+	return b.Plan(possible, func(n gateway.ID) bool { return slices.Contains(awaited, n) })
+}
+
+// possibleMoves returns the harmless moves of this gateway's devices to the targets, as far as the function "wanted" accepts them.
+func (c *Core) possibleMoves(targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (moves []placement.Transfer) {
+	if len(targets) == 0 {
+		return nil
+	}
+	for d := range c.sending() {
+		row := c.own(d)
+		var flows map[vpn.PartnerID]int
+		for _, to := range targets {
+			if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) || !row.Since.Before(to.settled) || !wanted(row, to.Node) {
+				continue
+			}
+			route, ok := c.reachOf(d, row, to).route()
+			a := c.read.Activity(d.key)
+			if !ok || !a.Confirmed {
+				continue
+			}
+			if flows == nil {
+				flows = c.read.Flows(d.key)
+			}
+			moves = append(moves, placement.Transfer{
+				Device: d.key, To: to.Node, Route: route, FlowsThere: flows[to.Node], FlowsHere: flows[c.self], Traffic: a.RxBytes + a.TxBytes,
+			})
+		}
+	}
+	return moves
+}
+
+// targetReach is what a device's owner knows about how a target could reach the device.
+type targetReach struct {
+	roaming    placement.Roaming
+	isEntry    bool // the device sends to the target already
+	balanced   bool // the device sends to a load balancer
+	nonRoaming bool // see Core.nonRoaming
+	allowed    bool // see Core.maySendDirectly
+	unnamed    bool // the target's address would work, but the device's file does not name the address
+	hasMapping bool // the device holds a NAT mapping open for the target
+	onePeer    bool // the device holds no NAT mapping open at all
+	elsewhere  bool // the device holds NAT mappings open for other gateways, and its address is not private, so it is probably behind a NAT
+	unopened   bool // the device's file names the target as a backup gateway, but the device has opened no NAT mapping at all
+	newcomer   bool
+	proxied    bool // see rebalanceTarget
+}
+
+func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) targetReach {
+	mapped := len(d.paths.open) > 0
+	return targetReach{
+		roaming: row.Roaming, isEntry: c.entryOf(row) == to.Node, balanced: c.isBalanced(row), nonRoaming: c.nonRoaming(row),
+		allowed: c.maySendDirectly(to.Node, row), hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
+		elsewhere: mapped && !IsPrivate(row.Endpoint.Addr()), unopened: !mapped && c.fileNames(d.key, to.Node),
+		unnamed: !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false), onePeer: !mapped,
+		newcomer: to.newcomer, proxied: to.proxied,
+	}
+}
+
+// route returns how the target would reach the device, and false if the device must not move to the target. A move relies on a
+// proxy only where the target could get no devices otherwise: behind a load balancer, for devices with one peer, and for a
+// newcomer, which no configuration file names yet. A device that its backup peers protect does not trade that protection for a proxy.
+func (r targetReach) route() (route placement.Route, ok bool) {
+	switch {
+	case r.isEntry, r.allowed && !r.nonRoaming && (r.hasMapping || r.roaming == placement.Follows):
+		return placement.Direct, true
+	case r.balanced:
+		return placement.Proxied, r.proxied
+	case !r.proxied || r.elsewhere:
+		return 0, false
+	case !r.allowed:
+		return placement.Proxied, r.unnamed && (r.newcomer || (r.onePeer && !r.nonRoaming))
+	case !r.nonRoaming && r.roaming == placement.RoamingUnknown:
+		return placement.Untried, r.unopened || r.newcomer
+	}
+	return placement.Proxied, r.newcomer
+}

@@ -1,0 +1,275 @@
+package core
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
+	"gatemesh/vpn"
+)
+
+// The session table is lost when all gateways stop. A running device then keeps using its old keys for 15 s, and keeps sending to
+// its last gateway, which may never return. So every gateway stores the route of each connected device, and initiates handshakes on
+// these routes when it starts. A backup file includes the devices' endpoints for the same purpose.
+const (
+	// A device gets quickReconnects initiations, dialRetry apart, and then slowReconnects, slowDialRetry apart. The later ones are
+	// for a site whose uplink takes longer to boot than its gateway.
+	quickReconnects = 10
+	slowReconnects  = 10
+
+	foreignTested     = 1 + peerTestGrowth // devices in the first two attempts of a peer test
+	maxCandidatePorts = 16                 // per IP address
+)
+
+// reconnection contacts the devices that were connected before this gateway started, and of which no running gateway knows. Each
+// attempt has up to three stages: it asks the absent gateways whether they are running, tests that with one device, and sends.
+type reconnection struct {
+	routes  map[cluster.Key]cluster.LastRoute // of the devices that are still to be contacted
+	ports   candidatePorts
+	end     time.Time // in case this gateway never may dial
+	attempt int
+	trusted bool // a peer test has shown that no absent gateway serves the devices, or the routes come from a backup file
+
+	asking time.Time           // the end of the first stage; zero outside that stage
+	test   *peerTest           // nil outside the second stage
+	rows   []placement.Session // the devices that this attempt has yet to contact, each with the route to use
+}
+
+func (c *Core) startReconnection(routes map[cluster.Key]cluster.LastRoute) {
+	r := &reconnection{routes: routes, ports: newCandidatePorts(routes), end: c.now.Add(2 * sessionLife)}
+	if r.trusted = len(r.ports.byIP) > 0; r.trusted {
+		c.emit(WatchSources(slices.SortedFunc(maps.Keys(r.ports.byIP), netip.Addr.Compare)))
+	}
+	c.reconnection = r
+	c.setTimer(timerReconnect, 0)
+}
+
+// advanceReconnection takes the next step of the current attempt.
+func (c *Core) advanceReconnection() {
+	r := c.reconnection
+	switch {
+	case r.test != nil:
+		c.testAbsent(r)
+	case len(r.rows) > 0:
+		c.contact(r)
+	case !r.asking.IsZero():
+		c.askAbsent(r)
+	default:
+		maps.DeleteFunc(r.routes, func(k cluster.Key, _ cluster.LastRoute) bool { return !c.mustContact(r, k) })
+		if len(r.routes) == 0 || r.attempt == quickReconnects+slowReconnects || c.now.After(r.end) {
+			c.reconnection = nil
+			c.emit(WatchSources(nil))
+		} else if c.mayDial() {
+			r.asking = c.now.Add(absenceWait)
+			c.askAbsent(r)
+		} else {
+			c.setTimer(timerReconnect, dialInterval)
+		}
+	}
+}
+
+func (c *Core) endAttempt(r *reconnection) {
+	if r.rows, r.attempt = nil, r.attempt+1; r.attempt < quickReconnects {
+		c.setTimer(timerReconnect, dialRetry)
+	} else {
+		c.setTimer(timerReconnect, slowDialRetry)
+	}
+}
+
+// mustContact reports whether a device is still to be contacted. A device with an endpoint in the session table is not: it is
+// connected, or its successors are contacting it, or its session has ended meanwhile. The exception is a device that lost its session
+// for lack of this gateway. The other gateways' attempts may have left that device with an endpoint that it cannot use.
+func (c *Core) mustContact(r *reconnection, k cluster.Key) bool {
+	row, _ := c.table.Latest(k)
+	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) && c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
+	if row.Endpoint.IsValid() && !lost {
+		r.ports.exclude(row.Endpoint)
+		return false
+	}
+	_, allowed := c.read.Device(k)
+	route := r.routes[k]
+	return allowed && route.Endpoint.IsValid() && !vpn.IsStream(route.Endpoint) && c.world.Wall.Sub(route.Handshake) < connectionLife
+}
+
+// askAbsent sends liveness requests to the gateways that have not synced with this gateway. If one of them replies that it serves
+// devices, the attempt ends, because it would take devices from that gateway.
+func (c *Core) askAbsent(r *reconnection) {
+	var absent []gateway.ID
+	serving := false
+	for _, a := range c.world.Settings.Admissions {
+		if g := c.world.Peers.Of(a.ID); a.ID != c.self && g.Presence != peers.Up {
+			absent, serving = append(absent, a.ID), serving || g.Port.Says(c.now) != vpn.NoReply
+		}
+	}
+	if len(absent) > 0 && c.now.Before(r.asking) {
+		c.emit(AskLiveness(absent))
+		c.setTimer(timerReconnect, askInterval)
+		return
+	}
+	if r.asking = (time.Time{}); !serving && c.mayDial() {
+		r.rows = c.toContact(r)
+	}
+	switch majority := 2*len(absent) < len(c.world.Settings.Admissions); {
+	case len(r.rows) == 0:
+		c.endAttempt(r)
+	case majority || r.trusted:
+		c.startContact(r)
+	default:
+		r.test = c.newAbsenceTest(r)
+		c.testAbsent(r)
+	}
+}
+
+// toContact returns the devices that this gateway contacts in the current attempt, each with the route to use.
+func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
+	candidates := c.servingCandidates()
+	for _, k := range slices.SortedFunc(maps.Keys(r.routes), compareKeys) {
+		last := r.routes[k]
+		row := placement.Session{Device: k, Owner: last.Entry, Endpoint: last.Endpoint, Local: last.Local}
+		route := vpn.Route{Addr: last.Endpoint, Local: last.Local}
+		switch {
+		case !c.mustContact(r, k):
+			continue
+		case last.Entry.IsZero():
+			route = c.dialRoute([]netip.AddrPort{r.ports.target(last.Endpoint, r.attempt, c.rnd.IntN)}, r.attempt)
+		case c.isBalanced(row): // if the balancer has dropped the flow, an initiation would lead the device past the balancer
+			continue
+		case c.reconnectInitiator(row, candidates, r.attempt) != c.self:
+			continue
+		case c.entryOf(row) != c.self:
+			route = c.directTo(row, c.addressOf(k, last.Endpoint))
+		}
+		rows = append(rows, placement.Session{Device: k, Owner: c.self, Endpoint: route.Addr, Local: route.Local})
+	}
+	c.rnd.Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] }) // each peer test tries other devices
+	return rows
+}
+
+// reconnectInitiator returns the candidate that contacts the row's device in the given attempt, or zero if no candidate can. The
+// device's router is most likely to admit the entry gateway, and next the backup gateways. From the third attempt on the
+// candidates take turns, because their stored routes may differ.
+func (c *Core) reconnectInitiator(row placement.Session, candidates []placement.Candidate, attempt int) gateway.ID {
+	entry, ranked := c.entryOf(row), placement.Successors(row.Device, gateway.ID{}, candidates)
+	ranked = slices.DeleteFunc(ranked, func(n gateway.ID) bool { return n != entry && !c.maySendDirectly(n, row) })
+	if len(ranked) == 0 {
+		return gateway.ID{}
+	}
+	placement.Prefer(ranked, func(n gateway.ID) bool { return c.hasBackupPeer(row.Device, n) })
+	placement.Prefer(ranked, func(n gateway.ID) bool { return n == entry })
+	return ranked[max(attempt-1, 0)%len(ranked)]
+}
+
+// newAbsenceTest returns a peer test with the devices of an attempt. It tries a few devices of other gateways first, because a device
+// that no other gateway can reach would stay in any case. But this gateway's own devices are more likely to respond.
+func (c *Core) newAbsenceTest(r *reconnection) *peerTest {
+	var own, foreign []placement.Session
+	for _, row := range r.rows {
+		if r.routes[row.Device].Entry == c.self {
+			own = append(own, row)
+		} else {
+			foreign = append(foreign, row)
+		}
+	}
+	n := min(len(foreign), foreignTested)
+	return &peerTest{began: c.now, waiting: slices.Concat(foreign[:n], own, foreign[n:])}
+}
+
+// testAbsent advances the peer test. If an absent gateway takes a device back, the reconnection ends.
+func (c *Core) testAbsent(r *reconnection) {
+	t := r.test
+	result := c.advancePeerTest(t)
+	if result == peerTestOpen {
+		c.setTimer(timerReconnect, failoverInterval)
+		return
+	}
+	if r.test, r.trusted = nil, result == peerTestPassed; r.trusted {
+		c.startContact(r)
+		return
+	}
+	if result == peerTestTakenBack {
+		c.log.Warn(takenBackWarning)
+		clear(r.routes)
+	}
+	c.endTestHandshakes(t.initiated, false)
+	c.endAttempt(r)
+}
+
+func (c *Core) startContact(r *reconnection) {
+	if r.attempt == 0 {
+		c.log.Info("contacting the devices that were connected before the start", "devices", len(r.rows))
+	}
+	c.contact(r)
+}
+
+// contact sends one initiation to each of the next devices.
+func (c *Core) contact(r *reconnection) {
+	if own := &c.world.Own; own.Evacuating || own.Full || !c.ready() {
+		r.rows = nil
+	}
+	n := min(len(r.rows), dialBatch)
+	for _, row := range r.rows[:n] {
+		if c.mustContact(r, row.Device) {
+			c.dialUnserved(c.device(row.Device), Restarted, vpn.Route{Addr: row.Endpoint, Local: row.Local})
+		}
+	}
+	if r.rows = r.rows[n:]; len(r.rows) > 0 {
+		c.setTimer(timerReconnect, reconnectInterval)
+	} else {
+		c.endAttempt(r)
+	}
+}
+
+func (c *Core) onUnknownSource(from netip.AddrPort) {
+	if c.reconnection != nil {
+		c.reconnection.ports.add(from)
+	}
+}
+
+// candidatePorts helps a restored gateway reach devices behind a symmetric NAT (RFC 4787, section 4.1). For such a device, the port
+// in the backup file is open only to the device's last gateway. But the device's backup peer still sends to this gateway, and its
+// source port is open to this gateway. candidatePorts collects those source ports. The messages cannot be authenticated, so a port
+// is collected only if the backup file contains the sender's IP address.
+type candidatePorts struct {
+	byIP  map[netip.Addr][]uint16
+	known map[netip.AddrPort]bool // addresses that are in the backup, or in use by a device that has reconnected
+}
+
+// newCandidatePorts collects ports for those routes that come from a backup file.
+func newCandidatePorts(routes map[cluster.Key]cluster.LastRoute) candidatePorts {
+	s := candidatePorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
+	for _, r := range routes {
+		if r.Entry.IsZero() {
+			s.byIP[r.Endpoint.Addr()], s.known[r.Endpoint] = nil, true
+		}
+	}
+	return s
+}
+
+func (s *candidatePorts) add(from netip.AddrPort) {
+	ports, wanted := s.byIP[from.Addr()]
+	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
+		s.byIP[from.Addr()] = append(ports, from.Port())
+	}
+}
+
+// exclude notes that the device at an address has come back.
+func (s *candidatePorts) exclude(at netip.AddrPort) {
+	if ports, wanted := s.byIP[at.Addr()]; wanted {
+		s.byIP[at.Addr()], s.known[at] = slices.DeleteFunc(ports, func(p uint16) bool { return p == at.Port() }), true
+	}
+}
+
+// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be forged, so every
+// fourth attempt uses the port from the backup file. dialRoute changes the source address on every third attempt. Because the two
+// periods differ, each port is tried from each source address.
+func (s *candidatePorts) target(last netip.AddrPort, attempt int, random func(n int) int) netip.AddrPort {
+	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%4 != 0 {
+		return netip.AddrPortFrom(last.Addr(), ports[random(len(ports))])
+	}
+	return last
+}

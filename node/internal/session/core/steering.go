@@ -1,0 +1,308 @@
+package core
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// steering is the state of the choice of gateways for new sessions.
+type steering struct {
+	placer   *placement.Placer
+	pending  int                // number of devices with a steeredBy
+	overflow placement.Overflow // of this gateway's site
+}
+
+// ForHeartbeat returns the number of unconfirmed handshakes at this gateway, and the Overflow of its site.
+func (c *Core) ForHeartbeat() (pending int, overflow placement.Overflow) {
+	return c.steering.pending, c.steering.overflow
+}
+
+// SteeringOutcome is what became of an initiation.
+type SteeringOutcome uint8
+
+// The values of SteeringOutcome.
+const (
+	AnsweredHere SteeringOutcome = iota
+	PassedOn
+	NotPassedOn // follows PassedOn: the message could not be sent, so this gateway answers
+	Returned    // follows PassedOn: the other gateway could not answer, so this gateway does
+)
+
+// decision records the gateway to which a device's last initiation was steered.
+type decision struct {
+	target gateway.ID
+	epoch  uint64         // epoch of the device's row at the time of the decision; a greater epoch shows that the target responded
+	from   netip.AddrPort // source address of the last initiation
+	at     time.Time      // time of the last initiation
+}
+
+// lastDecision returns the decision that still applies, or nil.
+func (d *device) lastDecision(now time.Time) *decision {
+	if d.decision == nil || now.Sub(d.decision.at) > decisionTTL {
+		return nil
+	}
+	return d.decision
+}
+
+// underWay reports whether an initiation from the device has just arrived here. This gateway should then not initiate a handshake
+// itself, because that would cancel the device's handshake.
+func (c *Core) underWay(d *device) bool {
+	return d.decision != nil && c.now.Sub(d.decision.at) < retryGap
+}
+
+// steer decides which gateway responds to an initiation that a device has sent to this gateway.
+func (c *Core) steer(in Initiation) {
+	if c.partition.muted { // the initiation ends the isolation
+		c.partition.deviceHeard = true
+		c.observe()
+	}
+	target := c.responder(c.device(in.Device), in.From)
+	if target == c.self {
+		c.emit(Respond{})
+		c.emit(Steered{in.Device, target, AnsweredHere})
+		return
+	}
+	c.countSteered(target)
+	c.emit(SendInitiation{Initiation: in, To: target, Proxy: c.canProxy(target) && zoneless(in.From)})
+	c.emit(Steered{in.Device, target, PassedOn})
+}
+
+// responder returns the gateway that responds to an initiation, and remembers the decision. The first matching rule applies:
+//
+//	transferred, successor accepts devices ──────────► the successor
+//	owned by this gateway, need not move to active ──► here
+//	passed on, retried, and the target was silent ───► here
+//	passed on, target accepts devices ───────────────► the same target
+//	answered here, no other owner since ─────────────► here
+//	owner accepts devices, need not move ────────────► the owner
+//	otherwise ───────────────────────────────────────► by the policy
+func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
+	owner, owned := c.table.Owner(d.key)
+	last := c.latestAt(d.key, from.Addr, c.self, from.Local)
+	accepts := func(n gateway.ID) bool {
+		return c.peerTakes(n) && (c.canProxy(n) ||
+			(!c.nonRoaming(last) && (c.mayAnswerDirectly(n, last, from.Addr) || !placement.ActiveHasRoom(c.ownLoad(), nil))))
+	}
+	if d.phase == Transferred && accepts(d.move.to) {
+		return d.move.to
+	}
+	toActive := owned && c.shouldMoveToActive(owner.Owner)
+	if owned && owner.Owner == c.self && !toActive {
+		return c.self
+	}
+	elsewhere := owned && owner.Owner != c.self && accepts(owner.Owner)
+	next := decision{target: c.self, epoch: owner.Epoch}
+	switch was := d.lastDecision(c.now); {
+	case was != nil && was.target != c.self && accepts(was.target):
+		if c.now.Sub(was.at) < retryGap { // a duplicate
+			next = *was
+		} else if owner.Owner == was.target && owner.Epoch > was.epoch {
+			next.target = was.target
+		}
+	case was != nil && was.target == c.self && !(elsewhere && owner.Epoch > was.epoch):
+		next = *was
+	case elsewhere && !toActive && !c.comesHome(d.key, owner.Owner):
+		next.target = owner.Owner
+	default:
+		next.target = c.placeReachably(d, last, from.Addr)
+	}
+	c.decide(d, next.target, next.epoch, from.Addr)
+	return next.target
+}
+
+func (c *Core) decide(d *device, target gateway.ID, epoch uint64, from netip.AddrPort) {
+	d.decision = &decision{target, epoch, from, c.now}
+	if target == c.self {
+		c.startPending(d, c.self)
+	}
+}
+
+// onNotSent lets this gateway respond to an initiation that it could not pass on.
+func (c *Core) onNotSent(in NotSent) {
+	c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Epoch, in.From.Addr)
+	c.emit(Respond{})
+	c.emit(Steered{in.Device, c.self, NotPassedOn})
+}
+
+// onSteered responds to an initiation that another gateway has passed on or returned, or returns the initiation to that gateway.
+func (c *Core) onSteered(in SteeredInitiation) {
+	if e := c.estimate(c.world.Peers.Of(in.Sender)); e != nil && in.Load > 0 {
+		e.SetTotal(c.now, in.Load)
+	}
+	switch {
+	case in.Returned:
+		c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Epoch, in.From.Addr)
+		c.emit(Steered{in.Device, c.self, Returned})
+	case !c.canServe(in.Device):
+		c.emit(SendInitiation{Initiation: in.Initiation, To: in.Sender, Returned: true})
+		return
+	default:
+		c.startPending(c.device(in.Device), in.Sender)
+		in.From = c.answerRoute(in)
+	}
+	c.emit(Inject(in.Initiation))
+}
+
+// canServe reports whether this gateway can accept a device that another gateway has steered here.
+func (c *Core) canServe(k cluster.Key) bool {
+	if record, _ := c.read.Device(k); record == nil || !c.ready() || c.peek(k).phase == Transferred {
+		return false
+	}
+	own := &c.world.Own
+	return c.rowOf(k).Owner == c.self || (own.Sessions < own.Capacity && !own.Draining)
+}
+
+// startPending counts an unconfirmed handshake toward this gateway's load.
+func (c *Core) startPending(d *device, steeredBy gateway.ID) {
+	if d.steeredBy.IsZero() {
+		c.steering.pending++
+	}
+	d.steeredBy = steeredBy
+	c.setDeviceTimer(d, timerPending, pendingTTL)
+}
+
+func (c *Core) endPending(d *device) {
+	if !d.steeredBy.IsZero() {
+		c.steering.pending--
+	}
+	d.steeredBy = gateway.ID{}
+	c.stop(&d.timers, timerPending)
+}
+
+// confirmPending ends a pending handshake that has become a session.
+func (c *Core) confirmPending(d *device) {
+	if c.wasSteered(d) {
+		c.emit(CountSteered(d.steeredBy))
+	}
+	c.endPending(d)
+}
+
+// wasSteered reports whether another gateway has steered the device's pending handshake here.
+func (c *Core) wasSteered(d *device) bool { return !d.steeredBy.IsZero() && d.steeredBy != c.self }
+
+// shouldMoveToActive reports whether the owner of a device is a standby gateway although an active gateway has room.
+func (c *Core) shouldMoveToActive(owner gateway.ID) bool {
+	if (owner == c.self && !c.world.Own.Standby) || (owner != c.self && !c.world.Peers.Of(owner).Load.Standby) {
+		return false
+	}
+	return placement.ActiveHasRoom(c.ownLoad(), c.peerLoads())
+}
+
+// placeReachably is like place, but also checks that the chosen gateway can reach the device. If the chosen gateway may need this
+// gateway as a proxy, and proxying is impossible or not worthwhile, the device stays here. It takes the device's latest row and the
+// source address of the device's initiation.
+func (c *Core) placeReachably(d *device, last placement.Session, from netip.AddrPort) gateway.ID {
+	own := c.ownLoad()
+	own.Sessions += c.steering.pending
+	target, here := c.place(d, own)
+	arrived := last
+	arrived.Endpoint = from
+	switch {
+	case here:
+	case c.ready() && (c.nonRoaming(last) || (!c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)) && c.proxiesWell(target))):
+		preferred := c.preferred(d.key)
+		returns := target == c.lastGateway(d.key) && c.world.Wall.Sub(last.Handshake) < proxiedConnectionLife
+		wanted := returns || (preferred != nil && preferred(target) && !preferred(c.self))
+		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
+		here = !c.proxiesWell(target) || !slices.ContainsFunc(c.peerLoads(), worth)
+	case !c.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
+		here = !c.mayAnswerDirectly(target, last, from) || (last.RoamingAt(from) != placement.Follows && !c.hasBackupPeer(d.key, target))
+	}
+	if here {
+		return c.self
+	}
+	return target
+}
+
+// place chooses the gateway for a new device according to the policy. It prefers gateways for which the device has a NAT mapping.
+// On a first connection the mappings are still opening, so place also prefers the backup gateways in the device's file.
+func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here bool) {
+	open := c.liveMappings(d)
+	if len(open) == 0 || c.now.Sub(d.paths.since) < settleTime {
+		backups := c.fileOf(d.key).Backups
+		if len(backups) == 0 {
+			open = nil // it is not known which mappings will still open, so prefer no gateway
+		}
+		for _, b := range backups {
+			open = append(open, b.Node)
+		}
+	}
+	reaches := func(n gateway.ID) bool { return len(open) == 0 || slices.Contains(open, n) }
+	criteria := c.criteria(d.key, c.self, func(n gateway.ID) bool { return n == c.self || reaches(n) || c.proxiesWell(n) })
+	if len(open) > 0 {
+		criteria.Reaches = reaches
+	}
+	return c.steering.placer.Place(criteria, own, c.peerLoads(), c.rnd)
+}
+
+// criteria returns the placement criteria for a device that contacts the given entry gateway. The device's preference ranks first,
+// then the entry gateway's site, then the policy. The preference and the site select only among the gateways in the "usable" group.
+func (c *Core) criteria(k cluster.Key, entry gateway.ID, usable placement.Group) placement.Criteria {
+	w := placement.Criteria{Policy: c.world.Settings.Policy, Last: c.lastGateway(k)}
+	for _, in := range []placement.Group{c.preferred(k), c.world.Settings.siteOf(entry)} {
+		if in != nil {
+			w.Groups = append(w.Groups, func(n gateway.ID) bool { return in(n) && usable(n) })
+		}
+	}
+	return w
+}
+
+// preferred returns the gateways that a device prefers, or nil if it has no preference.
+func (c *Core) preferred(k cluster.Key) placement.Group {
+	record, _ := c.read.Device(k)
+	if record == nil {
+		return nil
+	}
+	settings := c.world.Settings
+	preference := settings.Preferences.Of(record)
+	if preference == (cluster.Preference{}) {
+		return nil
+	}
+	return func(n gateway.ID) bool { return preference.Includes(settings.Members[n]) }
+}
+
+// lastGateway returns the gateway at which a device's last session ended. It returns zero if there is none, or if the device's last
+// handshake is too long ago.
+func (c *Core) lastGateway(k cluster.Key) gateway.ID {
+	row, _ := c.table.Latest(k)
+	age := c.world.Wall.Sub(row.Handshake)
+	if !row.Released || !row.Endpoint.IsValid() || age >= connectionLife {
+		return gateway.ID{}
+	}
+	if age >= proxiedConnectionLife && row.Owner != c.self && !c.mayLearn(k, row.Owner) {
+		return gateway.ID{}
+	}
+	return row.Owner
+}
+
+// comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site. This
+// gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
+func (c *Core) comesHome(k cluster.Key, owner gateway.ID) bool {
+	site := c.world.Settings.siteOf(c.self)
+	return site != nil && !site(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
+}
+
+// homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file, or else the
+// gateway at which the device connected, or else the device's last owner.
+func (c *Core) homeOf(row placement.Session) gateway.ID {
+	return cmp.Or(c.fileOf(row.Device).Gateway, row.Home, row.Owner)
+}
+
+// learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row. The home
+// changes only if the device itself starts a new session.
+func (c *Core) learnHome(d *device, e vpn.Event, last placement.Session) gateway.ID {
+	switch served := last.Owner == c.self && !last.Released; {
+	case served || d.steeredBy.IsZero() || e.Initiator || e.Imported:
+		return last.Home
+	case c.world.Settings.Members[d.steeredBy].Site == "":
+		return gateway.ID{}
+	}
+	return d.steeredBy
+}

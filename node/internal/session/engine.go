@@ -1,0 +1,270 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
+)
+
+// Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay protection.
+func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
+	a, err := m.store.Access(k)
+	if err != nil {
+		if !errors.Is(err, cluster.ErrNotFound) {
+			m.log.Error("read device", "err", err)
+		}
+		return vpn.Device{}, false
+	}
+	if !a.Enabled || m.cfg.Expired(k, a.Expires) {
+		return vpn.Device{}, false
+	}
+	received, sent := m.table.Timestamps(k)
+	received = received.Max(a.Received) // saved by earlier runs of any gateway
+	branch := m.store.Branch(k)
+	var mappings []vpn.Mapping
+	for _, n := range branch.Mapped {
+		mappings = append(mappings, vpn.Mapping(n))
+	}
+	return vpn.Device{
+		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second, MTU: int(a.MTU),
+		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
+		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
+	}, true
+}
+
+// Steer is the engine's [vpn.SteerFunc]. It returns true if this gateway should respond to the initiation.
+func (m *Manager) Steer(device vpn.Key, from vpn.Route, initiation []byte) bool {
+	m.catchUpAfterSleep()
+	return m.step(core.Initiation{Device: device, From: from, Message: initiation}) != nil
+}
+
+// OnEvent is the engine's callback for session events. When it returns, the event is in the session table.
+func (m *Manager) OnEvent(e vpn.Event) {
+	m.step(core.SessionEvent(e))
+	loop.Wake(m.rowWritten)
+}
+
+// OnBackupPeer is the engine's [vpn.BackupPeerFunc].
+func (m *Manager) OnBackupPeer(e vpn.BackupPeerEvent) { m.step(core.BackupPeerEvent(e)) }
+
+// OnUnknownBackupPeers is the engine's [vpn.UnknownBackupPeersFunc].
+func (m *Manager) OnUnknownBackupPeers(from []netip.AddrPort) { m.step(core.UnknownBackupPeers(from)) }
+
+// misroutedQueueSize bounds the unauthenticated messages that wait for the core. Further messages are dropped.
+const misroutedQueueSize = 512
+
+// OnUnknown is the engine's [vpn.UnknownFunc]. It does not block.
+func (m *Manager) OnUnknown(index uint32, from vpn.Route, message []byte) {
+	m.offer(core.Misrouted{Index: index, From: from, Message: slices.Clone(message)})
+}
+
+// OnUnknownResponse is the engine's callback for a handshake response with an unknown index. It does not block.
+func (m *Manager) OnUnknownResponse(from netip.AddrPort) { m.offer(core.UnknownResponse(from)) }
+
+func (m *Manager) offer(in core.Input) {
+	select {
+	case m.misrouted <- in:
+	default:
+	}
+}
+
+func (m *Manager) misroutedLoop(ctx context.Context) error {
+	for in := range loop.Receive(ctx, m.misrouted) {
+		m.step(in)
+	}
+	return nil
+}
+
+// applyToEngine applies an effect, and returns its result if there is one at once. m.mu is held.
+func (m *Manager) applyToEngine(e core.EngineEffect, unopened unopened) core.Input {
+	switch e := e.(type) {
+	case core.Pause:
+		m.engine.Pause(e)
+	case core.Unpause:
+		m.engine.Unpause(e)
+	case core.Drop:
+		m.engine.Drop(e)
+	case core.CancelInitiate:
+		m.engine.CancelInitiate(e)
+	case core.Keepalive:
+		m.engine.Keepalive(e)
+	case core.Handshake:
+		m.handshake(e, unopened.bypass(e.Device, e.Route))
+	case core.Inject:
+		m.engine.Inject(e.Device, e.Message, unopened.bypass(e.Device, e.From))
+	case core.TakeOver:
+		return m.takeOver(e, unopened)
+	case core.Forward:
+		m.forwarder.start(e.Device, e.To, m.sendPacket)
+	case core.EndForward:
+		m.endForward(e)
+	case core.OpenChannel: // see openChannels
+	case core.ReviewChannels:
+		m.engine.ReviewChannels(m.core.UsesChannel, e...)
+	case core.Reroute:
+		m.engine.Reroute(e.Device, e.Route)
+	case core.RepeatResponse:
+		m.engine.RepeatResponse(e.Device, e.Route)
+	case core.TryDirect:
+		m.engine.TryDirect(e.Device, e.Route, e.For)
+	case core.CloseBackupPeer:
+		m.engine.CloseBackupPeer(e.Device, e.Endpoint)
+	case core.ResumeBackupPeer:
+		m.engine.ResumeBackupPeer(e.Device, e.Endpoint)
+	default:
+		m.applyToGateway(e)
+	}
+	return nil
+}
+
+// applyToGateway applies an effect that concerns no session. m.mu is held.
+func (m *Manager) applyToGateway(e core.EngineEffect) {
+	switch e := e.(type) {
+	case core.Partition:
+		m.setPartition(e)
+	case core.AskLiveness:
+		m.toAsk.Add(e...)
+	case core.ProbeNetwork:
+		if !m.probing.Swap(true) {
+			m.startJob(func(ctx context.Context) { m.probeNetwork(ctx, e) })
+		}
+	case core.Resolve:
+		m.startJob(func(ctx context.Context) { m.resolveEndpoint(ctx, e) })
+	case core.DialTarget:
+		m.dialTargets.put(e)
+	case core.WatchSources:
+		m.watchSources(e)
+	case core.SuccessorsChanged:
+		loop.Wake(m.newSuccessors)
+	case core.CountSteered:
+		m.heartbeat.steeredBy(gateway.ID(e)).Add(1)
+	default:
+		panic(fmt.Sprintf("effect %T is not implemented", e))
+	}
+}
+
+func (m *Manager) handshake(h core.Handshake, route vpn.Route) {
+	switch h.Mode {
+	case core.Initiate:
+		m.engine.Initiate(h.Device, route)
+	case core.InitiateNow:
+		m.engine.InitiateNow(h.Device, route)
+	case core.InitiateOnce:
+		m.engine.InitiateOnce(h.Device, route)
+	case core.Rehandshake:
+		m.engine.Rehandshake(h.Device, h.Lead)
+	case core.Recheck:
+		m.engine.Recheck(h.Device)
+	case core.Renew:
+		m.engine.Renew(h.Device)
+	}
+}
+
+func (m *Manager) takeOver(t core.TakeOver, unopened unopened) core.TookOver {
+	result := core.TookOver{TakeOver: t}
+	for _, s := range t.Imports {
+		if err := m.engine.TakeOver(s.Device, unopened.bypass(s.Device, s.Route)); err != nil {
+			m.log.Debug("session was not taken over; starting a handshake", "err", err)
+			result.Failed = append(result.Failed, s.Device)
+		}
+	}
+	return result
+}
+
+// unopened is the set of devices whose proxy channels the engine has refused to open in the current step.
+type unopened map[cluster.Key]bool
+
+// bypass returns the given route or, if its channel is not open, the direct route to the device.
+func (u unopened) bypass(k cluster.Key, r vpn.Route) vpn.Route {
+	if u[k] {
+		return vpn.Route{Addr: cmp.Or(r.Direct, r.Addr), Local: r.DirectLocal}
+	}
+	return r
+}
+
+// openChannels applies the effects of type [core.OpenChannel]. It batches the requests to the proxies, so that thousands of
+// takeovers need only a few messages.
+func (m *Manager) openChannels(effects []core.Effect) (failed unopened) {
+	var requests map[gateway.ID]channelBatch
+	for _, e := range effects {
+		open, ok := e.(core.OpenChannel)
+		if !ok {
+			continue
+		}
+		if requests == nil {
+			requests, failed = map[gateway.ID]channelBatch{}, unopened{}
+		}
+		if c, number := open.Channel, m.openChannel(open.Channel, open.Number); number == 0 {
+			failed[c.Device] = true
+		} else if open.Number == 0 {
+			requests[c.Partner] = append(requests[c.Partner], channelRequest{c.Device, c.Addr, c.Local, number})
+		}
+	}
+	for proxy, all := range requests {
+		for batch := range slices.Chunk(all, maxChannelRequests) {
+			_ = kindChannels.Send(m.mesh, proxy, batch) // if the request is lost, the device's next message comes over the mesh
+		}
+	}
+	return failed
+}
+
+// openChannel opens one end of a proxy channel and returns its number, or 0 on failure.
+func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
+	number, err := m.engine.OpenChannel(c, number)
+	if err != nil {
+		m.log.Debug("channel not opened", "gateway", gateway.ID(c.Partner), "err", err)
+	}
+	return number
+}
+
+func (m *Manager) probeNetwork(ctx context.Context, toward []netip.Addr) {
+	began := time.Now()
+	works := m.cfg.Probe(ctx, toward)
+	if m.probing.Store(false); works {
+		m.step(core.NetworkProbed(began))
+	}
+}
+
+// watchSources passes the unknown sources with the given IP addresses to the core. The addresses are sorted.
+func (m *Manager) watchSources(hosts []netip.Addr) {
+	if len(hosts) == 0 {
+		m.engine.WatchUnknownSources(nil)
+		return
+	}
+	m.engine.WatchUnknownSources(func(from netip.AddrPort) {
+		if _, wanted := slices.BinarySearchFunc(hosts, from.Addr(), netip.Addr.Compare); wanted {
+			m.offer(core.UnknownSource(from))
+		}
+	})
+}
+
+// portLoop is the schedule of the messages that test the other gateways' WireGuard ports. The answers go into the view.
+//
+//   - A probe goes to each live gateway when the engine finds one due. Its answer decides whether the gateway can be a proxy.
+//   - A liveness request goes through the trunk to each gateway in m.toAsk. Its reply is authenticated, and can stop a takeover.
+//
+// Each heartbeat of this gateway wakes the loop, which is a separate goroutine so that heartbeats never block on a socket.
+func (m *Manager) portLoop(ctx context.Context) error {
+	for loop.Wait(ctx, m.toAsk.C, nil) {
+		for _, id := range m.toAsk.Take() {
+			m.engine.AskLiveness(id)
+		}
+		local := m.mesh.Addr().Addr().Unmap()
+		for g := range m.peers.View().All() {
+			if g.HasReport() && g.Port.Addr.IsValid() {
+				m.engine.Probe(g.ID, g.Port.Addr, local)
+			}
+		}
+	}
+	return nil
+}

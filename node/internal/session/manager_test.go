@@ -1,0 +1,166 @@
+package session
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"log/slog"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core"
+	"gatemesh/node/internal/session/vip"
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+// newTestManager returns a Manager with an engine that does not run, in a mesh without members.
+func newTestManager(tb testing.TB) *Manager {
+	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
+	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
+	if err != nil {
+		tb.Fatal(err)
+	}
+	tb.Cleanup(func() { store.Close() })
+	private, _ := vpntest.NewKey()
+	g, err := vpn.New(vpn.Config{
+		PrivateKey: private, Bind: vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")), TUN: vpntest.NewTUN(0),
+		Lookup: func(k vpn.Key) (vpn.Device, bool) { return vpn.Device{Key: k}, true }, Log: log,
+	})
+	if err != nil {
+		tb.Fatal(err)
+	}
+	tb.Cleanup(func() { g.Close() })
+	g.SetSendDeadline(time.Now().Add(time.Hour))
+	m := New(Config{
+		Self: self, Store: store, Peers: new(peers.Tracker), Virtual: vip.New(vip.Config{Self: self}), Now: time.Now, Log: log,
+		Offer:        func() (int, bool) { return 10_000, false },
+		Silenced:     func() bool { return false },
+		EventsWanted: func() bool { return false },
+		TookOver:     func([]cluster.Key) {},
+		Report:       func(core.Report) {},
+		Probes:       func(bool) peers.Probes { return peers.Probes{} },
+	})
+	m.engine, m.mesh = g, new(mesh.Mesh)
+	return m
+}
+
+// BenchmarkTakeOver is the death of a gateway with 10,000 devices, as its one successor sees it: the plan, the claims, their
+// delta for the others, and the takeover of all sessions with a message to each device. One op is all of it.
+func BenchmarkTakeOver(b *testing.B) {
+	const devices = 10_000
+	dead := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Failed, Exited: true}
+	var keys [devices]cluster.Key
+	for i := range keys {
+		_, keys[i] = vpntest.NewKey()
+	}
+	for b.Loop() {
+		b.StopTimer()
+		m, theirs := newTestManager(b), placement.NewTable(dead.ID, 1, nil)
+		for i, k := range keys {
+			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}), 4000)
+			theirs.Confirm(placement.Session{Device: k, Endpoint: at, Handshake: time.Now(), Index: uint32(i + 1)}, 1)
+			if _, err := m.engine.Import(export(m.engine.Incarnation(), k, uint32(i+1), uint64(i+1), at)); err != nil {
+				b.Fatal(err)
+			}
+		}
+		for part := range theirs.Delta(nil) {
+			if _, err := m.table.Merge(part); err != nil {
+				b.Fatal(err)
+			}
+		}
+		before, down := m.table.Digest(), mesh.Event{Kind: mesh.Down, Member: dead}
+		b.StartTimer()
+		m.peers.Observe(down)
+		m.OnPeer(down)
+		for m.table.Count(m.self) < devices {
+			m.step(core.Tick{})
+		}
+		for _, err := range m.table.Delta(before) {
+			if err != nil {
+				b.Fatal(err)
+			}
+		}
+		b.StopTimer()
+		if got := m.engine.Count(); got != devices {
+			b.Fatalf("%d sessions were continued", got)
+		}
+		m.engine.Close()
+		b.StartTimer()
+	}
+	b.ReportMetric(float64(b.Elapsed().Milliseconds())/float64(b.N), "ms/10k")
+}
+
+// export is a session of one keypair, in the engine's format.
+func export(to uint64, device cluster.Key, index uint32, number uint64, at netip.AddrPort) []byte {
+	le := binary.LittleEndian
+	b := append(make([]byte, 0, 195), 1, 1)
+	b = le.AppendUint64(b, to)
+	b = le.AppendUint64(b, 99)
+	b = le.AppendUint64(b, number)
+	b = append(b, device[:]...)
+	b = append(b, make([]byte, 24)...)
+	a := at.Addr().As4()
+	b = append(append(b, 4), a[:]...)
+	b = append(b, make([]byte, 12)...)
+	b = le.AppendUint16(b, at.Port())
+	var secrets [64]byte
+	_, _ = rand.Read(secrets[:]) // never fails, crypto/rand
+	b = append(b, secrets[:]...)
+	b = le.AppendUint32(b, index)
+	b = le.AppendUint32(b, index)
+	b = le.AppendUint32(b, 1000)
+	b = append(b, 0, 1)
+	b = le.AppendUint64(b, 1<<55)
+	return le.AppendUint64(b, 0)
+}
+
+// The packet path and the fence go on while a step takes long.
+func TestPacketPathDoesNotWaitForTheCore(t *testing.T) {
+	m := newTestManager(t)
+	m.mesh = nil
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for range 2 * misroutedQueueSize {
+		m.OnUnknown(1, vpn.Route{}, []byte{4})
+		m.OnUnknownResponse(netip.AddrPort{})
+	}
+	m.Lookup(cluster.Key{1})
+	m.Forward(cluster.Key{1}, []byte{1})
+	m.OnWanted(netip.IPv6Loopback())
+	m.Fitness()
+	m.SteeredBy(gateway.ID{2})
+	if m.renewLease() || m.arriving() != 0 || len(m.misrouted) != misroutedQueueSize {
+		t.Errorf("the fence is closed, or %d messages wait", len(m.misrouted))
+	}
+}
+
+func TestPingWaitsForHeartbeatsAndTheCore(t *testing.T) {
+	for _, stuck := range []string{"", "heartbeats", "core"} {
+		synctest.Test(t, func(t *testing.T) {
+			m := &Manager{changed: make(chan struct{}, 1)}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			if stuck != "heartbeats" {
+				m.gate.fence.Heartbeat(time.Now(), nil)
+			}
+			if stuck != "core" {
+				go func() {
+					for range loop.Receive(ctx, m.changed) {
+					}
+				}()
+			}
+			if m.Ping(ctx); (ctx.Err() != nil) != (stuck != "") {
+				t.Errorf("with %q stuck: %v", stuck, ctx.Err())
+			}
+		})
+	}
+}

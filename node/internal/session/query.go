@@ -1,0 +1,100 @@
+package session
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
+)
+
+// Outlook returns what the row's device can rely on if a gateway fails.
+func (m *Manager) Outlook(row placement.Session) core.Outlook {
+	return inspect(m, func(c *core.Core) core.Outlook { return c.Outlook(row) })
+}
+
+// Prospects is [core.Core.Prospects].
+func (m *Manager) Prospects(row placement.Session) []core.Prospect {
+	return inspect(m, func(c *core.Core) []core.Prospect { return c.Prospects(row) })
+}
+
+// Transitions is [core.Core.Transitions].
+func (m *Manager) Transitions(devices ...cluster.Key) []core.Transition {
+	return inspect(m, func(c *core.Core) []core.Transition { return c.Transitions(devices...) })
+}
+
+// Loads returns the loads of all live gateways, with this gateway's last.
+func (m *Manager) Loads() []placement.Load { return inspect(m, (*core.Core).Loads) }
+
+// Served counts the devices that this gateway serves. Unlike the engine's count, it omits devices that another gateway may also
+// count: those that were taken over and have not responded, and all devices while this gateway is isolated.
+func (m *Manager) Served() int {
+	if m.Has(Isolated) {
+		return 0
+	}
+	return inspect(m, func(c *core.Core) int { return max(m.engine.Count()-c.Unconfirmed(), 0) })
+}
+
+// Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including this
+// gateway. It does not block.
+func (m *Manager) Outnumbered() bool { return core.Outnumbered(m.self, m.peers.View(), time.Now()) }
+
+// EntryOf returns the gateway that the row's device sends to. It does not block.
+func (m *Manager) EntryOf(row placement.Session) gateway.ID {
+	return core.EntryOf(row, m.cfg.Virtual.All())
+}
+
+// BalancerOf returns the load balancer in front of a gateway. It does not block.
+func (m *Manager) BalancerOf(id gateway.ID) core.Balancer { return m.settings.Load().Balancers[id] }
+
+// IsVirtual reports whether an address is a virtual one. It does not block.
+func (m *Manager) IsVirtual(addr netip.Addr) bool {
+	_, is := m.cfg.Virtual.Lookup(addr)
+	return is
+}
+
+// Endpoints returns the UDP addresses of the devices that have a session anywhere. The caller owns the map.
+func (m *Manager) Endpoints() map[cluster.Key]netip.AddrPort {
+	all := map[cluster.Key]netip.AddrPort{}
+	for row := range m.table.Owned() {
+		if row.Endpoint.IsValid() && !vpn.IsStream(row.Endpoint) {
+			all[row.Device] = row.Endpoint
+		}
+	}
+	return all
+}
+
+// Gateway is the status that a live gateway last reported.
+type Gateway struct {
+	Node     gateway.ID
+	Host     uint64 // see Config.Host
+	Takes    bool   // it accepts devices: it is ready and not draining
+	Sessions int
+	Capacity int
+
+	Run    uint64    // changes when Rx and Tx are reset
+	Rx, Tx uint64    // bytes from and to devices
+	At     time.Time // when Rx and Tx were sampled, by the monotonic clock
+}
+
+// Gateways returns this gateway and all live gateways that have sent a heartbeat, ordered by ID.
+func (m *Manager) Gateways() []Gateway {
+	capacity, _ := m.cfg.Offer()
+	traffic := m.engine.Stats()
+	all := []Gateway{{
+		Node: m.self, Host: m.cfg.Host, Takes: m.Ready() && !m.Has(Draining) && !m.cfg.Silenced(),
+		Sessions: m.engine.Count(), Capacity: capacity,
+		Run: m.engine.Incarnation(), Rx: traffic.RxBytes, Tx: traffic.TxBytes, At: time.Now(),
+	}}
+	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
+		r := g.Report
+		all = append(all, Gateway{g.ID, r.Host, g.Takes(), g.Load.Sessions, g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported})
+	}
+	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	return all
+}

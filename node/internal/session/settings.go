@@ -1,0 +1,107 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"reflect"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/session/core"
+)
+
+// settingsLoop keeps the core's settings in sync with the store, so that handshakes and failovers need not read the database.
+func (m *Manager) settingsLoop(ctx context.Context) error {
+	stale := make(chan struct{}, 1)
+	loop.Follow(m.store.Subscribe, func(r cluster.Ref) bool {
+		return r.Kind == "setting" || r.Kind == "gateway" || r.Kind == "admission"
+	}, stale)
+	for {
+		if err := m.readSettings(); err != nil {
+			m.log.Error("read policy", "err", err)
+		}
+		if !loop.Wait(ctx, stale, nil) {
+			return nil
+		}
+	}
+}
+
+func (m *Manager) readSettings() error {
+	var errs []error
+	setting := func(name string) string {
+		value, err := m.store.AdminSetting(name)
+		errs = append(errs, err)
+		return value
+	}
+	members, err1 := m.store.Members()
+	admissions, err2 := m.store.Admissions()
+	preferences, err3 := m.store.Preferences()
+	names, err4 := m.store.DNS(nil)
+	next := &core.Settings{
+		Policy: setting(cluster.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
+		Rebalance:  setting(cluster.SettingRebalance) == "on",
+		AnyAddress: setting(cluster.SettingSteeringAddresses) == cluster.AnyAddress,
+		Balancers:  findBalancers(members, setting(cluster.SettingLoadBalancer)),
+		Members:    map[gateway.ID]cluster.Gateway{},
+	}
+	next.ClientBalancers, _ = cluster.ParseBalancers(setting(cluster.SettingClientBalancers)) // checked when it was set
+	nat := setting(cluster.SettingGatewayNAT)
+	if err := errors.Join(append(errs, err1, err2, err3, err4)...); err != nil {
+		return err
+	}
+	for _, g := range members {
+		next.Members[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site, Public: g.Public}
+		if g.Node == m.self {
+			m.public.setRecord(publicRecord{g.Public, g.Virtual, nat})
+		}
+	}
+	slices.SortStableFunc(admissions, func(a, b cluster.Admission) int { return a.At.Compare(b.At) })
+	for _, a := range admissions {
+		next.Admissions = append(next.Admissions, core.Admission{ID: gateway.IDOf(a.Key), At: a.At})
+	}
+	m.setSettings(next)
+	return nil
+}
+
+func (m *Manager) setSettings(next *core.Settings) {
+	before := m.settings.Load()
+	if reflect.DeepEqual(next, before) {
+		return
+	}
+	m.settings.Store(next)
+	m.Changed()
+	if own := next.Balancers[m.self]; own != before.Balancers[m.self] {
+		m.engine.SetBehindBalancer(own.Address != "")
+		m.log.Info("load balancer changed", "address", own.Address, "health-checked", own.Checked)
+	}
+}
+
+// findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
+func findBalancers(members []cluster.Gateway, setting string) map[gateway.ID]core.Balancer {
+	if setting == "" || setting == cluster.BalancerAbsent {
+		return nil
+	}
+	sharing := map[core.Balancer][]gateway.ID{}
+	for _, g := range members {
+		b := core.Balancer{Address: g.Public, Checked: setting != cluster.BalancerUnchecked}
+		var err error
+		if setting == cluster.BalancerAnnounced {
+			b.Announced, err = g.AnnouncedAddress()
+		}
+		if public, _ := netip.ParseAddrPort(g.Public); err == nil && g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {
+			sharing[b] = append(sharing[b], g.Node)
+		}
+	}
+	found := map[gateway.ID]core.Balancer{}
+	for b, gateways := range sharing {
+		if len(gateways) > 1 {
+			for _, n := range gateways {
+				found[n] = b
+			}
+		}
+	}
+	return found
+}
