@@ -331,7 +331,7 @@ func (c *Core) abandonTakeovers() {
 func (c *Core) onPartitionState(was partitionState) {
 	switch p := &c.partition; {
 	case p.state == trying:
-		c.testReceiving()
+		c.setTimer(timerTestReceiving, 0) // fires after the takeovers that are due now
 	case p.state == yielding:
 		c.log.Warn("other gateways are running but unreachable over the mesh; not taking over their devices",
 			"hint", "check the firewalls for the mesh port")

@@ -31,6 +31,7 @@ const (
 
 	// Timers of this gateway.
 	timerFailover
+	timerTestReceiving
 	timerCopies
 	timerRound
 	timerRebalance
@@ -90,6 +91,9 @@ func (c *Core) fire(t *timer) {
 		c.expirePaths(t.peer.id)
 	case timerFailover:
 		c.reviewFailover()
+	case timerTestReceiving:
+		c.takeOverDue() // an idle gateway has no other devices for the test
+		c.testReceiving()
 	case timerCopies:
 		c.sendCopies()
 	case timerRound:

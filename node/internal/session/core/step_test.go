@@ -1,0 +1,116 @@
+package core
+
+import (
+	"log/slog"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
+	"gatemesh/vpn"
+)
+
+// loneCore is one Core with one device. A test plays the engine and the other gateways.
+type loneCore struct {
+	*Core
+	clock    time.Time
+	around   World
+	activity vpn.Activity
+	effects  []Effect // of all steps
+}
+
+var (
+	loneDevice   = cluster.Key{7}
+	loneEndpoint = netip.MustParseAddrPort("192.0.2.9:4000")
+)
+
+func newLoneCore() *loneCore {
+	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
+	l := &loneCore{
+		clock: time.UnixMilli(1e12), around: World{Own: Own{Capacity: 10}, Settings: new(Settings)},
+		activity: vpn.Activity{Silence: vpn.Never, KeyAge: vpn.Never},
+	}
+	l.Core = New(Config{Self: self, Table: placement.NewTable(self, 1, log), Log: log, Read: Readers{
+		Device:      func(cluster.Key) (*cluster.DeviceRecord, bool) { return nil, true },
+		Activity:    func(cluster.Key) vpn.Activity { return l.activity },
+		Traffic:     func() Traffic { return Traffic{} },
+		DirectTrunk: func(gateway.ID) bool { return false },
+	}}, l.clock)
+	return l
+}
+
+func (l *loneCore) input(in Input) {
+	l.around.Wall = l.clock
+	l.effects = l.Step(l.clock, l.around, in, l.effects)
+}
+
+// pass lets time pass, with a heartbeat every 50 ms.
+func (l *loneCore) pass(d time.Duration) {
+	for end := l.clock.Add(d); l.clock.Before(end); l.clock = l.clock.Add(50 * time.Millisecond) {
+		l.input(Heartbeat{})
+		for due := l.Due(); !due.IsZero() && !due.After(l.clock); due = l.Due() {
+			l.input(Tick{})
+		}
+	}
+}
+
+func (l *loneCore) meshEvent(kind mesh.EventKind, m mesh.Member) {
+	m.Key, m.Since = []byte{1}, l.clock
+	l.around.Peers = l.around.Peers.After(l.clock, peers.Observed{Event: mesh.Event{Kind: kind, Member: m}, Wall: l.clock})
+	l.input(PeerEvent{Kind: kind, ID: m.ID})
+}
+
+func (l *loneCore) peerServes(id gateway.ID) {
+	report := peers.Report{Load: peers.Load{Capacity: 10}, Serving: true, Incarnation: 1}
+	l.meshEvent(mesh.Heartbeat, mesh.Member{ID: id, Status: mesh.Alive, Linked: true, Synced: true, Heartbeat: report.Encode()})
+}
+
+func (l *loneCore) peerExits(id gateway.ID) {
+	l.meshEvent(mesh.Down, mesh.Member{ID: id, Status: mesh.Failed, Exited: true})
+}
+
+// servedBy makes a peer the owner of the device, and gives this gateway the standby copy.
+func (l *loneCore) servedBy(t *testing.T, id gateway.ID) {
+	theirs := placement.NewTable(id, 1, nil)
+	theirs.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, 1)
+	for part := range theirs.Delta(nil) {
+		if _, err := l.table.Merge(part); err != nil {
+			t.Fatal(err)
+		}
+	}
+	l.activity.HasImport = true
+}
+
+func (l *loneCore) sessionEvent(kind vpn.EventKind) {
+	l.input(SessionEvent{Kind: kind, Device: loneDevice, Endpoint: loneEndpoint, At: l.clock})
+}
+
+// emitted returns the effects of type E so far.
+func emitted[E Effect](l *loneCore) (all []E) {
+	for _, e := range l.effects {
+		if e, ok := e.(E); ok {
+			all = append(all, e)
+		}
+	}
+	return all
+}
+
+// A gateway without devices of its own can test its receiving only with the devices that it has just claimed.
+func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
+	l, owner := newLoneCore(), gateway.ID{2}
+	l.servedBy(t, owner)
+	l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed})
+	l.pass(300 * time.Millisecond)
+	l.input(NetworkProbed(l.clock))
+	l.pass(100 * time.Millisecond)
+	claim := slices.IndexFunc(l.effects, func(e Effect) bool { _, is := e.(TakeOver); return is })
+	test := slices.IndexFunc(l.effects, func(e Effect) bool { h, _ := e.(Handshake); return h.Mode == Rehandshake })
+	if l.partition.state != trying || claim < 0 || test < claim {
+		t.Errorf("state %d, the takeover is effect %d and the handshake is effect %d", l.partition.state, claim, test)
+	}
+}
