@@ -166,6 +166,9 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 	case vpn.HeardWhilePaused:
 		c.onStillHeard(d)
 	case vpn.Ended:
+		if d.phase == Claimed && c.read.Activity(d.key).Confirmed { // the event is older than the takeover
+			return
+		}
 		c.table.Put(row)
 		c.onEnded(d, e, owner.Owner == c.self)
 	}

@@ -114,3 +114,17 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 		t.Errorf("state %d, the takeover is effect %d and the handshake is effect %d", l.partition.state, claim, test)
 	}
 }
+
+func TestLateEndDoesNotUndoATakeover(t *testing.T) {
+	for _, hasKeys := range []bool{true, false} {
+		l, owner := newLoneCore(), gateway.ID{2}
+		l.servedBy(t, owner)
+		l.peerExits(owner)
+		l.pass(50 * time.Millisecond)
+		l.activity.Confirmed = hasKeys
+		l.sessionEvent(vpn.Ended)
+		if claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed; claimed != hasKeys {
+			t.Errorf("the engine has keys: %t, but the device is claimed: %t", hasKeys, claimed)
+		}
+	}
+}
