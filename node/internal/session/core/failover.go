@@ -68,6 +68,7 @@ func (c *Core) planFailoverSoon(dead gateway.ID) {
 // a re-handshake may become due.
 func (c *Core) reviewFailover() {
 	if c.world.Own.Silenced {
+		c.reviewed.own.Silenced = true // so that review notices the end, even if it has missed the beginning
 		return
 	}
 	f, p := &c.failover, &c.partition

@@ -128,3 +128,18 @@ func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 		}
 	}
 }
+
+func TestTakeoverResumesAfterABriefSilencing(t *testing.T) {
+	l, owner := newLoneCore(), gateway.ID{2}
+	l.pass(50 * time.Millisecond)
+	l.servedBy(t, owner)
+	l.peerExits(owner)
+	l.input(Changed{})
+	l.around.Own.Silenced = true
+	l.input(Tick{})
+	l.around.Own.Silenced = false
+	l.pass(50 * time.Millisecond)
+	if len(emitted[TakeOver](l)) != 1 {
+		t.Error("the device was not taken over")
+	}
+}
