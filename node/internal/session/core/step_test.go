@@ -143,3 +143,24 @@ func TestTakeoverResumesAfterABriefSilencing(t *testing.T) {
 		t.Error("the device was not taken over")
 	}
 }
+
+func TestSessionIsCopiedAgainAfterAFailedTransfer(t *testing.T) {
+	l := newLoneCore()
+	l.peerServes(gateway.ID{2})
+	l.peerServes(gateway.ID{3})
+	l.sessionEvent(vpn.Confirmed)
+	l.pass(50 * time.Millisecond)
+	first := emitted[Copy](l)[0]
+	l.input(Copied{first, first.Devices})
+
+	l.queueTransfer(l.peek(loneDevice), first.To, Rebalanced)
+	l.nextBatch(l.peer(first.To.Node))
+	l.input(FlowsCopied(first.To.Node))
+	l.peerExits(first.To.Node)
+	l.pass(50 * time.Millisecond)
+	l.input(TransferEnded{To: first.To.Node, Failed: true})
+	l.pass(50 * time.Millisecond)
+	if copies := emitted[Copy](l); len(copies) != 2 || copies[1].To == first.To {
+		t.Errorf("copies: %v", copies)
+	}
+}

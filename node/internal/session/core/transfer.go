@@ -100,6 +100,7 @@ func (c *Core) onNotExported(keys []cluster.Key) {
 	for _, k := range keys {
 		d := c.device(k)
 		c.enter(d, d.sendingPhase(), NotExportable, gateway.ID{})
+		c.reviewCopy(d)
 	}
 }
 
@@ -125,6 +126,7 @@ func (c *Core) onTransferEnded(in TransferEnded) {
 			c.emit(Unpause(d.key))
 			c.enter(d.device, d.sendingPhase(), TransferRefused, p.id)
 			c.applyRow(d.device)
+			c.reviewCopy(d.device) // the successors may have changed during the transfer
 		}
 	}
 	if in.Failed {
