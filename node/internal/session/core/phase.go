@@ -280,7 +280,7 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	c.endClaim(d)
 	c.stop(&d.timers, timerCopy)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.standby, d.invited = false, standbyCopy{}, nil
+	d.imported, d.proxied, d.standby, d.invited = false, false, standbyCopy{}, nil
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))

@@ -164,3 +164,12 @@ func TestSessionIsCopiedAgainAfterAFailedTransfer(t *testing.T) {
 		t.Errorf("copies: %v", copies)
 	}
 }
+
+func TestEndedSessionHasNoProxy(t *testing.T) {
+	l, proxy := newLoneCore(), gateway.ID{2}
+	l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Proxy: proxy, At: l.clock})
+	l.sessionEvent(vpn.Ended)
+	if l.peek(loneDevice).proxied {
+		t.Error("the next handshake would be redirected to the route of the ended session")
+	}
+}
