@@ -126,6 +126,7 @@ func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
 // rehandshakes is the schedule of the re-handshakes with silent devices.
 type rehandshakes struct {
 	last    time.Time // time of the last round
+	ended   time.Time // when re-handshakes were last found unnecessary; older backoffs do not apply
 	backlog bool      // the last round skipped devices that have had no re-handshake yet
 }
 
@@ -161,7 +162,11 @@ func (r *rehandshakes) urgent(p *partition, now time.Time) bool {
 
 // due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active come first.
 func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) (due []*device) {
-	if !r.wanted(p, now) || now.Sub(r.last) < rehandshakeInterval || (p.state != connected && !(p.state == rejoining && p.hearsPeer)) {
+	if !r.wanted(p, now) {
+		r.ended = now
+		return nil
+	}
+	if now.Sub(r.last) < rehandshakeInterval || (p.state != connected && !(p.state == rejoining && p.hearsPeer)) {
 		return nil
 	}
 	r.last = now
@@ -170,7 +175,7 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 		if silent < rehandshakeSilence {
 			continue
 		}
-		if d.silence == nil || !d.silence.changed.Equal(p.changed) {
+		if d.silence == nil || !d.silence.changed.Equal(p.changed) || d.silence.found.Before(r.ended) {
 			d.silence = &silence{changed: p.changed}
 		}
 		s := d.silence

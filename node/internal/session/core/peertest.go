@@ -171,7 +171,7 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 	step := max(peerTestStep, 2*h.answered.Sub(h.sent)) // each initiation cancels the handshake of the previous one
 	switch rechecking := c.now.Sub(t.began); {
 	case !h.atPeer.IsZero():
-		// A linked peer c.now owns the device. Wait before passing the test: the peer may have taken the device for a test of its own,
+		// A linked peer now owns the device. Wait before passing the test: the peer may have taken the device for a test of its own,
 		// and it withdraws its row if that test fails.
 		if c.now.Sub(h.atPeer) > peerTestStay+(2*recheckCount+1)*step {
 			return peerTestPassed

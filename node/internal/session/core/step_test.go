@@ -173,3 +173,16 @@ func TestEndedSessionHasNoProxy(t *testing.T) {
 		t.Error("the next handshake would be redirected to the route of the ended session")
 	}
 }
+
+func TestBackoffEndsWithTheFailure(t *testing.T) {
+	var r rehandshakes
+	now, d := time.UnixMilli(1e12), new(device)
+	silent := func(yield func(*device, time.Duration) bool) { yield(d, rehandshakeSilence) }
+	for failure := range 2 {
+		if len(r.due(&partition{failed: now}, silent, now)) != 1 {
+			t.Errorf("no re-handshake after failure %d", failure)
+		}
+		r.due(new(partition), silent, now.Add(time.Second)) // the gateway is back
+		now = now.Add(10 * time.Second)
+	}
+}
