@@ -164,3 +164,18 @@ func TestPingWaitsForHeartbeatsAndTheCore(t *testing.T) {
 		})
 	}
 }
+
+func TestUnsentInitiationIsNotReportedAsPassedOn(t *testing.T) {
+	m := newTestManager(t)
+	report := peers.Report{Load: peers.Load{Version: 1, Capacity: 10}, Serving: true, Incarnation: 1}
+	m.peers.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{
+		ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true, Synced: true, Heartbeat: report.Encode(),
+	}})
+	var outcomes []core.SteeringOutcome
+	m.cfg.Report = func(r core.Report) { outcomes = append(outcomes, r.(core.Steered).Outcome) }
+	from := vpn.Route{Addr: netip.MustParseAddrPort("192.0.2.9:4000")}
+	here := m.step(core.Initiation{Device: cluster.Key{7}, From: from}) != nil // the Manager is Starting, and the mesh has no link
+	if !here || len(outcomes) != 1 || outcomes[0] != core.NotPassedOn {
+		t.Errorf("answered here: %t, outcomes: %v", here, outcomes)
+	}
+}

@@ -48,7 +48,11 @@ func (m *Manager) handleMessages() {
 func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	switch e := e.(type) {
 	case core.SendInitiation:
-		if err := m.sendInitiation(e); err != nil && !e.Returned {
+		switch err := m.sendInitiation(e); {
+		case e.Returned:
+		case err == nil:
+			m.report(core.Steered{Device: e.Device, To: e.To, Outcome: core.PassedOn})
+		default:
 			m.log.Debug("cannot forward the initiation; answering it here", "to", e.To, "err", err)
 			return core.NotSent(e.Initiation)
 		}

@@ -322,7 +322,7 @@ var GapBounds = [...]time.Duration{
 type Counters struct {
 	AnsweredHere uint64 // initiations that steering assigned to this gateway
 	PassedOn     uint64 // initiations forwarded to another gateway
-	NotPassedOn  uint64 // of those, the initiations that were answered here because they could not be sent
+	NotPassedOn  uint64 // initiations answered here because forwarding them failed
 	Returned     uint64 // forwarded initiations that the other gateway could not answer
 
 	Losses    map[gateway.ID]uint64 // how often each other gateway went down

@@ -30,9 +30,9 @@ type SteeringOutcome uint8
 // The values of SteeringOutcome.
 const (
 	AnsweredHere SteeringOutcome = iota
-	PassedOn
-	NotPassedOn // follows PassedOn: the message could not be sent, so this gateway answers
-	Returned    // follows PassedOn: the other gateway could not answer, so this gateway does
+	PassedOn                     // the caller of Step reports this outcome, once it has sent a [SendInitiation]
+	NotPassedOn                  // the message could not be sent, so this gateway answers
+	Returned                     // follows PassedOn: the other gateway could not answer, so this gateway does
 )
 
 // decision records the gateway to which a device's last initiation was steered.
@@ -71,7 +71,6 @@ func (c *Core) steer(in Initiation) {
 	}
 	c.countSteered(target)
 	c.emit(SendInitiation{Initiation: in, To: target, Proxy: c.canProxy(target) && zoneless(in.From)})
-	c.emit(Steered{in.Device, target, PassedOn})
 }
 
 // responder returns the gateway that responds to an initiation, and remembers the decision. The first matching rule applies:
