@@ -25,7 +25,32 @@ type mutation struct {
 // sourceEdit replaces text that occurs exactly once in a file.
 type sourceEdit struct{ file, old, new string }
 
+// inFailover returns a mutation that the simulator of the session core must catch.
+func inFailover(name, file, old, new string) mutation {
+	if !strings.Contains(file, "/") {
+		file = "node/internal/session/core/" + file
+	}
+	return mutation{
+		name: name, edits: []sourceEdit{{file, old, new}},
+		pkg: "./node/internal/session/core", test: "TestSimulator(Scripts)?", flags: []string{"-core.seeds=3000", "-test.failfast"},
+		failure: `core_test.go:\d+: .*`,
+	}
+}
+
 var mutations = []mutation{
+	inFailover("no fence", "fence.go", "return now.Add(FenceLease)", "return now.Add(time.Hour)"),
+	inFailover("overlapping counter ranges", "vpn/session_export.go", "r.first + uint64(n)*sub.size()", "r.first + uint64(n-1)*sub.size()"),
+	inFailover("an old epoch wins", "cluster/placement/table.go", "return r.Epoch > o.Epoch ||", "return r.Epoch < o.Epoch ||"),
+	inFailover("epochs follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Epoch+1)", "return stamp"),
+	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Owner)\n", ""),
+	inFailover("new keys are not copied", "standby.go", "if !d.phase.sends() || d.timers.running(timerCopy) {", "if !d.phase.sends() || d.imported == false {"),
+	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
+	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.Stopping:", "case false:"),
+	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(owner gateway.ID) bool {\n", "func (p *partition) holdsBack(owner gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
+	inFailover("a device stays with a dead successor", "failover.go", "c.takeBackFrom(e.ID)\n", ""),
+	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),
+	inFailover("a revoked device is still tried", "device.go", "c.drop(d, Revoked, gateway.ID{})\n", ""),
+
 	// The plain `go test ./...` catches these mistakes.
 	{
 		name:  "answer a replayed initiation",

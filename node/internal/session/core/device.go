@@ -25,6 +25,8 @@ type device struct {
 	endpoint    netip.AddrPort // see Core.byEndpoint
 	imported    bool           // the device was taken over, and has not rekeyed since
 	unconfirmed bool           // the device was taken over with its keys, and has not been heard since
+	dropped     bool           // the engine was told to drop the session, and has not reported its end
+	unanswered  bool           // the last initiation has had no response so far
 	proxied     bool           // this gateway's row has a proxy
 	standby     standbyCopy
 	invited     *vpn.Route // the route before the takeover, until the device is first heard here
@@ -195,7 +197,12 @@ func keysOf(devices []*device) []cluster.Key {
 func (c *Core) onDevicesChanged(keys []cluster.Key) {
 	for _, k := range keys {
 		c.updateDialTarget(k)
-		if d := c.devices[k]; d != nil && d.phase != None && c.preferred(k) != nil {
+		d := c.peek(k)
+		switch _, allowed := c.read.Device(k); {
+		case d.phase == None:
+		case !allowed: // the engine reports no end of a handshake that it has not begun
+			c.drop(d, Revoked, gateway.ID{})
+		case c.preferred(k) != nil:
 			d.moving().attempts = nil // they may have been for another preference
 			c.checkPreferred(d)
 		}

@@ -209,7 +209,7 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		}
 		if !c.read.Activity(d.key).HasImport {
-			if !d.phase.tries() {
+			if _, allowed := c.read.Device(d.key); allowed && !d.phase.tries() {
 				c.enter(d, Initiating, why, row.Owner)
 			}
 			c.handshake(d, why, route)

@@ -44,6 +44,9 @@ func modeOf(why Reason) HandshakeMode {
 // handshake is the only function that starts a handshake with a device. It claims nothing: the device is confirmed if it responds.
 // The route is ignored by the modes that use the route of the session.
 func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
+	if _, allowed := c.read.Device(d.key); !allowed { // the engine would refuse, and report no end of the attempt
+		return
+	}
 	h := Handshake{Device: d.key, Mode: modeOf(why), Route: route}
 	if h.Mode == Rehandshake {
 		h.Lead = c.lead()

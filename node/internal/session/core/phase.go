@@ -106,6 +106,7 @@ func (c *Core) drop(d *device, why Reason, other gateway.ID) {
 	}
 	c.enter(d, None, why, other)
 	c.emit(Drop(d.key))
+	d.dropped = true
 }
 
 // reclaim claims a device that another gateway has had, and replaces all its keys by a handshake. A stopping gateway has no time
@@ -132,7 +133,7 @@ func (c *Core) claimAgain(d *device, why Reason, other gateway.ID) (own placemen
 		c.drop(d, why, other)
 		return own, false
 	}
-	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && at.Addr != own.Endpoint { // the device has roamed during the pause
+	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && (at.Addr != own.Endpoint || at.Proxy != own.Proxy) { // it has changed during the pause
 		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
 	}
 	c.enter(d, d.sendingPhase(), why, other)
@@ -166,11 +167,13 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 	case vpn.HeardWhilePaused:
 		c.onStillHeard(d)
 	case vpn.Ended:
-		if d.phase == Claimed && c.read.Activity(d.key).Confirmed { // the event is older than the takeover
-			return
+		superseded := e.Dropped && d.dropped && d.phase != None // a takeover or a handshake has begun since the Drop
+		if d.dropped = false; !superseded || d.phase == Initiating {
+			c.table.Put(row)
 		}
-		c.table.Put(row)
-		c.onEnded(d, e, owner.Owner == c.self)
+		if !superseded {
+			c.onEnded(d, e, owner.Owner == c.self)
+		}
 	}
 }
 
@@ -215,7 +218,7 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
-	d.imported = e.Imported
+	d.imported, d.dropped, d.unanswered = e.Imported, false, false
 	// If another gateway has claimed the device since the import, the message proves nothing, because it may be older than that
 	// claim. The imported keys are also unsafe for sending, because the other gateway may have used higher counters.
 	if e.Imported && (d.phase == Passive || d.phase.leaves()) {
@@ -262,6 +265,10 @@ func (c *Core) onInitiating(d *device, e vpn.Event, session netip.AddrPort) {
 	if d.dial != nil && d.dial.hasName() && e.Endpoint == session {
 		c.setDeviceTimer(d, timerLookup, responseWait)
 	}
+	if d.unanswered {
+		c.expectResponseAnywhere(d, e)
+	}
+	d.unanswered = true
 	c.noteInitiation(e)
 }
 
@@ -280,7 +287,7 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	c.endClaim(d)
 	c.stop(&d.timers, timerCopy)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.proxied, d.standby, d.invited = false, false, standbyCopy{}, nil
+	d.imported, d.proxied, d.unanswered, d.standby, d.invited = false, false, false, standbyCopy{}, nil
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))

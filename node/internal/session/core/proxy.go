@@ -115,6 +115,24 @@ func (c *Core) routeThrough(k cluster.Key, r vpn.Route) {
 	c.emit(UseRoute(r))
 }
 
+// maxSpareChannels keeps the channels of expectResponseAnywhere within the engine's limit for one device.
+const maxSpareChannels = 4
+
+// expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation from an announced address. The
+// routers may have moved the device's flow, so that the initiations arrive and the responses get lost. Each initiation would then
+// also postpone the device's own handshake.
+func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
+	row := rowBy(d.key, vpn.Route{Addr: e.Endpoint, Local: e.Local})
+	if !c.sharesAddress(row) {
+		return
+	}
+	others := LinkedSuccessors(c.world.Peers)
+	c.rnd.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
+	for _, s := range others[:min(len(others), maxSpareChannels)] {
+		c.openRoute(d.key, through(s.Node, row), 0)
+	}
+}
+
 // channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.
 func (c *Core) channelOf(row placement.Session) vpn.Channel {
 	channel := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}

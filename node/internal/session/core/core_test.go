@@ -1,0 +1,239 @@
+package core
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node/internal/clientkind"
+)
+
+var (
+	seeds       = flag.Int("core.seeds", testenv.Size(200, 5000), "number of seeds of TestSimulator")
+	firstSeed   = flag.Int("core.seed", 0, "first seed of TestSimulator")
+	depth       = flag.Int("core.depth", testenv.Size(0, 2), "number of steps after which TestSimulatorExhaustively adds the second fault")
+	traceLines  = flag.Int("core.trace", 40, "lines of the trace of a failure")
+	maxFailures = flag.Int("core.failures", 1, "number of failures after which the simulator stops")
+)
+
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(1000) // the simulator keeps little, and allocates much
+	m.Run()
+}
+
+// TestSimulatorScripts runs the scripts in testdata, each with several seeds unless it names one.
+func TestSimulatorScripts(t *testing.T) {
+	for _, path := range must(filepath.Glob("testdata/*.txt")) {
+		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
+			text := string(must(os.ReadFile(path)))
+			runs := testenv.Size(3, 100)
+			if strings.Contains(text, " seed=") {
+				runs = 1
+			}
+			simulate(t, runs, func(i int) []string {
+				return strings.Split(strings.Replace(text, "\ncluster ", fmt.Sprintf("\ncluster seed=%d ", i), 1), "\n")
+			})
+		})
+	}
+}
+
+// TestSimulator runs random histories. Two of three have overlapping faults. The others have one fault at a time, and a bound for the
+// outage that each fault may cause.
+//
+//	go test ./node/internal/session/core -run 'TestSimulator$' -core.seeds 100000
+func TestSimulator(t *testing.T) {
+	simulate(t, *seeds, func(i int) []string { return randomScript(*firstSeed + i) })
+}
+
+// TestSimulatorExhaustively runs every pair of faults of three gateways, for one device of each of the kinds that the protocol tells
+// apart. The second fault comes at once, after each of the next -core.depth steps in which a core acts, and when the cluster has
+// reacted to the first fault.
+func TestSimulatorExhaustively(t *testing.T) {
+	setups := [][2]string{
+		{"own", "nat=symmetric backups=a,b,c"}, {"own", "nat=cone prefer=b"}, {"own", "nat=cone kind=android backups=a,b,c"},
+		{"own", "kind=gluetun"}, {"virtual", "nat=cone prefer=b"}, {"balancer", "nat=cone"},
+	}
+	var faults []string
+	for _, g := range []string{"a", "b", "c"} {
+		for _, fault := range hostFaults {
+			faults = append(faults, fault+" "+g)
+		}
+	}
+	faults = append(faults, "sever a b", "sever a c", "sever b c", "reboot d1", "roam d1", "forget d1", "revoke d1 c")
+	gaps := []string{"wait 5s"}
+	for n := range *depth + 1 {
+		gaps = append(gaps, fmt.Sprint("steps ", n))
+	}
+	all, stride := len(setups)*len(gaps)*len(faults)*len(faults), testenv.Size(151, 1)
+	if *depth > 0 {
+		stride = 1
+	}
+	t.Logf("%d of %d histories", all/stride, all)
+	simulate(t, all/stride, func(i int) []string {
+		i *= stride
+		next := func(n int) (digit int) { digit, i = i%n, i/n; return digit }
+		setup := setups[next(len(setups))]
+		return []string{
+			"cluster gateways=3 front=" + setup[0], "device " + setup[1], "start", "wait 6s",
+			faults[next(len(faults))], gaps[next(len(gaps))], faults[next(len(faults))], "wait 8s", "rest",
+		}
+	})
+}
+
+func TestSeedGivesTheSameTrace(t *testing.T) {
+	for seed := range testenv.Size(15, 300) {
+		if a, b := runScript(randomScript(seed), true), runScript(randomScript(seed), true); !slices.Equal(a.trace, b.trace) || a.order != b.order {
+			t.Fatalf("seed %d gives two different traces", seed)
+		}
+	}
+}
+
+// The core stays a state machine without I/O.
+func TestCoreHasNoClockOrGoroutine(t *testing.T) {
+	forbidden := regexp.MustCompile(`"(sync|sync/atomic|context|os)"|\btime\.(Now|Since|Until|After|AfterFunc|Sleep|NewT\w+|Tick)\(|\n\t+go |\bchan\b|\brand\.(N|IntN|Shuffle)\(|\*(vpn\.Gateway|mesh\.Mesh|cluster\.Store)\b`)
+	for _, path := range must(filepath.Glob("*.go")) {
+		if found := forbidden.Find(must(os.ReadFile(path))); found != nil && !strings.HasSuffix(path, "_test.go") {
+			t.Errorf("%s contains %q", path, found)
+		}
+	}
+}
+
+// simulate runs n scripts on all cores. For a failure it prints the script, shortened as far as it still fails, and the end of the
+// trace.
+func simulate(t *testing.T, n int, script func(i int) []string) {
+	var next, failures atomic.Int64
+	var g errgroup.Group
+	for range runtime.GOMAXPROCS(0) {
+		g.Go(func() error {
+			for i := int(next.Add(1)) - 1; i < n && int(failures.Load()) < *maxFailures; i = int(next.Add(1)) - 1 {
+				if s := runScript(script(i), false); s.failure != "" && int(failures.Add(1)) <= *maxFailures {
+					short := shorten(script(i))
+					s = runScript(short, true)
+					t.Errorf("%s\n\nscript:\n%s\n\ntrace:\n%s", s.failure, strings.Join(short, "\n"), strings.Join(s.trace[max(len(s.trace)-*traceLines, 0):], "\n"))
+				}
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // no error is returned
+}
+
+var digits = regexp.MustCompile(`[0-9.]+`)
+
+// shorten removes the faults from a script that its failure does not need.
+func shorten(script []string) []string {
+	failureOf := func(script []string) string { return digits.ReplaceAllString(runScript(script, false).failure, "") }
+	want, start := failureOf(script), slices.IndexFunc(script, func(line string) bool { return strings.HasPrefix(line, "start") })
+	if strings.Contains(want, "want") { // an expectation depends on all lines before it
+		return script
+	}
+	for i := len(script) - 1; i > start; i-- {
+		if shorter := slices.Delete(slices.Clone(script), i, i+1); failureOf(shorter) == want {
+			script = shorter
+		}
+	}
+	return script
+}
+
+var hostFaults = []string{"crash", "off", "stop", "freeze", "starve", "drain", "block", "sever", "deaf", "unplug"}
+
+// randomScript returns the history of a seed.
+func randomScript(seed int) []string {
+	r := scriptWriter{Rand: rand.New(rand.NewPCG(uint64(seed), 1))}
+	r.gateways, r.front = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
+	r.add("cluster seed=%d gateways=%d front=%s delay=%s %s", seed, r.gateways, r.front, r.pick("1ms", "5ms", "20ms"),
+		r.pick("", "", "", "", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
+	for range 1 + r.IntN(3) {
+		r.addDevice()
+	}
+	r.add("start")
+	if seed%3 == 0 {
+		r.addSingleFaults()
+	} else {
+		r.addOverlappingFaults()
+	}
+	return r.lines
+}
+
+type scriptWriter struct {
+	*rand.Rand
+	lines     []string
+	gateways  int
+	front     string
+	devices   int
+	survivors []string // the busy devices that do not depend on one gateway
+}
+
+func (w *scriptWriter) add(format string, args ...any) {
+	w.lines = append(w.lines, strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " "))
+}
+
+func (w *scriptWriter) pick(choices ...string) string { return choices[w.IntN(len(choices))] }
+func (w *scriptWriter) gateway() string               { return string(rune('a' + w.IntN(w.gateways))) }
+func (w *scriptWriter) device() string                { return fmt.Sprint("d", 1+w.IntN(w.devices)) }
+
+func (w *scriptWriter) addDevice() {
+	w.devices++
+	kind, nat := clientkind.All[w.IntN(len(clientkind.All))], w.pick("none", "cone", "cone", "symmetric")
+	name, backups, extra := w.pick(kind.Name, kind.Name, "android", "", "client"), "", w.pick("", "", "", "", "idle", "prefer="+w.gateway())
+	if kind = clientkind.Of(name); !kind.OnePeer && name != "client" && (w.front == "own" || w.front == "virtual") && w.IntN(3) > 0 {
+		backups = "backups=" + "a,b,c,d,e"[:2*w.gateways-1]
+	}
+	if backups == "" && w.front == "own" && kind.Roaming == clientkind.Roams && name != "client" && w.IntN(4) == 0 {
+		nat, extra = "none", "listens="+w.pick("name", "name")
+	}
+	w.add("device kind=%s nat=%s endpoint=%s %s %s", cmp.Or(name, "default"), nat, w.gateway(), backups, extra)
+	if w.front != "own" || (!kind.KeepsEndpoint(backups != "") && (backups != "" || nat == "none")) {
+		w.survivors = append(w.survivors, fmt.Sprint("d", w.devices))
+	}
+}
+
+func (w *scriptWriter) addOverlappingFaults() {
+	w.add("loss %s", w.pick("0", "0", "5", "20"))
+	for range 1 + w.IntN(12) {
+		target := w.pick(w.gateway(), w.gateway(), "owner", "entry")
+		switch n := w.IntN(20); {
+		case n < 9:
+			w.add("%s %s", w.pick(hostFaults...), target)
+		case n < 13:
+			w.add("heal %s", w.gateway())
+		case n < 15:
+			w.add("%s %s %s", w.pick("block", "sever", "oneway"), target, w.gateway())
+		case n < 18:
+			w.add("%s %s", w.pick("reboot", "roam", "forget", "reload"), w.device())
+		default:
+			w.add("%s", w.pick("clock "+target+" "+w.pick("-30s", "2s", "30s"), "standby "+target, "active "+target, "revoke "+w.device()+" "+target))
+		}
+		w.add("%s", w.pick("steps 1", "steps 2", "steps 4", "wait 30ms", "wait 150ms", "wait 400ms", "wait 900ms", "wait 3s", "wait 7s", "wait 20s"))
+	}
+	w.add("rest")
+}
+
+// outageOf bounds the outage that one fault may cause, for a device that does not depend on the faulty gateway. A load balancer
+// needs another second for its health check.
+var outageOf = map[string]string{"drain": "1500ms", "stop": "3s", "crash": "3s", "off": "4s", "freeze": "4s", "block": "4s"}
+
+func (w *scriptWriter) addSingleFaults() {
+	fault := w.pick("drain", "stop", "crash", "off", "freeze", "block")
+	w.add("wait %dms", 12000+w.IntN(5000))
+	w.add("outage 20s")
+	w.add("%s %s", fault, w.pick(w.gateway(), "owner", "entry"))
+	w.add("wait 12s")
+	if len(w.survivors) > 0 {
+		w.add("outage %s %s", outageOf[fault], strings.Join(w.survivors, " "))
+	}
+	w.add("rest")
+}

@@ -1,0 +1,318 @@
+package core
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/clientkind"
+	"gatemesh/vpn"
+)
+
+// This file has the devices, with a model of a stock client and its NAT, and the network between them and the gateways.
+
+const (
+	wireGuardPort = 51820
+	pingInterval  = 250 * time.Millisecond
+	keepalive     = 25 * time.Second
+	natTimeout    = 30 * time.Second
+)
+
+var (
+	virtualAddr  = netip.MustParseAddr("192.0.2.100")
+	balancerAddr = netip.MustParseAddr("192.0.2.200")
+)
+
+// front is what the devices send to.
+type front string
+
+const (
+	ownFront       front = "own" // the addresses of single gateways
+	virtualFront   front = "virtual"
+	balancerFront  front = "balancer"
+	announcedFront front = "announced" // routers that spread the flows
+)
+
+// simDevice is a WireGuard client.
+type simDevice struct {
+	*sim
+	n       int
+	name    string
+	key     cluster.Key
+	record  cluster.DeviceRecord
+	kind    clientkind.Kind
+	nat     string // "none", "cone" or "symmetric"
+	idle    bool   // it sends only keepalives
+	on      bool
+	revoked bool
+
+	configured netip.Addr // the endpoint in its file; invalid: none
+	backups    []*host
+	ip         netip.Addr
+	mappings   []mapping
+	flow       *host // where the balancer sends its datagrams
+
+	client
+	attempt  int
+	answered time.Time     // the last answer to a ping
+	outage   time.Duration // the longest time between answers, since the last reset
+}
+
+// client is the state that a reboot clears.
+type client struct {
+	endpoint                netip.Addr
+	pinned                  bool
+	current, previous, next *keypair
+	pending                 *simKey
+	newest                  time.Time // timestamp of the last initiation that it accepted
+	sentAt, initiatedAt     time.Time
+	unanswered              time.Time // when the oldest unanswered ping left
+	backupAt, backupKeyed   time.Time
+}
+
+// mapping is an entry of a NAT, which admits datagrams only from the remote address.
+type mapping struct {
+	remote netip.Addr
+	port   uint16
+	used   time.Time
+}
+
+func (d *simDevice) listenAddr() netip.AddrPort { return netip.AddrPortFrom(d.ip, wireGuardPort) }
+
+// sourceFor returns the address that a gateway sees, and opens or refreshes the NAT mapping.
+func (d *simDevice) sourceFor(remote netip.Addr) netip.AddrPort {
+	if d.nat == "none" {
+		return d.listenAddr()
+	}
+	d.mappings = slices.DeleteFunc(d.mappings, func(m mapping) bool { return d.now.Sub(m.used) > natTimeout })
+	i := slices.IndexFunc(d.mappings, func(m mapping) bool { return m.remote == remote })
+	if i < 0 {
+		port := uint16(1024 + d.rnd.IntN(60000))
+		if d.nat == "cone" && len(d.mappings) > 0 {
+			port = d.mappings[0].port
+		}
+		i, d.mappings = len(d.mappings), append(d.mappings, mapping{remote: remote, port: port})
+	}
+	d.mappings[i].used = d.now
+	return netip.AddrPortFrom(d.ip, d.mappings[i].port)
+}
+
+func (d *simDevice) admits(from netip.Addr, to netip.AddrPort) bool {
+	return d.on && to.Addr() == d.ip && (d.nat == "none" || slices.ContainsFunc(d.mappings, func(m mapping) bool {
+		return m.remote == from && m.port == to.Port() && d.now.Sub(m.used) <= natTimeout
+	}))
+}
+
+// boot starts the client without keys.
+func (d *simDevice) boot() {
+	d.on = true
+	d.client = client{endpoint: d.configured, pinned: d.configured.IsValid() && d.kind.KeepsEndpoint(len(d.backups) > 0)}
+	d.sendBackups()
+}
+
+// changeNetwork moves the device behind another router.
+func (d *simDevice) changeNetwork() {
+	d.ip, d.mappings = d.ip.Next(), nil
+	d.pinned = d.pinned || (d.kind.Roaming == clientkind.PinsEachChange && d.endpoint.IsValid())
+}
+
+func (d *simDevice) loop() {
+	d.schedule(pingInterval, nil, d.loop)
+	if d.now.Sub(d.backupAt) >= keepalive {
+		d.sendBackups()
+	}
+	patience := 15 * time.Second
+	if d.record.File.Client != nil {
+		patience = 2 * time.Second
+	}
+	k := d.current
+	expired := k == nil || d.now.Sub(k.born) >= vpn.RejectAfterTime
+	stale := expired || (k.initiator && d.now.Sub(k.born) > vpn.RekeyAfterTime) || (!d.unanswered.IsZero() && d.now.Sub(d.unanswered) > patience)
+	if stale && d.now.Sub(d.initiatedAt) > vpn.RekeyTimeout {
+		d.initiate()
+	}
+	if !expired && (!d.idle || d.now.Sub(d.sentAt) >= keepalive) {
+		d.seal(!d.idle)
+	}
+}
+
+func (d *simDevice) initiate() {
+	d.pending, d.initiatedAt = d.newKey(), d.now
+	m := message{kind: initiationMessage, key: d.pending, stamp: d.now}
+	if d.record.File.Client == nil || d.front != ownFront {
+		d.send(m, d.endpoint)
+		return
+	}
+	d.attempt++
+	d.send(m, d.hosts[d.attempt%len(d.hosts)].addr) // our own client tries every gateway
+}
+
+func (d *simDevice) seal(ping bool) {
+	if ping && d.unanswered.IsZero() {
+		d.unanswered = d.now
+	}
+	d.current.next++
+	d.sentAt = d.now
+	d.send(message{kind: transportMessage, key: d.current.simKey, counter: d.current.next, ping: ping}, d.endpoint)
+}
+
+func (d *simDevice) sendBackups() {
+	m := message{kind: backupMessage, newKeys: d.now.Sub(d.backupKeyed) > vpn.RekeyAfterTime}
+	if d.backupKeyed.IsZero() {
+		m.stamp = d.now
+	}
+	if d.backupAt = d.now; m.newKeys {
+		d.backupKeyed = d.now
+	}
+	for _, h := range d.backups {
+		d.sendBackup(m, h)
+	}
+}
+
+// sendBackup sends a backup peer's message. A handshake is repeated until it gets through.
+func (d *simDevice) sendBackup(m message, to *host) {
+	d.send(m, to.addr)
+	if keyed := d.backupKeyed; m.newKeys {
+		d.schedule(vpn.RekeyTimeout, nil, func() {
+			if keyed.Equal(d.backupKeyed) && (to.process == nil || to.process.devices[d.n].backupAt.Before(keyed)) && !d.revoked {
+				d.sendBackup(m, to)
+			}
+		})
+	}
+}
+
+// send sends a datagram to a gateway's address.
+func (d *simDevice) send(m message, to netip.Addr) {
+	if !to.IsValid() {
+		return
+	}
+	m.device = d
+	from := vpn.Route{Addr: d.sourceFor(to), Local: to}
+	if h := d.receiverOf(to); h != nil && h.process != nil && !h.deaf && !h.noDevices {
+		g := h.process
+		d.transmit(g, func() { g.receive(m, from) })
+	}
+}
+
+// receiverOf returns the host to which the network delivers the device's datagrams for an address.
+func (d *simDevice) receiverOf(to netip.Addr) *host {
+	switch {
+	case to == virtualAddr && d.holder != nil:
+		return d.holder.host
+	case to == balancerAddr:
+		if healthy := d.healthy; len(healthy) > 0 && !slices.Contains(healthy, d.flow) {
+			d.flow = healthy[d.rnd.IntN(len(healthy))]
+		}
+		return d.flow
+	}
+	if i := int(to.As4()[3]) - 1; i < len(d.hosts) {
+		return d.hosts[i]
+	}
+	return nil
+}
+
+// checkHealth is the balancer's health check, and the kernel's expiry of a virtual address that is not renewed.
+func (s *sim) checkHealth() {
+	s.schedule(time.Second, nil, s.checkHealth)
+	s.healthy = slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool {
+		return !h.runs() || h.deaf || h.noDevices || h.process.own.Unready || h.process.own.Draining
+	})
+	if g := s.holder; g != nil && s.now.Sub(g.held) > 2*time.Second {
+		s.holder, s.unheld = nil, s.now
+	}
+}
+
+// toDevice sends a datagram to a device. The kernel chooses the source address if the given one is invalid, or not the host's.
+func (g *simGateway) toDevice(m message, to netip.AddrPort, from netip.Addr) {
+	d := m.device
+	if silence := g.now.Sub(g.lastBeat); silence >= mesh.MinSuspectAfter && m.kind != backupMessage {
+		g.failf("%s sends to %s, although it has made no heartbeat for %v", g.name, d.name, silence)
+	}
+	switch {
+	case g.noDevices, from == balancerAddr && g.front == balancerFront && d.flow != g.host:
+		return
+	case from == balancerAddr, from == virtualAddr && g.now.Sub(g.held) < time.Second:
+	default:
+		from = g.addr
+	}
+	g.transmit(nil, func() {
+		if d.admits(from, to) {
+			d.receive(m, from)
+		}
+	})
+}
+
+func (d *simDevice) receive(m message, from netip.Addr) {
+	switch m.kind {
+	case backupMessage:
+		d.send(message{kind: backupMessage, newKeys: true}, from)
+	case initiationMessage:
+		if m.stamp.After(d.newest) {
+			d.newest, d.pending, d.initiatedAt = m.stamp, nil, d.now // a client keeps only one handshake
+			d.next, d.previous = &keypair{simKey: m.key}, nil
+			d.heardFrom(from)
+			d.send(message{kind: responseMessage, key: m.key}, d.endpoint)
+		}
+	case responseMessage:
+		if m.key == d.pending {
+			d.previous, d.current = cmp.Or(d.next, d.current), &keypair{simKey: m.key, initiator: true}
+			d.pending, d.next = nil, nil
+			d.heardFrom(from)
+			d.seal(false)
+		}
+	case transportMessage:
+		d.open(m, from)
+	}
+}
+
+func (d *simDevice) open(m message, from netip.Addr) {
+	for _, k := range []*keypair{d.current, d.previous, d.next} {
+		if k == nil || k.simKey != m.key || !k.accepts(m.counter) {
+			continue
+		}
+		if k == d.next {
+			d.previous, d.current, d.next = d.current, k, nil
+		}
+		if d.heardFrom(from); m.ping {
+			d.outage, d.answered = max(d.outage, d.now.Sub(d.answered)), d.now
+		}
+		return
+	}
+}
+
+func (d *simDevice) heardFrom(from netip.Addr) {
+	if d.unanswered = (time.Time{}); !d.pinned {
+		d.endpoint = from
+	}
+}
+
+// longestOutage returns the longest time without an answer since the last reset.
+func (d *simDevice) longestOutage() time.Duration { return max(d.outage, d.now.Sub(d.answered)) }
+
+// datagram sends a datagram between the WireGuard ports of two hosts.
+func (s *sim) datagram(from, to *host, deliver func(*simGateway)) {
+	if g := to.process; g != nil && !to.deaf && !from.noWireGuard[to.n] {
+		s.transmit(g, func() { deliver(g) })
+	}
+}
+
+// transmit delivers a datagram to a process, or to a device if the process is nil: once, twice, or not at all.
+func (s *sim) transmit(to *simGateway, deliver func()) {
+	if s.lost() {
+		return
+	}
+	s.schedule(s.latency(), to, deliver)
+	if s.lost() && s.rnd.IntN(4) == 0 {
+		s.schedule(s.jitter(3*time.Second), to, deliver)
+	}
+}
+
+func (s *sim) lost() bool             { return s.loss > 0 && s.rnd.IntN(100) < s.loss }
+func (s *sim) latency() time.Duration { return time.Millisecond + s.jitter(s.delay) }
+
+func (s *sim) jitter(limit time.Duration) time.Duration {
+	return time.Duration(s.rnd.Int64N(int64(limit) + 1))
+}

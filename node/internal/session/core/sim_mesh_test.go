@@ -1,0 +1,435 @@
+package core
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/vip"
+)
+
+// This file is a model of the mesh: ordered links, heartbeats, the failure detector with its witnesses, and relays. It feeds a real
+// peers.View. A heartbeat that arrives in time and says nothing new only moves simLink.heard, as between unwatched gateways.
+
+// connection is a link between two processes.
+type connection struct {
+	ends    [2]*simGateway
+	relayed bool
+	queued  [2][]func() // messages to each end, in order
+}
+
+// simLink is what a gateway knows of another.
+type simLink struct {
+	conn     *connection // nil: not linked
+	member   mesh.Member
+	heard    time.Time
+	probed   time.Time
+	dialAt   time.Time
+	returned bool   // it has been down since its last sync
+	pushing  bool   // rows are on their way there
+	version  uint64 // of this gateway's last report that was sent there
+	steered  uint64
+}
+
+// passes reports whether packets of the mesh get from one host to another, directly or through a relay.
+func (s *sim) passes(from, to *host, relayed bool) bool {
+	if !relayed {
+		return !from.noMesh[to.n] && !to.deaf
+	}
+	return slices.ContainsFunc(s.hosts, func(via *host) bool {
+		return via != from && via != to && via.runs() && s.connects(from, via, false) && s.connects(via, to, false)
+	})
+}
+
+func (s *sim) connects(a, b *host, relayed bool) bool {
+	return s.passes(a, b, relayed) && s.passes(b, a, relayed)
+}
+
+func (h *host) runs() bool { return h.process != nil && !h.process.frozen }
+
+// tell sends a message on a link, and reports whether there is one. A lost packet delays the message and those behind it.
+func (g *simGateway) tell(to *host, deliver func(*simGateway)) bool {
+	c := g.links[to.n].conn
+	if c == nil {
+		return false
+	}
+	side := 0
+	if c.ends[0] == g {
+		side = 1
+	}
+	c.queued[side] = append(c.queued[side], func() { deliver(c.ends[side]) })
+	if len(c.queued[side]) == 1 {
+		c.ends[side].later(g.latency(), func() { c.flush(side) })
+	}
+	return true
+}
+
+func (c *connection) flush(side int) {
+	to, from := c.ends[side], c.ends[1-side]
+	switch {
+	case to.links[from.n].conn != c || from.process != from:
+	case !to.passes(from.host, to.host, c.relayed) || to.lost():
+		to.later(200*time.Millisecond, func() { c.flush(side) })
+	default:
+		queued := c.queued[side]
+		c.queued[side] = nil
+		for _, deliver := range queued {
+			deliver()
+		}
+	}
+}
+
+// call is an RPC with the time limit of a transfer.
+func (g *simGateway) call(to *host, serve func(*simGateway), done func(ok bool)) {
+	finish := func(ok bool) {
+		if f := done; f != nil {
+			done = nil
+			f(ok)
+		}
+	}
+	wait := TransferTimeout
+	if !g.tell(to, func(p *simGateway) { serve(p); p.tell(g.host, func(*simGateway) { finish(true) }) }) {
+		wait = 0
+	}
+	g.later(wait, func() { finish(false) })
+}
+
+// replicate pushes new rows to the linked gateways.
+func (g *simGateway) replicate() {
+	select {
+	case <-g.table.Changed():
+	default:
+		return
+	}
+	for _, h := range g.hosts {
+		if l := &g.links[h.n]; !l.pushing {
+			l.pushing = g.tell(h, func(p *simGateway) { l.pushing = false; p.pull(g) })
+		}
+	}
+}
+
+func (g *simGateway) pull(from *simGateway) {
+	for part, err := range from.table.Delta(g.table.Digest()) {
+		if err == nil {
+			_, err = g.table.Merge(part)
+		}
+		if err != nil {
+			g.failf("merge: %v", err)
+		}
+	}
+	slices.SortFunc(g.merged, func(a, b placement.Session) int { return compareKeys(a.Device, b.Device) })
+	for _, row := range g.merged {
+		g.step(RemoteRow(row))
+	}
+	g.merged = nil
+}
+
+func (g *simGateway) heartbeatLoop() {
+	switch gap := g.now.Sub(g.lastBeat); {
+	case gap > mesh.StallGap:
+		for _, h := range g.hosts {
+			g.links[h.n].heard = g.now
+			g.unlink(h)
+		}
+	case gap > mesh.HeartbeatInterval+50*time.Millisecond:
+		for i, l := range g.links {
+			g.links[i].heard = g.now.Add(-max(g.now.Sub(l.heard)-gap, 0))
+		}
+	}
+	g.heartbeat()
+	for _, h := range g.hosts {
+		if h != g.host {
+			g.checkPeer(h)
+			g.dial(h)
+			g.probe(h)
+		}
+	}
+	g.expireBackupPeers()
+	g.saveRoutes()
+	wait := mesh.HeartbeatInterval
+	if g.starved {
+		wait += g.jitter(700 * time.Millisecond)
+	}
+	g.later(wait, g.heartbeatLoop)
+}
+
+// heartbeat is session.Manager.Heartbeat.
+func (g *simGateway) heartbeat() {
+	var alive []gateway.ID
+	for _, h := range g.hosts {
+		if g.links[h.n].member.Status == mesh.Alive {
+			alive = append(alive, h.id)
+		}
+	}
+	g.lease, g.lastBeat = g.fence.Heartbeat(g.now, alive), g.now
+	g.step(Heartbeat{})
+	g.elect()
+	g.sendReport()
+}
+
+func (g *simGateway) sendReport() {
+	was := g.report
+	r := peers.Report{
+		Load:    peers.Load{Sessions: g.count(), Capacity: g.own.Capacity, Standby: g.own.Standby}.Following(was.Load),
+		Serving: g.ready(), Draining: g.own.Draining, Stopping: g.own.Closing, Full: g.count() >= g.own.Capacity,
+		Incarnation: g.incarnation, Port: wireGuardPort, Clock: int64(g.skew), Rx: was.Rx,
+	}
+	_, r.Overflow = g.core.ForHeartbeat()
+	if g.own.Full = r.Full; g.front == virtualFront {
+		r.Virtual = []vip.Claim{g.claim}
+	}
+	if r.Load != was.Load || r.Serving != was.Serving || r.Draining != was.Draining || r.Stopping != was.Stopping || r.Clock != was.Clock ||
+		r.Overflow != was.Overflow || !slices.Equal(r.Virtual, was.Virtual) {
+		r.Rx++ // serves as the report's version
+	}
+	g.report = r
+	for _, h := range g.hosts {
+		l := &g.links[h.n]
+		switch p := h.process; {
+		case l.conn == nil:
+		case l.version == r.Rx && h.runs() && p.links[g.n].conn == l.conn && p.links[g.n].member.Unwatched && g.connects(g.host, h, l.conn.relayed):
+			p.links[g.n].heard = g.now
+		default:
+			g.sendHeartbeat(h)
+		}
+	}
+}
+
+func (g *simGateway) sendHeartbeat(to *host) {
+	r, steered := g.report, g.links[to.n].steered
+	g.links[to.n].version, r.Clock = r.Rx, g.now.Add(g.skew).UnixMicro()
+	g.tell(to, func(p *simGateway) {
+		l := &p.links[g.n]
+		l.heard, l.member.Heartbeat, l.member.Counter = p.now, r.Encode(), steered
+		l.member.Heard, l.member.Unwatched = time.Time{}, true
+		p.meshEvent(mesh.Heartbeat, g.host)
+	})
+}
+
+// meshEvent passes an event to the view and, as session.Manager.OnPeer does, to the core.
+func (g *simGateway) meshEvent(kind mesh.EventKind, h *host) {
+	l := &g.links[h.n]
+	g.view = g.view.After(g.now, peers.Observed{Event: mesh.Event{Kind: kind, Member: l.member}, Wall: g.now.Add(g.skew)})
+	if kind == mesh.Changed {
+		return
+	}
+	peer := g.view.Of(h.id)
+	if !peer.Alive() {
+		g.step(Changed{})
+	}
+	g.virtual.SetClaims(h.id, peer.Report.Virtual)
+	if kind == mesh.Down || kind == mesh.Synced {
+		g.fence.PeerSynced(h.id)
+	}
+	g.step(PeerEvent{kind, h.id, g.now.Sub(l.heard), kind == mesh.Synced && l.returned})
+	g.probe(h)
+	g.elect()
+}
+
+// checkPeer is the failure detector.
+func (g *simGateway) checkPeer(h *host) {
+	l := &g.links[h.n]
+	silence := g.now.Sub(l.heard)
+	if l.member.Status != mesh.Alive || silence <= mesh.HeartbeatInterval+50*time.Millisecond {
+		return
+	}
+	if l.member.Unwatched {
+		l.member.Heard, l.member.Unwatched = l.heard, false
+		g.meshEvent(mesh.Changed, h)
+	}
+	var witnesses, othersSilent, heardBy int
+	for _, w := range g.hosts {
+		switch other := &g.links[w.n]; {
+		case w == h || other.member.Status != mesh.Alive:
+		case other.conn == nil || g.now.Sub(other.heard) >= mesh.MinSuspectAfter:
+			othersSilent++
+		default:
+			if witnesses++; w.runs() && w.process.links[h.n].conn != nil && g.now.Sub(w.process.links[h.n].heard) < 2*mesh.HeartbeatInterval {
+				heardBy++
+			}
+		}
+	}
+	window := mesh.MinSuspectAfter
+	if witnesses == 0 && othersSilent > 0 {
+		window += 2 * mesh.HeartbeatInterval
+	}
+	switch {
+	case silence < window:
+		if window-silence < mesh.HeartbeatInterval {
+			g.later(window-silence, func() { g.checkPeer(h) })
+		}
+	case heardBy == 0:
+		g.setDown(h, false, false)
+	case silence >= 2*time.Second:
+		g.unlink(h)
+	}
+}
+
+func (g *simGateway) unlink(h *host) {
+	if l := &g.links[h.n]; l.conn != nil {
+		l.conn, l.pushing, l.member.Linked, l.member.Synced = nil, false, false, false
+		g.meshEvent(mesh.Changed, h)
+	}
+}
+
+func (g *simGateway) setDown(h *host, exited, stopped bool) {
+	l := &g.links[h.n]
+	was := l.member
+	l.conn, l.pushing, l.returned, l.dialAt = nil, false, true, g.now.Add(g.jitter(time.Second))
+	l.member = mesh.Member{ID: h.id, Key: was.Key, Addr: was.Addr, Status: mesh.Failed, Since: g.now, Exited: exited, Stopped: stopped}
+	if was.Status == mesh.Alive {
+		g.meshEvent(mesh.Down, h)
+	}
+}
+
+// exit ends the process. The host then refuses connections, which tells the gateways that reach the host.
+func (g *simGateway) exit(goodbye bool) {
+	g.process = nil
+	for _, h := range g.hosts {
+		if p := h.process; p != nil && g.connects(g.host, h, false) {
+			c := p.links[g.n].conn
+			p.later(g.latency(), func() {
+				if c != nil && p.links[g.n].conn == c {
+					p.setDown(g.host, true, goodbye)
+				}
+			})
+		}
+	}
+}
+
+// dial links this gateway to another, and syncs the two.
+func (g *simGateway) dial(h *host) {
+	l, p := &g.links[h.n], h.process
+	if l.conn != nil || g.now.Before(l.dialAt) {
+		return
+	}
+	l.dialAt = g.now.Add(g.jitter(2 * time.Second))
+	c := &connection{ends: [2]*simGateway{g, p}, relayed: !g.connects(g.host, h, false)}
+	if !h.runs() || !g.connects(g.host, h, c.relayed) {
+		return
+	}
+	g.link(c, p)
+	p.link(c, g)
+	g.sync(p)
+	p.sync(g)
+}
+
+func (g *simGateway) link(c *connection, p *simGateway) {
+	l := &g.links[p.n]
+	if r := g.view.Of(p.id).Report; l.member.Status == mesh.Alive && r.Incarnation != 0 && r.Incarnation != p.incarnation {
+		g.setDown(p.host, true, false)
+	}
+	kind := mesh.Changed
+	if l.member.Status != mesh.Alive {
+		kind, l.member = mesh.Up, mesh.Member{ID: p.id, Key: p.id[:], Addr: netip.AddrPortFrom(p.addr, 7946), Status: mesh.Alive, Since: g.now}
+	}
+	l.conn, l.heard, l.pushing, l.member.Linked, l.member.Synced, l.member.RTT = c, g.now, false, true, false, 2*time.Millisecond
+	g.meshEvent(kind, p.host)
+}
+
+func (g *simGateway) sync(to *simGateway) {
+	g.sendHeartbeat(to.host)
+	g.tell(to.host, func(p *simGateway) {
+		for _, d := range g.sim.devices {
+			if g.revoked[d.n] {
+				p.learnRevocation(d)
+			}
+		}
+		p.pull(g)
+		p.links[g.n].member.Synced = true
+		p.meshEvent(mesh.Synced, g.host)
+		p.links[g.n].returned = false
+		p.becomeReady()
+	})
+}
+
+// probe tests the WireGuard port of another gateway.
+func (g *simGateway) probe(h *host) {
+	l := &g.links[h.n]
+	if g.now.Sub(l.probed) < 900*time.Millisecond || l.member.Heartbeat == nil {
+		return
+	}
+	l.probed = g.now
+	g.datagram(g.host, h, func(*simGateway) {
+		g.datagram(h, g.host, func(p *simGateway) {
+			p.view, p.links[h.n].probed = p.view.After(p.now, peers.Answered{ID: h.id}), p.now.Add(2100*time.Millisecond)
+		})
+	})
+}
+
+func (g *simGateway) askLiveness(h *host) {
+	asked := g.now
+	g.datagram(g.host, h, func(p *simGateway) {
+		reply := peers.Replied{ID: h.id, Says: p.partition.Liveness(p.ready())}
+		g.datagram(h, g.host, func(g *simGateway) {
+			reply.Age = g.now.Sub(asked)
+			g.view = g.view.After(g.now, reply)
+		})
+	})
+}
+
+// elect is a model of the election in package vip. The network sends to the gateway that has last taken the address.
+func (g *simGateway) elect() {
+	if g.front != virtualFront {
+		return
+	}
+	claim, status := g.claim, vip.Status{}
+	if all := g.virtual.All(); len(all) > 0 {
+		status = all[0]
+	}
+	needed := g.holder == nil && g.now.Sub(g.unheld) > 2*time.Second && !g.deaf && !g.noDevices // it sees unanswered ARP requests
+	claim.Addr, claim.Priority = virtualAddr, g.priority(needed)
+	first := len(status.Next) > 0 && status.Next[0] == g.id
+	switch {
+	case claim.Holds:
+		claim.Holds = g.holder == g && claim.Priority != vip.Unfit
+	case first && !status.Holder.IsZero():
+		leaving := g.view.Of(status.Holder).Report.Virtual
+		claim.Holds = len(leaving) > 0 && leaving[0].Priority == vip.Leaving && claim.Priority > vip.Leaving
+	case first && g.probing.IsZero():
+		g.probing = g.now
+		g.later(150*time.Millisecond, g.elect)
+	case first:
+		unsure := (g.partition.Outnumbered || g.partition.HoldsBack) && !needed
+		objection := g.holder != nil && g.holder.process == g.holder && !g.holder.frozen && !g.holder.deaf && !g.deaf
+		claim.Holds = !unsure && !objection && g.now.Sub(g.probing) >= 150*time.Millisecond
+	}
+	if !first || claim.Holds {
+		g.probing = time.Time{}
+	}
+	g.setClaim(claim)
+}
+
+func (g *simGateway) priority(needed bool) vip.Priority {
+	switch {
+	case g.own.Starting || (g.partition.Isolated && !needed):
+		return vip.Unfit
+	case g.own.Evacuating:
+		return vip.Leaving
+	case g.own.Standby:
+		return vip.Standby
+	}
+	return vip.Active
+}
+
+func (g *simGateway) setClaim(claim vip.Claim) {
+	if claim.Holds {
+		g.held = g.now
+	}
+	if claim.Holds && !g.claim.Holds {
+		g.term++
+		g.holder, claim.Term = g, g.term
+		g.tracef("%s takes the virtual address", g.name)
+	} else if !claim.Holds && g.holder == g {
+		g.holder, g.unheld = nil, g.now
+	}
+	if claim != g.claim {
+		g.claim = claim
+		g.virtual.SetClaims(g.id, []vip.Claim{claim})
+		g.sendReport()
+	}
+}

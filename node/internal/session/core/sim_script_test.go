@@ -1,0 +1,279 @@
+package core
+
+import (
+	"cmp"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/clientkind"
+)
+
+// A script has one command per line; "#" starts a comment. Gateways are named a, b, c and so on, and devices d1, d2 and so on. In
+// place of a gateway, "owner" and "entry" name the owner and the entry gateway of d1, and "other" a running gateway that is neither.
+//
+//	cluster gateways=3 seed=1 [front=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
+//	device [kind=android|client|…] [nat=cone|symmetric] [endpoint=a] [backups=b,c] [prefer=c] [idle] [listens=address|name]
+//	start [G…]             starts the gateways, all by default, and the devices
+//	wait 5s; steps 3       lets time pass; or until the cores have acted that often
+//
+//	crash G; off G; stop G      the process is killed; the host loses power; the process drains and exits
+//	freeze G; starve G; drain G; clock G 30s; standby G; active G
+//	block G [H]; sever G [H]    the mesh port; or both ports. Without H, toward all gateways
+//	oneway G H; deaf G; unplug G   nothing from G reaches H; nothing reaches G; G and the devices do not reach each other
+//	heal G; loss 20; revoke D G
+//	reboot D; roam D; forget D; reload D   its NAT forgets the mappings; it loads its file again
+//
+//	rest                   ends all faults, and checks that the cluster comes to rest; see sim.rest
+//	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or rest
+//	expect D G PHASE       the device has that phase at the gateway
+//	because D G TEXT…      a transition of the device at the gateway has a reason that contains the text
+
+// runScript runs a script until its end or its first failure.
+func runScript(script []string, tracing bool) *sim {
+	s := &sim{now: epoch, tracing: tracing}
+	for _, line := range script {
+		line, _, _ = strings.Cut(line, "#")
+		if words := strings.Fields(line); len(words) > 0 && s.failure == "" {
+			s.tracef("> %s", line)
+			s.command(words[0], words[1:])
+		}
+	}
+	return s
+}
+
+func (s *sim) command(name string, args []string) {
+	switch name {
+	case "cluster":
+		s.configure(options(args))
+	case "device":
+		s.addDevice(options(args))
+	case "start":
+		s.startAll(args)
+	case "wait":
+		s.wait(duration(args[0]))
+	case "steps":
+		end := s.acted + number(args[0])
+		s.runUntil(10*time.Second, func() bool { return s.acted >= end })
+	case "loss":
+		s.loss = number(args[0])
+	case "rest":
+		s.rest()
+		s.resetOutages()
+	case "outage", "expect", "because":
+		s.check(name, args)
+	case "reboot", "roam", "forget", "reload", "revoke":
+		s.disturbDevice(name, s.deviceNamed(args[0]), args[1:])
+	default:
+		if h := s.hostNamed(args[0]); h != nil {
+			s.disturbHost(name, h, args[1:])
+		}
+	}
+}
+
+func options(args []string) map[string]string {
+	all := map[string]string{}
+	for _, arg := range args {
+		name, value, _ := strings.Cut(arg, "=")
+		all[name] = cmp.Or(value, "true")
+	}
+	return all
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+func number(s string) int             { return must(strconv.Atoi(s)) }
+func duration(s string) time.Duration { return must(time.ParseDuration(s)) }
+
+func (s *sim) deviceNamed(name string) *simDevice { return s.devices[number(name[1:])-1] }
+
+// hostNamed returns nil if no gateway has the role that the name stands for.
+func (s *sim) hostNamed(name string) *host {
+	if len(name) == 1 {
+		return s.hosts[name[0]-'a']
+	}
+	d := s.devices[0]
+	var owner, entry *host
+	if d.endpoint.IsValid() {
+		entry = d.receiverOf(d.endpoint)
+	}
+	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h.runs() && h.process.core.peek(d.key).phase.sends() }); i >= 0 {
+		owner = s.hosts[i]
+	}
+	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h != entry && h.runs() }); name == "other" && i >= 0 {
+		return s.hosts[i]
+	}
+	return map[string]*host{"owner": owner, "entry": entry}[name]
+}
+
+func (s *sim) configure(o map[string]string) {
+	s.rnd = rand.New(rand.NewPCG(uint64(number(cmp.Or(o["seed"], "1"))), 0))
+	s.front, s.capacity, s.delay = cmp.Or(front(o["front"]), ownFront), number(cmp.Or(o["capacity"], "100")), duration(cmp.Or(o["delay"], "2ms"))
+	s.settings = &Settings{
+		Rebalance: true, AnyAddress: o["addresses"] == "any",
+		Members: map[gateway.ID]cluster.Gateway{}, Balancers: map[gateway.ID]Balancer{},
+	}
+	sites := strings.Split(o["sites"], ",")
+	for n := range number(o["gateways"]) {
+		s.addHost(o["standby"] == string(rune('a'+n)), sites[n%len(sites)])
+	}
+}
+
+func (s *sim) addDevice(o map[string]string) {
+	n := len(s.devices)
+	d := &simDevice{
+		sim: s, n: n, name: fmt.Sprint("d", n+1), key: cluster.Key{byte(n), byte(s.rnd.Uint32())}, kind: clientkind.Of(o["kind"]),
+		nat: cmp.Or(o["nat"], "none"), idle: o["idle"] != "", ip: netip.AddrFrom4([4]byte{198, 51, byte(100 + n), 1}),
+	}
+	file, first := &cluster.DeviceFile{Kind: d.kind.Name}, s.hostNamed(cmp.Or(o["endpoint"], "a"))
+	d.configured = map[front]netip.Addr{ownFront: first.addr, virtualFront: virtualAddr}[s.front]
+	d.configured = cmp.Or(d.configured, balancerAddr)
+	if file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String(); s.front == ownFront {
+		file.Gateway = first.id
+	}
+	for name := range strings.FieldsFuncSeq(o["backups"], func(r rune) bool { return r == ',' }) {
+		h := s.hostNamed(name)
+		d.backups, file.Backups = append(d.backups, h), append(file.Backups, cluster.BackupGateway{Node: h.id, Endpoint: s.settings.Members[h.id].Public})
+	}
+	if o["kind"] == "client" {
+		file.Client = new(cluster.Client)
+	}
+	d.record = cluster.DeviceRecord{Device: cluster.Device{Key: d.key, Enabled: true, Addresses: []netip.Addr{d.ip}}, File: file}
+	if to := o["prefer"]; to != "" {
+		d.record.Tags = cluster.Tags(d.name)
+		s.settings.Preferences = append(s.settings.Preferences, cluster.Preference{Tag: d.name, Gateway: to})
+	}
+	if o["listens"] != "" {
+		d.on, d.record.Keepalive = true, 25
+		d.record.Endpoint = map[string]string{"address": d.listenAddr().String(), "name": d.name + ".example:51820"}[o["listens"]]
+	}
+	if o["listens"] != "" || d.kind.OmitsEndpoint(len(d.backups) > 0) {
+		d.configured = netip.Addr{}
+	}
+	s.devices = append(s.devices, d)
+}
+
+// startAll starts the named gateways or else all, then the devices, and waits until the sessions have been copied.
+func (s *sim) startAll(names []string) {
+	for _, h := range s.hosts {
+		if len(names) == 0 || slices.Contains(names, h.name) {
+			s.start(h)
+		}
+	}
+	s.checkHealth()
+	s.wait(3 * time.Second)
+	for _, d := range s.devices {
+		s.schedule(s.jitter(pingInterval), nil, func() {
+			if d.answered = s.now; !d.on {
+				d.boot()
+			}
+			d.loop()
+		})
+	}
+	s.wait(3 * time.Second)
+	s.resetOutages()
+}
+
+func (s *sim) disturbHost(fault string, h *host, args []string) {
+	others := s.hosts
+	if len(args) > 0 && fault != "clock" {
+		others = slices.DeleteFunc([]*host{s.hostNamed(args[0])}, func(h *host) bool { return h == nil })
+	}
+	switch fault {
+	case "heal":
+		s.heal(h)
+	case "off":
+		h.process = nil
+	case "clock":
+		h.skew = duration(args[0])
+	case "deaf":
+		h.deaf = true
+	case "unplug":
+		h.noDevices = true
+	case "block", "sever", "oneway":
+		for _, other := range others {
+			h.noMesh[other.n], h.noWireGuard[other.n] = true, h.noWireGuard[other.n] || fault != "block"
+			other.noMesh[h.n] = other.noMesh[h.n] || fault != "oneway"
+			other.noWireGuard[h.n] = other.noWireGuard[h.n] || fault == "sever"
+		}
+	case "crash", "stop", "freeze", "starve", "drain", "standby", "active":
+		if g := h.process; g != nil && (!g.frozen || fault == "crash") {
+			g.disturb(fault)
+		}
+	default:
+		panic("unknown command " + fault)
+	}
+}
+
+func (g *simGateway) disturb(fault string) {
+	switch fault {
+	case "crash":
+		g.exit(false)
+	case "stop":
+		g.stop()
+	case "freeze":
+		g.frozen = true
+	case "starve":
+		g.starved = true
+	case "drain":
+		g.drain(true)
+	case "standby", "active":
+		g.standby, g.own.Standby = fault == "standby", fault == "standby"
+		g.step(Changed{})
+	}
+}
+
+func (s *sim) disturbDevice(fault string, d *simDevice, args []string) {
+	switch fault {
+	case "reboot":
+		d.boot()
+	case "roam":
+		d.changeNetwork()
+	case "forget":
+		d.mappings = nil
+	case "reload":
+		d.mappings, d.endpoint = nil, cmp.Or(d.configured, d.endpoint)
+	case "revoke":
+		if h := s.hostNamed(args[0]); h != nil && h.runs() {
+			d.revoked = true
+			h.process.learnRevocation(d)
+		}
+	}
+}
+
+func (s *sim) check(what string, args []string) {
+	if what == "outage" {
+		for _, d := range s.devices {
+			if named := len(args) == 1 || slices.Contains(args, d.name); named && !d.idle && d.longestOutage() > duration(args[0]) {
+				s.failf("%s had no answer for %v, want at most %s", d.name, d.longestOutage().Round(time.Millisecond), args[0])
+			}
+		}
+		s.resetOutages()
+		return
+	}
+	d, h := s.deviceNamed(args[0]), s.hostNamed(args[1])
+	if h == nil || h.process == nil {
+		s.failf("%s does not run", args[1])
+		return
+	}
+	c, want := h.process.core, strings.Join(args[2:], " ")
+	if phase := c.peek(d.key).phase; what == "expect" && phase.String() != want {
+		s.failf("%s is %v at %s, want %s", d.name, phase, h.name, want)
+	}
+	if what == "because" && !slices.ContainsFunc(c.Transitions(d.key), func(t Transition) bool {
+		return strings.Contains(strings.ReplaceAll(t.Reason.String(), "GATEWAY", s.nameOf(t.Other)), want)
+	}) {
+		s.failf("no transition of %s at %s says %q", d.name, h.name, want)
+	}
+}

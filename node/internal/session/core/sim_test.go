@@ -1,0 +1,356 @@
+package core
+
+import (
+	"container/heap"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
+)
+
+// The simulator runs real cores, session tables, views and fences in one goroutine, on a simulated clock. The engine, the mesh, the
+// clients and the network are models. All that happens follows from a script (see sim_script_test.go) and the seed in that script.
+
+// sim is one run of a script.
+type sim struct {
+	now    time.Time
+	rnd    *rand.Rand
+	events eventHeap
+	order  uint64
+
+	hosts    []*host
+	devices  []*simDevice
+	settings *Settings
+	front    front
+	capacity int
+
+	loss  int           // percent of the datagrams
+	delay time.Duration // maximum one-way delay, beyond a millisecond
+
+	healthy []*host     // according to the load balancer
+	holder  *simGateway // receives what is sent to the virtual address
+	unheld  time.Time   // since when there is no holder
+	term    uint32
+
+	runs     uint64
+	keys     uint32
+	messages []message
+	acted    int // number of steps that have sent something, or changed a session
+	moves    int // number of times that a gateway has begun to send to a device
+	phases   [][]Phase
+
+	tracing bool
+	trace   []string
+	failure string // the first
+}
+
+type event struct {
+	at      time.Duration // since epoch
+	order   uint64
+	process *simGateway // nil: none
+	run     func()
+}
+
+type eventHeap []event
+
+func (h eventHeap) Len() int      { return len(h) }
+func (h eventHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
+func (h *eventHeap) Push(any)     {} // see sim.schedule
+func (h *eventHeap) Pop() any     { return nil }
+
+func (h eventHeap) Less(i, j int) bool {
+	return h[i].at < h[j].at || (h[i].at == h[j].at && h[i].order < h[j].order)
+}
+
+// schedule runs a function later. If it belongs to a process, it waits while that process is frozen, and ends with the process.
+func (s *sim) schedule(after time.Duration, process *simGateway, run func()) {
+	s.order++
+	s.events = append(s.events, event{s.now.Sub(epoch) + max(after, 0), s.order, process, run})
+	heap.Fix(&s.events, len(s.events)-1)
+}
+
+// runUntil lets time pass until the limit, the first failure, or until done returns true. It reports whether done did.
+func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
+	end := s.now.Sub(epoch) + limit
+	for sameTime := 0; s.failure == "" && s.events[0].at <= end; sameTime++ {
+		if done != nil && done() {
+			return true
+		}
+		e, last := s.events[0], len(s.events)-1
+		s.events[0], s.events = s.events[last], s.events[:last]
+		heap.Fix(&s.events, 0)
+		if at := epoch.Add(e.at); at.After(s.now) {
+			s.now, sameTime = at, 0
+		} else if sameTime > 10_000 {
+			s.failf("time stands still")
+		}
+		switch g := e.process; {
+		case g != nil && g.process != g:
+		case g != nil && g.frozen:
+			g.waiting = append(g.waiting, e.run)
+		default:
+			e.run()
+		}
+	}
+	s.now = epoch.Add(end)
+	return false
+}
+
+func (s *sim) wait(d time.Duration) { s.runUntil(d, nil) }
+
+func (s *sim) newKey() *simKey {
+	s.keys++
+	return &simKey{index: s.keys, born: s.now}
+}
+
+// gateway returns the host of a gateway, or nil for the zero ID.
+func (s *sim) gateway(id gateway.ID) *host {
+	if id.IsZero() {
+		return nil
+	}
+	return s.hosts[id[0]-1]
+}
+
+func (s *sim) deviceOf(k cluster.Key) *simDevice { return s.devices[k[0]] }
+
+func (s *sim) tracef(format string, args ...any) {
+	if s.tracing {
+		s.trace = append(s.trace, fmt.Sprintf("%8.3f ", s.now.Sub(epoch).Seconds())+fmt.Sprintf(format, args...))
+	}
+}
+
+func (s *sim) failf(format string, args ...any) {
+	if s.failure == "" {
+		s.failure = fmt.Sprintf(format, args...)
+		s.tracef("FAILURE: %s", s.failure)
+	}
+}
+
+// afterStep traces a step of a core, and checks what must hold after each step. The engine checks the rest when it sends: no counter
+// is used twice, nothing passes a closed fence, and no revoked device is served.
+func (s *sim) afterStep(g *simGateway, in Input, effects []Effect) {
+	acted := slices.ContainsFunc(effects, isAction)
+	if acted {
+		s.acted++
+	}
+	if _, beat := in.(Heartbeat); beat && !acted {
+		return
+	}
+	for _, d := range s.devices {
+		record := g.core.peek(d.key)
+		if was := &s.phases[g.n][d.n]; *was != record.phase {
+			if record.phase.sends() && !was.sends() {
+				s.moves++
+			}
+			if *was = record.phase; s.tracing && len(record.history) > 0 {
+				s.tracef("%s: %s is %v: %s", g.name, d.name, record.phase, s.explain(record.history[len(record.history)-1]))
+			}
+		}
+		if row, _ := g.table.Latest(d.key); record.phase.sends() && len(g.merged) == 0 && row.Owner != g.id && !row.Released {
+			s.failf("%s sends to %s, although %s has a higher row", g.name, d.name, s.gateway(row.Owner).name)
+		}
+	}
+	if s.tracing {
+		s.traceEffects(g, in, effects)
+	}
+}
+
+func isAction(e Effect) bool {
+	switch e.(type) {
+	case Handshake, TakeOver, Pause, Drop, Transfer, Forward, Copy, Confirmed, SendInitiation, Partition, Reroute:
+		return true
+	}
+	return false
+}
+
+func (s *sim) explain(t transition) string {
+	if other := s.gateway(t.other.Value()); other != nil {
+		return strings.ReplaceAll(t.reason.String(), "GATEWAY", other.name)
+	}
+	return t.reason.String()
+}
+
+func (s *sim) traceEffects(g *simGateway, in Input, effects []Effect) {
+	if e, ok := in.(PeerEvent); ok && e.Kind.String() != "heartbeat" {
+		s.tracef("%s: %s is %v", g.name, s.gateway(e.ID).name, e.Kind)
+	}
+	for _, e := range effects {
+		switch e := e.(type) {
+		case Handshake:
+			history := g.core.peek(e.Device).history
+			s.tracef("%s: initiates with %s%s: %s", g.name, s.deviceOf(e.Device).name, s.routeText(e.Route), s.explain(history[len(history)-1]))
+		case Confirmed:
+			s.tracef("%s: confirms %s%s with key %d", g.name, s.deviceOf(e.Device).name, s.routeText(through(e.Proxy, placement.Session(e))), e.Index)
+		case Steered:
+			s.tracef("%s: steers %s to %s", g.name, s.deviceOf(e.Device).name, s.gateway(e.To).name)
+		case Copy:
+			s.tracef("%s: copies %d sessions to %s", g.name, len(e.Devices), s.gateway(e.To.Node).name)
+		case Partition:
+			s.tracef("%s: partition state %d %s", g.name, g.core.partition.state, flagsOf(e))
+		}
+	}
+}
+
+func (s *sim) routeText(r vpn.Route) (text string) {
+	if r.Addr.IsValid() {
+		text = " at " + r.Addr.String()
+	}
+	if proxy := s.gateway(r.Proxy); proxy != nil {
+		text += " through " + proxy.name
+	}
+	return text
+}
+
+// flagsOf lists the fields that are set.
+func flagsOf(p Partition) (set []string) {
+	for field, value := range reflect.ValueOf(p).Fields() {
+		if value.Bool() {
+			set = append(set, field.Name)
+		}
+	}
+	return set
+}
+
+// Bounds of the time that the cluster takes to come to rest after the last repair.
+const (
+	// answeredWithin is what a device needs with one plain WireGuard server: it gives up on its keys after 15 s, and repeats its
+	// initiation after 5 s. The gateways get 5 s to start and link. If the gateway that was given the initiation has had no answer,
+	// another retry is needed.
+	answeredWithin = 30 * time.Second
+	// settledWithin also covers the return of devices to the gateways that have failed, and an idle device's next keepalive.
+	settledWithin = stableAfter + keepalive + 15*time.Second
+	restTime      = 10 * time.Second
+)
+
+// rest ends all faults, and checks that each device is soon answered, and then has exactly one owner and stays there.
+func (s *sim) rest() {
+	s.repair()
+	began := s.now
+	silent := func(d *simDevice) bool { return !d.revoked && !d.idle && !d.answered.After(began.Add(time.Second)) }
+	limit := answeredWithin
+	if slices.ContainsFunc(s.devices, func(d *simDevice) bool { return !d.configured.IsValid() }) {
+		limit += keepalive + slowDialRetry // only a gateway can end the silence
+	}
+	if !s.runUntil(limit, func() bool { return !slices.ContainsFunc(s.devices, silent) }) && s.failure == "" {
+		s.failf("%s has no answer %v after the last repair", s.devices[slices.IndexFunc(s.devices, silent)].name, limit)
+	}
+	s.wait(began.Add(stableAfter + 5*time.Second).Sub(s.now))
+	for wrong := "?"; wrong != "" && s.failure == ""; {
+		if s.now.Sub(began) > limit+settledWithin {
+			s.failf("not at rest %v after the last repair: %s", limit+settledWithin, wrong)
+		}
+		wrong = s.observeRest()
+	}
+}
+
+// observeRest lets restTime pass, and returns what was not at rest in that time.
+func (s *sim) observeRest() (wrong string) {
+	s.resetOutages()
+	moves := s.moves
+	s.wait(restTime)
+	for _, d := range s.devices {
+		if !d.revoked && !d.idle && d.longestOutage() > 3*pingInterval {
+			return fmt.Sprintf("%s had no answer for %v", d.name, d.longestOutage())
+		}
+		if wrong := s.checkOwner(d); wrong != "" {
+			return wrong
+		}
+	}
+	if s.moves != moves {
+		return "devices keep moving"
+	}
+	return ""
+}
+
+// checkOwner returns how the gateways disagree about a device.
+func (s *sim) checkOwner(d *simDevice) (wrong string) {
+	owner, owned := s.hosts[0].process.table.Owner(d.key)
+	if owned == d.revoked && (d.revoked || !d.idle) {
+		return fmt.Sprintf("%s is revoked: %t, and has an owner: %t", d.name, d.revoked, owned)
+	}
+	for _, h := range s.hosts {
+		if row, _ := h.process.table.Owner(d.key); row != owner {
+			return fmt.Sprintf("%s and %s have different rows for %s", s.hosts[0].name, h.name, d.name)
+		}
+		switch phase := h.process.core.peek(d.key).phase; {
+		case phase == None && h.id != owner.Owner, phase == Active && h.id == owner.Owner:
+		case d.idle && !d.revoked && phase.sends() == (h.id == owner.Owner): // the gateways find out when the device next sends
+		default:
+			return fmt.Sprintf("%s is %v at %s, and its owner is %v", d.name, phase, h.name, s.nameOf(owner.Owner))
+		}
+	}
+	return ""
+}
+
+func (s *sim) nameOf(id gateway.ID) string {
+	if h := s.gateway(id); h != nil {
+		return h.name
+	}
+	return "none"
+}
+
+func (s *sim) resetOutages() {
+	for _, d := range s.devices {
+		d.outage = 0
+	}
+}
+
+// repair ends all faults.
+func (s *sim) repair() {
+	s.loss = 0
+	for _, h := range s.hosts {
+		s.heal(h)
+	}
+}
+
+// heal ends the faults of one host, and starts its gateway.
+func (s *sim) heal(h *host) {
+	h.deaf, h.noDevices = false, false
+	for _, other := range s.hosts {
+		h.noMesh[other.n], h.noWireGuard[other.n], other.noMesh[h.n], other.noWireGuard[h.n] = false, false, false, false
+	}
+	g := h.process
+	if g == nil || g.own.Stopping {
+		s.start(h)
+		return
+	}
+	g.frozen, g.starved = false, false
+	for _, run := range g.waiting {
+		g.later(0, run)
+	}
+	if g.waiting = nil; g.own.Draining {
+		g.drain(false)
+	}
+}
+
+func (s *sim) addHost(standby bool, site string) {
+	n := len(s.hosts)
+	h := &host{
+		n: n, name: string(rune('a' + n)), id: gateway.ID{byte(n + 1), byte(s.rnd.Uint32())}, addr: netip.AddrFrom4([4]byte{192, 0, 2, byte(n + 1)}),
+		standby: standby, routes: map[cluster.Key]cluster.LastRoute{},
+		revoked: make([]bool, maxSimDevices), noMesh: make([]bool, maxSimHosts), noWireGuard: make([]bool, maxSimHosts),
+	}
+	member := cluster.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
+	if s.front == balancerFront || s.front == announcedFront {
+		b := Balancer{Address: netip.AddrPortFrom(balancerAddr, wireGuardPort).String(), Checked: true}
+		if s.front == announcedFront {
+			b.Announced = balancerAddr
+		}
+		s.settings.Balancers[h.id], member.Public = b, b.Address
+	}
+	s.hosts, s.settings.Members[h.id], s.phases = append(s.hosts, h), member, append(s.phases, make([]Phase, maxSimDevices))
+	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, epoch.Add(time.Duration(n-maxSimHosts) * time.Hour)})
+}
+
+const (
+	maxSimHosts   = 5
+	maxSimDevices = 16
+)
