@@ -140,7 +140,7 @@ type Config struct {
 	// them. It is called every few seconds and may read from disk. It may be nil.
 	KnownAddrs func() []netip.AddrPort
 
-	// Events receives events in order, from one goroutine. It must not block. It may be nil.
+	// Events receives events in order, from one goroutine. It must not wait for I/O. It may be nil.
 	Events func(Event)
 
 	// Observe receives each change of a member at once, before the event for the change is queued. It gets the events about

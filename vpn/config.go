@@ -111,7 +111,7 @@ type ForwardFunc func(k Key, packet []byte)
 // it must not block, and must copy what it keeps.
 type UnknownFunc func(index uint32, from Route, message []byte)
 
-// BackupPeerFunc receives backup peer events in order, from one goroutine. It must not block, and may call any Gateway method
+// BackupPeerFunc receives backup peer events in order, from one goroutine. It must return soon, and may call any Gateway method
 // except Close.
 type BackupPeerFunc func(BackupPeerEvent)
 

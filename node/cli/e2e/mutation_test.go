@@ -31,7 +31,7 @@ func inFailover(name, file, old, new string) mutation {
 		file = "node/internal/session/core/" + file
 	}
 	return mutation{
-		name: name, edits: []sourceEdit{{file, old, new}},
+		name: "failover: " + name, edits: []sourceEdit{{file, old, new}},
 		pkg: "./node/internal/session/core", test: "TestSimulator(Scripts)?", flags: []string{"-core.seeds=3000", "-test.failfast"},
 		failure: `core_test.go:\d+: .*`,
 	}
@@ -43,7 +43,7 @@ var mutations = []mutation{
 	inFailover("an old epoch wins", "cluster/placement/table.go", "return r.Epoch > o.Epoch ||", "return r.Epoch < o.Epoch ||"),
 	inFailover("epochs follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Epoch+1)", "return stamp"),
 	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Owner)\n", ""),
-	inFailover("new keys are not copied", "standby.go", "if !d.phase.sends() || d.timers.running(timerCopy) {", "if !d.phase.sends() || d.imported == false {"),
+	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
 	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.Stopping:", "case false:"),
 	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(owner gateway.ID) bool {\n", "func (p *partition) holdsBack(owner gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
@@ -146,7 +146,7 @@ func TestMutations(t *testing.T) {
 				t.Fatalf("%s does not catch the mistake:\n%s", m.test, out)
 			}
 			message := regexp.MustCompile(m.failure).Find(out)
-			if message == nil || !strings.Contains(string(out), "--- FAIL: "+m.test+" ") {
+			if message == nil || !regexp.MustCompile("--- FAIL: "+m.test+" ").Match(out) {
 				t.Fatalf("want a failure of %s that matches %q, got %v:\n%s", m.test, m.failure, err, out)
 			}
 			t.Logf("%s: %s", m.test, message)

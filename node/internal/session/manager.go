@@ -8,7 +8,8 @@
 //	timer ──┘               └─► Config.Report
 //
 // One mutex orders the steps and their effects. The packet path (Lookup, Forward, OnWanted, OnUnknown), the fence and the heartbeat
-// never take that mutex.
+// never take that mutex. It is taken before the locks of the engine, the store and the [vip.Keeper], so nothing that holds one of
+// those may step or inspect the core.
 package session
 
 import (

@@ -25,6 +25,7 @@ type failover struct {
 type takeover struct {
 	row   placement.Session // of the gateway that is down
 	delay time.Duration     // for this gateway's rank among the successors; it starts again whenever the takeover is held back
+	due bool // the delay has passed
 }
 
 // onPeerEvent reacts to an event of the mesh.
@@ -113,7 +114,7 @@ func (c *Core) planFailover(dead gateway.ID) {
 		if rank := slices.Index(c.successors(row, alive), c.self); rank >= 0 {
 			d := c.device(row.Device)
 			c.cancelTakeover(d)
-			d.takeover = &takeover{row, time.Duration(rank) * rankDelay}
+			d.takeover = &takeover{row: row, delay: time.Duration(rank) * rankDelay}
 			c.failover.planned.add(d)
 		}
 	}
@@ -176,7 +177,7 @@ func (c *Core) holdsBack(row placement.Session) bool {
 func (c *Core) takeOverDue() {
 	var rows []placement.Session
 	for _, d := range c.failover.due {
-		if d.takeover == nil || c.holdsBack(d.takeover.row) {
+		if d.takeover == nil || !d.takeover.due || c.holdsBack(d.takeover.row) { // the plan may be newer than the timer
 			continue
 		}
 		planned := d.takeover.row

@@ -194,10 +194,10 @@ func (c *Core) moveRound(balanced map[*device]Successor) {
 			m.unsettled.add(d)
 		}
 	}
-	if own.Evacuating || own.Standby {
+	r := c.newRound(balanced)
+	if own.Evacuating || len(r.standby) > 0 {
 		devices = c.all
 	}
-	r := c.newRound(balanced)
 	for _, d := range devices {
 		if !d.phase.sends() {
 			continue

@@ -274,6 +274,6 @@ func (s *sim) check(what string, args []string) {
 	if what == "because" && !slices.ContainsFunc(c.Transitions(d.key), func(t Transition) bool {
 		return strings.Contains(strings.ReplaceAll(t.Reason.String(), "GATEWAY", s.nameOf(t.Other)), want)
 	}) {
-		s.failf("no transition of %s at %s says %q", d.name, h.name, want)
+		s.failf("want a transition of %s at %s that says %q", d.name, h.name, want)
 	}
 }

@@ -116,15 +116,17 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 }
 
 func TestLateEndDoesNotUndoATakeover(t *testing.T) {
-	for _, hasKeys := range []bool{true, false} {
+	for _, late := range []bool{true, false} {
 		l, owner := newLoneCore(), gateway.ID{2}
 		l.servedBy(t, owner)
+		if late {
+			l.drop(l.device(loneDevice), TestEnded, gateway.ID{})
+		}
 		l.peerExits(owner)
 		l.pass(50 * time.Millisecond)
-		l.activity.Confirmed = hasKeys
-		l.sessionEvent(vpn.Ended)
-		if claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed; claimed != hasKeys {
-			t.Errorf("the engine has keys: %t, but the device is claimed: %t", hasKeys, claimed)
+		l.input(SessionEvent{Kind: vpn.Ended, Device: loneDevice, Dropped: true})
+		if claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed; claimed != late {
+			t.Errorf("the session was dropped before the takeover: %t, but the device is claimed: %t", late, claimed)
 		}
 	}
 }

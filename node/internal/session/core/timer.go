@@ -66,7 +66,7 @@ func (c *Core) fire(t *timer) {
 	case timerPending:
 		c.endPending(d)
 	case timerTakeover:
-		c.failover.due = append(c.failover.due, d)
+		d.takeover.due, c.failover.due = true, append(c.failover.due, d)
 	case timerClaim:
 		c.onClaimTimeout(d)
 	case timerKeepalive, timerLastKeepalive:
