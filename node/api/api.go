@@ -26,7 +26,7 @@ var (
 var (
 	// ListDevices returns a page of the devices that match.
 	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices", untimed)
-	ShowDevice   = op[None, Device]("GET /v1/devices/{ref}", staff, "Show a device")
+	ShowDevice   = op[DeviceExtras, Device]("GET /v1/devices/{ref}", staff, "Show a device")
 	AddDevice    = op[NewDevice, Enrolment]("POST /v1/devices", operators, "Add a device")
 	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
 	RekeyDevice  = op[NewKey, Enrolment]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
@@ -267,6 +267,8 @@ type Device struct {
 	Login     *DeviceLogin     `json:"login,omitempty"`     // nil: it needs no login of its owner
 
 	Preference *Preference `json:"preference,omitempty"` // the gateway preference that applies to the device; nil if there is none, and always nil in lists
+
+	Transitions *Transitions `json:"transitions,omitempty"` // nil unless DeviceExtras asks for them
 }
 
 // Problems of a device.

@@ -12,7 +12,7 @@ var (
 	// CheckFiles makes the checks of RenewDeviceFile or RekeyDevice for each device.
 	CheckFiles = op[FileCheck, Affected]("POST /v1/batch/check-files", operators,
 		"Check that many devices can get new configuration files", untimed, largeBody, readOnly)
-	SelectDevices = op[DeviceSelection, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, selectionBody, readOnly)
+	SelectDevices = op[DevicesToShow, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, selectionBody, readOnly)
 	// ShowProgress describes the SetDetails or RemoveDevices that is running for the caller's login at this gateway.
 	ShowProgress = op[None, Progress]("GET /v1/batch/progress", operators, "Show the progress of your change of many devices")
 	// ShowDeviceFacets returns the values by which devices can be filtered.
@@ -45,6 +45,12 @@ const MaxUndo = 1000
 // in the syntax of [path.Match], such as till-*. No name or key is a pattern.
 func IsPattern(ref string) bool {
 	return strings.HasPrefix(ref, "tag:") || strings.ContainsAny(ref, "*?[")
+}
+
+// DevicesToShow is the input of [SelectDevices].
+type DevicesToShow struct {
+	DeviceSelection
+	DeviceExtras
 }
 
 // DeviceRemoval is the input of [RemoveDevices].

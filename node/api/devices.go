@@ -286,6 +286,33 @@ type DeviceClient struct {
 	Hostname string `json:"hostname"`
 }
 
+// DeviceExtras asks for the optional parts of a [Device].
+type DeviceExtras struct {
+	// Transitions asks every connected gateway for Device.Transitions, which takes up to 1 s. A request for more than
+	// MaxTransitionDevices devices is refused.
+	Transitions bool `json:"transitions,omitempty" query:"transitions"`
+}
+
+// MaxTransitionDevices is the number of devices whose transitions one request can ask for.
+const MaxTransitionDevices = 100
+
+// Transitions is what the gateways have lately done with a device. Each gateway keeps its last 16 transitions of the device for a
+// day, in memory.
+type Transitions struct {
+	List       []Transition `json:"list"`       // oldest first
+	Unanswered []string     `json:"unanswered"` // gateways that are down or did not answer; their transitions are missing from List
+}
+
+// Transition is a change in one gateway's relation to a device, or a handshake that the gateway has started.
+type Transition struct {
+	Time    time.Time `json:"time"` // by the gateway's own clock; of the last repetition
+	Gateway string    `json:"gateway"`
+	Phase   string    `json:"phase"`             // afterwards: none, initiating, claimed, active, passive, transferring or transferred
+	Reason  string    `json:"reason"`            // for people; the wording may change
+	Proxy   string    `json:"proxy,omitempty"`   // the gateway through which the device was heard; "": none
+	Repeats int       `json:"repeats,omitempty"` // how often the same happened before, in a row
+}
+
 // Problems of a device that a new configuration file fixes.
 const (
 	FileNamesFormer  = "file names former gateway"     // the file names a gateway that was evicted or removed, or has left

@@ -37,7 +37,8 @@ func deviceCommand() *cli.Command {
 				}),
 			}, readDeviceQuery, printDeviceList),
 			selecting(cli.Command{
-				Name: "show", Usage: "show devices, how they are reached, and how a gateway failure would affect them", Flags: []cli.Flag{jsonFlag},
+				Name: "show", Usage: "show devices, how they are reached, and how a gateway failure would affect them",
+				Flags: []cli.Flag{transitionsFlag, jsonFlag},
 			}, deviceShow),
 			deviceExportCommand(),
 			deviceSetCommand(),
@@ -75,6 +76,10 @@ func deviceCommand() *cli.Command {
 			},
 		}, invitationCommands()...),
 	}
+}
+
+var transitionsFlag = &cli.BoolFlag{
+	Name: "verbose", Aliases: []string{"v"}, Usage: "also list what each gateway has lately done with the device, and why",
 }
 
 var removeAliases = []string{"rm", "delete"}
@@ -263,7 +268,33 @@ func deviceText(d api.Device, now time.Time) string {
 			}
 		}
 	}
+	if d.Transitions != nil {
+		b.WriteString("\n" + transitionsText(*d.Transitions, now.Location()))
+	}
 	return b.String()
+}
+
+// transitionsText returns the table of a device's transitions. The reason is the last column, so no column is omitted on a narrow
+// terminal.
+func transitionsText(all api.Transitions, zone *time.Location) string {
+	var rows []table.Row
+	for _, t := range all.List {
+		if t.Proxy != "" {
+			t.Reason += " (through the proxy " + t.Proxy + ")"
+		}
+		if t.Repeats > 0 {
+			t.Reason += fmt.Sprintf(" (%d times)", t.Repeats+1)
+		}
+		rows = append(rows, table.Row{t.Time.In(zone).Format(time.DateTime + ".000"), t.Gateway, t.Phase, t.Reason})
+	}
+	out := "No transitions are recorded.\n"
+	if header := (table.Row{"time", "gateway", "phase", "reason"}); len(rows) > 0 {
+		out = renderTable(header, rows, len(header)) + "\n"
+	}
+	if len(all.Unanswered) > 0 {
+		out += fmt.Sprintf("The list may be incomplete: no answer from %s.\n", strings.Join(all.Unanswered, ", "))
+	}
+	return out
 }
 
 // valueOf returns what p points to, or the zero value if p is nil.

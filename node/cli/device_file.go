@@ -265,7 +265,7 @@ func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) 
 	if old.Peer == nil {
 		return nil
 	}
-	d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
+	d, err := api.ShowDevice.Call(c.Context, s, ref, api.DeviceExtras{})
 	if err != nil {
 		return err
 	}

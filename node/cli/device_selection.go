@@ -217,12 +217,14 @@ func deviceRestore(c *cli.Context) error {
 
 // deviceShow prints one JSON object for a single device, and otherwise an array.
 func deviceShow(c *cli.Context, sel api.DeviceSelection) error {
+	extras := api.DeviceExtras{Transitions: c.Bool(transitionsFlag.Name)}
 	if isSingle(c, sel) {
-		return callAndPrint(c, api.ShowDevice, sel.Devices[0], nil, func(o *output, d api.Device) error {
+		return callAndPrint(c, api.ShowDevice, sel.Devices[0], extras, func(o *output, d api.Device) error {
 			return o.printf("%s", deviceText(d, time.Now()))
 		})
 	}
-	return callAndPrint(c, api.SelectDevices, "", sel, func(o *output, devices []api.Device) error {
+	many := api.DevicesToShow{DeviceSelection: sel, DeviceExtras: extras}
+	return callAndPrint(c, api.SelectDevices, "", many, func(o *output, devices []api.Device) error {
 		for _, d := range devices {
 			if err := o.printf("%s\n", deviceText(d, time.Now())); err != nil {
 				return err

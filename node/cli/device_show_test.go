@@ -27,3 +27,25 @@ failover   if a dies, laptop is cut off: that
 		t.Error(got)
 	}
 }
+
+func TestShowTransitions(t *testing.T) {
+	at := time.Date(2030, 1, 2, 3, 4, 5, 6_700_000, time.UTC)
+	now := at.In(time.FixedZone("", 3600))
+	plain := deviceText(api.Device{Name: "laptop"}, now)
+	for want, transitions := range map[string]api.Transitions{
+		"\nNo transitions are recorded.\n": {},
+		`
+TIME                     GATEWAY  PHASE       REASON
+2030-01-02 04:04:05.006  a        active      this (through the proxy b)
+2030-01-02 04:04:06.006  c        initiating  that (3 times)
+The list may be incomplete: no answer from b, d.
+`: {Unanswered: []string{"b", "d"}, List: []api.Transition{
+			{Time: at, Gateway: "a", Phase: "active", Reason: "this", Proxy: "b"},
+			{Time: at.Add(time.Second), Gateway: "c", Phase: "initiating", Reason: "that", Repeats: 2},
+		}},
+	} {
+		if got := deviceText(api.Device{Name: "laptop", Transitions: &transitions}, now); got != plain+want {
+			t.Errorf("got\n%s\nwant at the end\n%s", got, want)
+		}
+	}
+}

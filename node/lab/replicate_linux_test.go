@@ -40,7 +40,7 @@ func TestLabVisible(t *testing.T) {
 		acknowledged = append(acknowledged, time.Since(began))
 		for _, c := range clients {
 			poll(t, recoverLimit, func() bool {
-				_, err := api.ShowDevice.Call(t.Context(), c, name, nil)
+				_, err := api.ShowDevice.Call(t.Context(), c, name, api.DeviceExtras{})
 				return err == nil
 			})
 		}
@@ -126,7 +126,7 @@ func TestLabManyDevices(t *testing.T) {
 				linked = time.Now()
 			}
 			for i := range 10 {
-				if _, err := api.ShowDevice.Call(t.Context(), clients[2], changed(i), nil); err != nil {
+				if _, err := api.ShowDevice.Call(t.Context(), clients[2], changed(i), api.DeviceExtras{}); err != nil {
 					return false
 				}
 			}

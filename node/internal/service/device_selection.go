@@ -168,7 +168,7 @@ func (s *Service) ShowProgress(ctx context.Context) (api.Progress, error) {
 	return api.Progress{}, nil
 }
 
-// SelectDevices implements [api.SelectDevices].
+// SelectDevices returns the selected devices without their extras.
 func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([]api.Device, error) {
 	devices, err := s.selectDevices(ctx, sel)
 	if err != nil {

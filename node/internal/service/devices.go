@@ -28,7 +28,7 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	return s.devices(s.store.Devices(), v), nil
 }
 
-// ShowDevice implements [api.ShowDevice].
+// ShowDevice returns a device without its extras.
 func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error) {
 	d, err := s.store.FindDevice(ref)
 	if err != nil {

@@ -47,6 +47,7 @@ func (s *Service) newCollector() *diagnostics.Collector {
 		partAfterStart(s, "engine.json", s.engineCounters),
 		part("metrics.txt", s.metricsText),
 		partAfterStart(s, "history.json", s.lastEvents),
+		partAfterStart(s, "transitions.json", s.lastTransitions),
 		partAfterStart(s, "alerts.json", s.lastAlerts),
 		part("host.txt", s.describeHost),
 		part("log.txt", own.Log.Read),

@@ -20,7 +20,7 @@ func (s *Service) Routes(r *api.Router) {
 
 func (s *Service) deviceRoutes(r *api.Router) {
 	api.ServePage(r, api.ListDevices, s.pageOfDevices)
-	api.ShowDevice.Serve(r, byRef(s.ShowDevice))
+	api.ShowDevice.Serve(r, s.ShowDeviceWith)
 	api.AddDevice.Serve(r, byInput(s.AddDevice))
 	api.ServeEdit(r, api.ChangeDevice, s.ChangeDevice, s.ShowDevice)
 	api.RekeyDevice.Serve(r, s.RekeyDevice)
@@ -33,7 +33,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 	api.RemoveDevices.Serve(r, byInput(s.RemoveDevices))
 	api.RestoreDevices.Serve(r, byInput(s.RestoreDevices))
 	api.CheckFiles.Serve(r, byInput(s.CheckFiles))
-	api.SelectDevices.Serve(r, byInput(s.SelectDevices))
+	api.SelectDevices.Serve(r, byInput(s.SelectDevicesWith))
 	api.ExportDevices.Serve(r, byInput(s.ExportDevices))
 	api.ParseDevices.Serve(r, byInput(parseDevices))
 	api.ShowProgress.Serve(r, noInput(s.ShowProgress))

@@ -268,12 +268,14 @@ func (c *Collector) onMigrations(_ gateway.ID, received arrivalBatch) error {
 	return nil
 }
 
+// year10000 is in milliseconds since 1970. Later times cannot be encoded as JSON.
+const year10000 = 253_402_300_800_000
+
 type arrivalBatch []Migration
 
 // Valid reports whether the batch is within the size limit. It also removes invalid migrations, such as those with a cause that
 // only later versions know.
 func (b *arrivalBatch) Valid() bool {
-	const year10000 = 253_402_300_800_000 // later times cannot be encoded as JSON
 	n := len(*b)
 	*b = slices.DeleteFunc(*b, func(a Migration) bool {
 		return migrationWindow[a.Cause] == 0 || a.Devices < 0 || a.Gap < 0 || a.Time < 0 || a.Time >= year10000

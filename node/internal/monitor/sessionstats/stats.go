@@ -55,6 +55,7 @@ func New(cfg Config) *Collector {
 func (c *Collector) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	c.engine, c.mesh = engine, network
 	kindSessionStats.Handle(network, c.onStatsRequest)
+	kindTransitions.Handle(network, c.onTransitionsRequest)
 	kindMigrations.Handle(network, c.onMigrations)
 }
 
@@ -218,25 +219,13 @@ func (c *Collector) Device(k cluster.Key, stats Stats) Device {
 // Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not respond
 // within a second.
 func (c *Collector) Stats(ctx context.Context, devices ...cluster.Key) Stats {
-	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
-	defer cancel()
 	members := c.cfg.Peers.View().Linked()
 	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool { _, owned := c.table.Owner(k); return owned }) {
 		members = nil // none of them is connected
 	}
-	answers := make([][]sessionStats, len(members))
-	errs := make([]error, len(members))
-	var g errgroup.Group
-	for i, member := range members {
-		g.Go(func() error {
-			answers[i], errs[i] = c.requestStats(ctx, member.ID, devices)
-			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil { // the link may just have been replaced
-				answers[i], errs[i] = c.requestStats(ctx, member.ID, devices)
-			}
-			return nil
-		})
-	}
-	_ = g.Wait() // no error is returned
+	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) ([]sessionStats, error) {
+		return c.requestStats(ctx, id, devices)
+	})
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[gateway.ID]bool{c.cfg.Self: true}}
 	stats.problems, stats.taken = c.problems(), time.Now()
 	for _, s := range c.ownSessionStats(devices) {
@@ -256,6 +245,25 @@ func (c *Collector) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 		}
 	}
 	return stats
+}
+
+// askAll asks gateways concurrently, for up to statsTimeout. It returns the answer and the error of each, in the order of members.
+func askAll[T any](ctx context.Context, members []peers.Gateway, ask func(context.Context, gateway.ID) (T, error)) ([]T, []error) {
+	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
+	defer cancel()
+	answers, errs := make([]T, len(members)), make([]error, len(members))
+	var g errgroup.Group
+	for i, member := range members {
+		g.Go(func() error {
+			answers[i], errs[i] = ask(ctx, member.ID)
+			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil { // the link may just have been replaced
+				answers[i], errs[i] = ask(ctx, member.ID)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // no error is returned
+	return answers, errs
 }
 
 // requestStats fetches all pages of session statistics from one gateway.

@@ -62,57 +62,58 @@ const (
 	LastAddress
 )
 
-// reasons explains each Reason to an administrator. "GATEWAY" stands for the other gateway of a transition.
+// reasons explains each Reason to an administrator. "SELF" stands for the gateway that recorded a transition, and
+// "GATEWAY" for the other gateway.
 var reasons = [...]string{
 	Connected:          "the device connected",
-	Responded:          "the device answered a handshake",
-	Followed:           "the device was heard under the copied keys",
-	Expired:            "the keys expired, or the handshake failed",
-	Revoked:            "the device was removed, disabled or has expired",
-	ClaimedElsewhere:   "GATEWAY claimed the device",
-	ConfirmedElsewhere: "GATEWAY heard the device",
-	GivenBack:          "the other gateway gave the device back",
-	StillHeard:         "the device kept sending here",
+	Responded:          "the device answered a handshake from SELF",
+	Followed:           "SELF heard the device, and the session continues",
+	Expired:            "the session expired, or a handshake failed",
+	Revoked:            "the device was removed or disabled, or its access expired",
+	ClaimedElsewhere:   "GATEWAY is taking over",
+	ConfirmedElsewhere: "GATEWAY heard the device, and now serves it",
+	GivenBack:          "the gateway that was taking over has given up",
+	StillHeard:         "the device kept sending to SELF, although another gateway was taking over",
 	DroppedByBoth:      "two gateways dropped the device at once",
-	OnlyProxy:          "this gateway is faulty, and only proxies for GATEWAY",
+	OnlyProxy:          "SELF is faulty, and only forwards the device's packets to GATEWAY",
 
-	OwnerDown:     "GATEWAY is down",
-	OwnerDrains:   "GATEWAY is draining",
-	OwnerSpreads:  "GATEWAY moved the device here",
-	OwnerReturned: "GATEWAY is back",
-	UnusableCopy:  "the copied keys were unusable",
+	OwnerDown:     "GATEWAY is down, so SELF is taking over",
+	OwnerDrains:   "GATEWAY is draining or became a standby, so SELF is taking over",
+	OwnerSpreads:  "GATEWAY is moving the device to SELF",
+	OwnerReturned: "GATEWAY is back, so SELF cancelled its takeover",
+	UnusableCopy:  "new handshake: SELF could not continue the session from its standby copy",
 	NoAnswer:      "the device did not answer after the takeover",
-	CutOff:        "this gateway is cut off, and leaves the device to the others",
+	CutOff:        "SELF is cut off, and leaves the device to the other gateways",
 
-	Evacuation:       "this gateway is draining to GATEWAY",
-	LeavesProxy:      "the device's proxy is of no more use, so GATEWAY gets the device",
-	LeavesStandby:    "this gateway is a standby, and GATEWAY has room",
+	Evacuation:       "SELF is draining, and offers the device to GATEWAY",
+	LeavesProxy:      "the device's proxy is draining, down or hard to reach, so SELF offers the device to GATEWAY",
+	LeavesStandby:    "SELF is a standby, and GATEWAY has room for the device",
 	Preferred:        "the device prefers GATEWAY",
-	Rebalanced:       "GATEWAY has fewer devices than its share",
-	NotExportable:    "the session cannot be transferred during a handshake",
-	TransferAccepted: "GATEWAY took the session",
-	TransferRefused:  "GATEWAY did not take the session",
+	Rebalanced:       "rebalancing: GATEWAY has fewer devices than its share",
+	NotExportable:    "SELF keeps the device for now, probably because a handshake is in progress",
+	TransferAccepted: "GATEWAY accepted the device",
+	TransferRefused:  "GATEWAY refused the device, or did not answer",
 	SuccessorDown:    "GATEWAY went down during the transfer",
 
-	WentSilent:     "handshake: the device is silent, and a gateway has failed",
-	ForeignClaim:   "handshake: an unreachable gateway had claimed the device",
-	ForeignKeys:    "handshake: the device uses keys of another gateway",
-	TestsReceiving: "handshake: this gateway tests whether it can receive",
-	TestsPeers:     "handshake: this gateway tests whether the absent gateways are dead",
-	Rechecks:       "handshake: this gateway tests whether the device has stayed",
-	TestEnded:      "the test of the absent gateways has ended",
-	BalancerMoves:  "handshake: the load balancer is about to move the device",
-	MovedAway:      "handshake: the device changed its address during the transfer",
-	ProxyReturned:  "handshake: the device's proxy is back",
-	HolderMoved:    "handshake: the virtual address has moved",
-	AtBackupPeer:   "handshake: only the device's backup peers are heard",
-	Unserved:       "handshake: no gateway serves the device, and it has an endpoint",
-	Restarted:      "handshake: the device was connected before this gateway started",
-	NewAddress:     "handshake: the device's host name has a new address",
-	LastAddress:    "handshake: the device did not answer at the new address of its host name",
+	WentSilent:     "new handshake: the device is silent, and a gateway has failed or stopped",
+	ForeignClaim:   "new handshake: an unreachable gateway may have taken the device over",
+	ForeignKeys:    "new handshake: the device sends to SELF with keys from another gateway",
+	TestsReceiving: "new handshake: SELF has lost other gateways, and tests whether its own network works",
+	TestsPeers:     "new handshake: SELF tests whether the gateways that it cannot reach are down",
+	Rechecks:       "new handshake: SELF tests whether an unreachable gateway has taken the device back",
+	TestEnded:      "SELF ended its test of the unreachable gateways, and leaves the device to them",
+	BalancerMoves:  "new handshake: the load balancer is about to move the device",
+	MovedAway:      "new handshake: the device changed its address during the transfer",
+	ProxyReturned:  "new handshake: the device's proxy is back",
+	HolderMoved:    "new handshake: the virtual address has moved",
+	AtBackupPeer:   "new handshake: the device reaches SELF only as a backup gateway",
+	Unserved:       "new handshake: the device is not connected, so SELF tries its call-at address",
+	Restarted:      "new handshake: the device was connected before SELF started",
+	NewAddress:     "new handshake: the device's host name has a new address",
+	LastAddress:    "new handshake: the device did not answer at the new address of its host name",
 }
 
-// String returns an explanation in which "GATEWAY" stands for [Transition.Other].
+// String returns an explanation in which "SELF" stands for this gateway, and "GATEWAY" for [Transition.Other].
 func (r Reason) String() string { return reasons[r] }
 
 // MaxTransitions is the number of transitions that are kept for each device.
@@ -126,6 +127,14 @@ type Transition struct {
 	Reason  Reason
 	Other   gateway.ID // the gateway that the reason refers to, or the proxy of a device that was heard; zero: none
 	Repeats int        // how often the same happened before, in a row
+}
+
+// Proxy returns the gateway through which the device was heard, or zero.
+func (t Transition) Proxy() gateway.ID {
+	if t.Reason == Connected || t.Reason == Responded || t.Reason == Followed {
+		return t.Other
+	}
+	return gateway.ID{}
 }
 
 // transition is a Transition in 24 bytes.

@@ -436,6 +436,7 @@ export interface Device {
   enrolment?: DeviceEnrolment | null
   login?: DeviceLogin | null
   preference?: Preference | null
+  transitions?: Transitions | null
 }
 
 export interface DeviceBatch {
@@ -536,6 +537,13 @@ export interface DeviceSelection {
   devices?: Array<string> | null
   filter?: DeviceQuery | null
   except?: Array<string> | null
+}
+
+export interface DevicesToShow {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  transitions?: boolean
 }
 
 export interface Directory {
@@ -1292,7 +1300,7 @@ export interface Operations {
   revokeLogin: { args: [ref: string]; out: unknown }
   revokeToken: { args: [ref: string]; out: Token }
   rotateKey: { args: [ref: string, body: Input<Rotation>]; out: KeyRing }
-  selectDevices: { args: [body: Input<DeviceSelection>]; out: Array<Device> }
+  selectDevices: { args: [body: Input<DevicesToShow>]; out: Array<Device> }
   setDetails: { args: [body: Input<DetailChange>]; out: Affected }
   setDirectory: { args: [body: Input<Directory>, query?: { expect?: string }]; out: Directory }
   setPassword: { args: [ref: string, body: Input<Password>]; out: unknown }
@@ -1306,7 +1314,7 @@ export interface Operations {
   showClusterKey: { args: []; out: ClusterKey }
   showConnections: { args: [ref: string]; out: Connections }
   showDNS: { args: []; out: DNS }
-  showDevice: { args: [ref: string]; out: Device }
+  showDevice: { args: [ref: string, query?: { transitions?: boolean }]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
@@ -1718,6 +1726,20 @@ export interface TrafficInterval {
   tx: number
   devices: number
   by_gateway: Shares
+}
+
+export interface Transition {
+  time: string
+  gateway: string
+  phase: string
+  reason: string
+  proxy?: string
+  repeats?: number
+}
+
+export interface Transitions {
+  list: Array<Transition> | null
+  unanswered: Array<string> | null
 }
 
 export interface Trunk {
