@@ -20,10 +20,16 @@ import (
 func FuzzTransitions(f *testing.F) {
 	for _, seed := range []any{
 		transitionList{{Phase: "a later phase", Reason: "SELF has a later reason about GATEWAY", Other: gateway.ID{1}}},
-		transitionList{{Time: year10000}}, transitionList{{Time: -1 << 62}}, transitionList{{Repeats: -1}},
-		transitionList{{Reason: "\x1b[2J"}}, transitionList{{Phase: "two\nlines"}}, transitionList{{Reason: strings.Repeat("x", maxText+1)}},
+		transitionList{{Time: year10000}},
+		transitionList{{Time: -1 << 62}},
+		transitionList{{Repeats: -1}},
+		transitionList{{Reason: "\x1b[2J"}},
+		transitionList{{Phase: "two\nlines"}},
+		transitionList{{Reason: strings.Repeat("x", maxText+1)}},
 		slices.Repeat([]struct{}{{}}, maxTransitions+1),
-		transitionRequest{}, transitionRequest{{1}}, make(transitionRequest, api.MaxTransitionDevices+1),
+		transitionRequest{},
+		transitionRequest{{1}},
+		make(transitionRequest, api.MaxTransitionDevices+1),
 	} {
 		b, _ := cbor.Marshal(seed)
 		f.Add(b)
