@@ -272,7 +272,7 @@ func (s *sim) check(what string, args []string) {
 		s.failf("%s is %v at %s, want %s", d.name, phase, h.name, want)
 	}
 	if what == "because" && !slices.ContainsFunc(c.Transitions(d.key), func(t Transition) bool {
-		return strings.Contains(strings.ReplaceAll(t.Reason.String(), "GATEWAY", s.nameOf(t.Other)), want)
+		return strings.Contains(strings.NewReplacer("SELF", h.name, "GATEWAY", s.nameOf(t.Other)).Replace(t.Reason.String()), want)
 	}) {
 		s.failf("want a transition of %s at %s that says %q", d.name, h.name, want)
 	}
