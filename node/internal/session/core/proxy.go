@@ -237,7 +237,7 @@ func (c *Core) redial(d *device, why Reason, row placement.Session) {
 // dialThroughEntry starts a handshake with a device that was taken over from its entry gateway and has never responded here, when
 // that gateway has restarted. The device probably still sends to the entry gateway, or cannot send to any other.
 func (c *Core) dialThroughEntry(d *device) {
-	if own := c.own(d); own.Proxy.IsZero() && own.Roaming != placement.Follows {
+	if !d.proxied && c.own(d).Roaming != placement.Follows {
 		c.redial(d, ProxyReturned, rowBy(d.key, *d.invited))
 	}
 }
