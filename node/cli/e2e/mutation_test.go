@@ -32,8 +32,7 @@ func inFailover(name, file, old, new string) mutation {
 	}
 	return mutation{
 		name: "failover: " + name, edits: []sourceEdit{{file, old, new}},
-		pkg: "./node/internal/session/core", test: "TestSimulator(Scripts)?", flags: []string{"-core.seeds=3000", "-test.failfast"},
-		failure: `core_test.go:\d+: .*`,
+		pkg: "./node/internal/session/core", test: "TestSimulatorScripts", failure: `core_test.go:\d+: .*`,
 	}
 }
 
@@ -45,11 +44,11 @@ var mutations = []mutation{
 	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Owner)\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
-	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.Stopping:", "case false:"),
+	inFailover("a device that stays is not taken back", "phase.go", "c.now.Sub(d.move.since) < successorGrace:", "true:"),
 	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(owner gateway.ID) bool {\n", "func (p *partition) holdsBack(owner gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
-	inFailover("a device stays with a dead successor", "failover.go", "c.takeBackFrom(e.ID)\n", ""),
+	inFailover("a refused session stays paused", "transfer.go", "c.emit(Unpause(d.key))\n", ""),
 	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),
-	inFailover("a revoked device is still tried", "device.go", "c.drop(d, Revoked, gateway.ID{})\n", ""),
+	inFailover("a revoked device is still tried", "failover.go", "allowed && !d.phase.tries() {", "(allowed || true) && !d.phase.tries() {"),
 
 	// The plain `go test ./...` catches these mistakes.
 	{
@@ -146,7 +145,7 @@ func TestMutations(t *testing.T) {
 				t.Fatalf("%s does not catch the mistake:\n%s", m.test, out)
 			}
 			message := regexp.MustCompile(m.failure).Find(out)
-			if message == nil || !regexp.MustCompile("--- FAIL: "+m.test+" ").Match(out) {
+			if message == nil || !strings.Contains(string(out), "--- FAIL: "+m.test+" ") {
 				t.Fatalf("want a failure of %s that matches %q, got %v:\n%s", m.test, m.failure, err, out)
 			}
 			t.Logf("%s: %s", m.test, message)
