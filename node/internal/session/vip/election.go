@@ -218,8 +218,9 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		do.taken = e.mayTake(s, v, now)
 	case s.Holder != e.self && e.own.Priority == Leaving:
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
-	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, now):
+	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, v.Fitness, now):
 		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
+		do.probe = true // hosts may still send here, and another holder that does not know that must announce the address again
 	case now.Before(e.doubt):
 	default: // retake the address if another gateway held it meanwhile: hosts may still send there
 		do.taken = !contested && (e.contested || term > e.own.Term)
@@ -262,11 +263,15 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 
 // outranked reports whether frames show another holder to which this gateway must yield. The claimed argument says whether
 // heartbeats show another holder.
-func (e *election) outranked(claimed bool, now time.Time) bool {
+//
+// The holder with the lower MAC wins. A rival that goes on announcing although it has lost does not hear this gateway. Then a gateway on
+// the minority side yields too, or its announcements would draw the devices away from the majority.
+func (e *election) outranked(claimed bool, f Fitness, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)
 	}
-	return !claimed && e.senior.within(repeatInterval, now) && e.senior.span() >= meshFirst
+	persists := func(s sighting, d time.Duration) bool { return s.within(repeatInterval, now) && s.span() >= d }
+	return !claimed && (persists(e.senior, meshFirst) || (f.Yields && f.Unsure && persists(e.rival, 2*meshFirst)))
 }
 
 // withPeriodic adds the periodic actions that are due: removal, renewal, probe and announcement.
@@ -282,7 +287,7 @@ func (e *election) withPeriodic(do actions, s Fitness, now time.Time) actions {
 		do.remove, e.linger = true, time.Time{}
 	}
 	if !e.own.Holds || now.Before(e.doubt) {
-		do.probe = (e.own.Holds || !e.probing.IsZero()) && due(&e.probed, repeatInterval)
+		do.probe = do.probe || ((e.own.Holds || !e.probing.IsZero()) && due(&e.probed, repeatInterval))
 		return do
 	}
 	relieved := e.own.Priority == Leaving && now.Sub(e.rival.first) < meshFirst // the next holder's claim is in flight

@@ -298,3 +298,17 @@ func TestHolderCedes(t *testing.T) {
 		}
 	}
 }
+
+// A second holder has drawn the router to itself. It gives the address up before the rightful holder has heard of it.
+func TestUnnoticedHolderGivesUp(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	m.run(5 * time.Second)
+	former, holder := m.gateways[0], m.gateways[1]
+	former.unplugged, former.side = true, 1
+	m.run(5 * time.Second)
+	m.router, former.unplugged = former, false
+	former.peers[holder.self], former.heard[holder.self], former.woken = holder.own, m.now, true
+	if m.run(100 * time.Millisecond); former.own.Holds || !m.served() {
+		t.Errorf("the former holder has the address: %v; served: %v", former.own.Holds, m.served())
+	}
+}
