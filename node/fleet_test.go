@@ -81,6 +81,24 @@ func (f *fleet) deafen(g *nodetest.Gateway) {
 	f.Internet.Deafen(g.Addr, true)
 }
 
+// cutOneWay drops all that some gateways send to others: mesh, trunks and the frames of the segment. See healAll.
+func (f *fleet) cutOneWay(from, to []netip.Addr) {
+	f.Net.CutOneWay(from, to)
+	for _, a := range from {
+		for _, b := range to {
+			f.Internet.CutOneWay(a, b, true)
+		}
+	}
+}
+
+// healAll is like heal, and also restores the datagrams between all gateways.
+func (f *fleet) healAll() {
+	f.heal()
+	for _, g := range f.gateways {
+		f.cutTrunks(g, false)
+	}
+}
+
 func (f *fleet) heal() {
 	for _, g := range f.gateways {
 		f.Net.Heal(f.sides(g))

@@ -13,8 +13,8 @@ import (
 // Virtual is the address that [WithVirtual] gives a gateway.
 var Virtual = netip.MustParseAddr("10.0.0.250")
 
-// WithVirtual lets a gateway hold the address Virtual. All gateways share one LAN segment, which faults of the mesh network do not
-// affect.
+// WithVirtual lets a gateway hold the address Virtual. All gateways share one LAN segment, which faults of World.Internet affect,
+// but not those of the mesh network.
 func WithVirtual(c *node.Config) { c.Virtual = []netip.Prefix{netip.PrefixFrom(Virtual, 24)} }
 
 // HasVirtual reports whether the gateway's host has the address Virtual.
@@ -49,7 +49,7 @@ func (p *port) Send(kind vip.Kind) error {
 		return nil
 	}
 	for other, hear := range p.segment.Range {
-		if other != p && p.internet.Receives(other.(*port).host) {
+		if to := other.(*port).host; other != p && p.internet.Receives(to) && !p.internet.IsCut(p.host, to) {
 			hear.(func(vip.Frame))(vip.Frame{Kind: kind, From: p.mac})
 		}
 	}

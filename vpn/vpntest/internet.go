@@ -87,10 +87,22 @@ func (n *Internet) SetFaults(f Faults) {
 
 // Cut stops or restores delivery between two hosts, both ways.
 func (n *Internet) Cut(a, b netip.Addr, cut bool) {
+	n.CutOneWay(a, b, cut)
+	n.CutOneWay(b, a, cut)
+}
+
+// CutOneWay stops or restores delivery from one host to another.
+func (n *Internet) CutOneWay(from, to netip.Addr, cut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cut[[2]netip.Addr{a, b}] = cut
-	n.cut[[2]netip.Addr{b, a}] = cut
+	n.cut[[2]netip.Addr{from, to}] = cut
+}
+
+// IsCut reports whether Cut or CutOneWay has stopped delivery from one host to another.
+func (n *Internet) IsCut(from, to netip.Addr) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.cut[[2]netip.Addr{from, to}]
 }
 
 // Down stops or restores delivery from and to a host.

@@ -187,6 +187,9 @@ func (c *Core) review() {
 	if holdersChanged {
 		c.setTimer(timerHoldersMoved, 0)
 	}
+	if holdersChanged && c.partition.anyUnreachable { // responses may have gone to the former holder, so the re-handshakes start over
+		c.partition.changed = c.now
+	}
 	if holdersChanged || w.Own.Silenced != was.own.Silenced {
 		c.setTimer(timerFailover, 0)
 	}

@@ -132,6 +132,8 @@ const (
 	rejoinTime = 3 * time.Second         // the mesh reconnects within this time
 	firstRetry = time.Minute             // after a failed test; the delay quadruples, because each test disturbs a device
 
+	rejoinQuiet = 500 * time.Millisecond // ends rejoinTime early for a majority; the handshake of a trunk is repeated within this time
+
 	peerTestStep = 200 * time.Millisecond // between the initiations of a peer test; rechecks of a distant device take longer
 	peerTestStay = rehandshakeDelay       // a live owner takes the tested device back within this time
 )

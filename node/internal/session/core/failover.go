@@ -25,7 +25,7 @@ type failover struct {
 type takeover struct {
 	row   placement.Session // of the gateway that is down
 	delay time.Duration     // for this gateway's rank among the successors; it starts again whenever the takeover is held back
-	due bool // the delay has passed
+	due   bool              // the delay has passed
 }
 
 // onPeerEvent reacts to an event of the mesh.
@@ -74,6 +74,9 @@ func (c *Core) reviewFailover() {
 	}
 	f, p := &c.failover, &c.partition
 	c.observe()
+	if f.state == rejoining && p.mayClaim() { // the plans date from the split, when each side had its own first successors
+		f.down = append(f.down, p.unreachable...)
+	}
 	down := f.down
 	f.down = nil
 	for _, dead := range down {
@@ -209,7 +212,7 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		if entry := c.entryOf(row); entry != c.self {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		}
-		if !c.read.Activity(d.key).HasImport {
+		if !c.read.Activity(d.key).HasImport || (why == OwnerDown && c.mayLockOut(row)) {
 			if _, allowed := c.read.Device(d.key); allowed && !d.phase.tries() {
 				c.enter(d, Initiating, why, row.Owner)
 			}

@@ -175,7 +175,8 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 	r.last = now
 	overdue, urgent, recent := map[*device]time.Duration{}, r.urgent(p, now), r.recent(p, now)
 	for d, silent := range silences {
-		if silent < rehandshakeSilence {
+		// The engine ignores a re-handshake right after another, so even a backoff that starts over keeps this distance.
+		if silent < rehandshakeSilence || (d.silence != nil && now.Sub(d.silence.at) < rehandshakeSilence) {
 			continue
 		}
 		if d.silence == nil || !d.silence.changed.Equal(p.changed) || d.silence.found.Before(r.ended) {

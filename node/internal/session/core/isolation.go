@@ -14,6 +14,8 @@ import "time"
 //	                                      │ rejoining
 //	                                      │   ▼ the other side replies, or has taken a device back
 //	                                      yielding
+//
+// A gateway that is in the majority again goes from rejoining straight to connected, if the remaining gateways stay silent.
 type partitionState uint8
 
 const (
@@ -40,6 +42,7 @@ type observation struct {
 	initiated        bool      // an initiation was sent since the last observation
 	network          time.Time // start time of the last successful network probe
 	asked            bool      // the unreachable gateways have had time to reply through their trunks
+	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has replied or come back
 	nonRoaming       bool      // this gateway owns a device that cannot move to the other side
 	peerTest         peerTestResult
 }
@@ -56,7 +59,7 @@ type isolation struct {
 	witnessed  bool // a device was heard when this state was entered
 	woken      bool // a device ended the isolation; stay unmuted even if that device goes idle
 	takenBack  bool // the last peerTest failed: its device was taken back, or no device responded while woken was set
-	passed     bool // the last test found the other gateways dead
+	passed     bool // the last test found the other gateways dead, or they stopped replying and no test is needed
 	hadToYield bool // sides.mustYield at the last observation
 
 	heard  time.Time // when a device was last heard
@@ -75,7 +78,7 @@ func (i *isolation) observe(s observation, now time.Time) {
 	i.woken = (i.woken && !s.moreUnreachable) || (i.muted && s.device)
 	next := i.next(s, now)
 	if i.hadToYield && !s.mustYield && next != connected && next != rejoining { // the other side has stopped replying: start over
-		*i = isolation{state: listening, since: now}
+		*i = isolation{state: listening, since: now, passed: true}
 		return
 	}
 	i.hadToYield, i.passed = s.mustYield, i.passed && !s.moreUnreachable
@@ -91,7 +94,8 @@ func (i *isolation) observe(s observation, now time.Time) {
 	case failed, next == isolated && (i.state == trying || i.state == testingPeers || i.networkWorks(s)):
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
-	i.takenBack, i.passed = (i.takenBack && s.peerTest == peerTestOpen) || failed, s.peerTest == peerTestPassed
+	i.takenBack = (i.takenBack && s.peerTest == peerTestOpen) || failed
+	i.passed = s.peerTest == peerTestPassed || (i.passed && i.state == listening && next == connected)
 	i.woken = i.woken && next != connected && next != isolated
 	i.state, i.since, i.initiated, i.witnessed = next, now, false, s.device
 }
@@ -130,7 +134,9 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 			return rejoining
 		}
 	case rejoining:
-		if age >= rejoinTime && i.muted && s.mustYield && !s.nonRoaming && !i.woken {
+		if s.noneReturns && !s.doubts() { // a synced majority need not wait for gateways that show no sign of life
+			return connected
+		} else if age >= rejoinTime && i.muted && s.mustYield && !s.nonRoaming && !i.woken {
 			return isolated
 		} else if age >= rejoinTime {
 			return listening

@@ -28,8 +28,9 @@ type sides struct {
 func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
 // sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were
-// unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced.
-func sidesOf(self gateway.ID, view peers.View, before []gateway.ID, now time.Time) (s sides, unreachable []gateway.ID) {
+// unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced. The
+// gateways in dead are on neither side.
+func sidesOf(self gateway.ID, view peers.View, before, dead []gateway.ID, now time.Time) (s sides, unreachable []gateway.ID) {
 	var last time.Time
 	for g := range view.All() {
 		unsynced := g.Alive() && g.Presence != peers.Up
@@ -48,7 +49,7 @@ func sidesOf(self gateway.ID, view peers.View, before []gateway.ID, now time.Tim
 		switch isUnreachable := slices.Contains(unreachable, g.ID); {
 		case !isUnreachable && isHeard(g, now):
 			here = append(here, g.ID)
-		case g.Alive(), g.Presence == peers.Discovered, isUnreachable && last.Sub(g.Since) < sameSplit:
+		case g.Alive(), g.Presence == peers.Discovered, isUnreachable && last.Sub(g.Since) < sameSplit && !slices.Contains(dead, g.ID):
 			there = append(there, g.ID)
 		}
 	}
@@ -84,6 +85,7 @@ type partition struct {
 	sides
 	unreachable []gateway.ID
 	replying    []gateway.ID   // unreachable gateways that have replied to a liveness request
+	dead        []gateway.ID   // unreachable gateways that are presumed dead; see presumeDead
 	toAsk       []gateway.ID   // gateways to send liveness requests to
 	asking      time.Time      // start of the period in which requests are sent every askInterval; zero outside such a period
 	peerTest    peerTestResult // result for the next observation
@@ -101,27 +103,53 @@ type partition struct {
 // last call. The initiated flag says whether an initiation was sent since the last call.
 func (p *partition) observe(self gateway.ID, view peers.View, device, initiated bool, now time.Time) {
 	before, wasReplying := p.unreachable, p.replying
-	p.sides, p.unreachable = sidesOf(self, view, before, now)
+	wait := replyTime(view)
+	p.presumeDead(view, wait, now)
+	p.sides, p.unreachable = sidesOf(self, view, before, p.dead, now)
 	s := observation{sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming, peerTest: p.peerTest}
 	p.peerTest, p.replying = peerTestOpen, nil
-	var rtt time.Duration
 	for g := range view.All() {
-		if g.Presence != peers.Left {
-			rtt = max(rtt, g.RTT)
-		}
-		if p.doubts() && g.Port.Says(now) != vpn.NoReply && p.isUnreachable(g.ID) {
+		if p.needsReplies() && g.Port.Says(now) != vpn.NoReply && p.isUnreachable(g.ID) {
 			p.replying = append(p.replying, g.ID)
 		}
 	}
-	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= askTime+3*rtt
+	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= wait
 	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id gateway.ID) bool { return !slices.Contains(before, id) })
 	s.fewerUnreachable = slices.ContainsFunc(before, func(id gateway.ID) bool { return !slices.Contains(p.unreachable, id) })
 	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
+	s.noneReturns = len(p.replying) == 0 && now.Sub(p.changed) >= rejoinQuiet+wait
 	p.failed, p.vanished = p.lastFailures(view)
 	p.isolation.observe(s, now)
 	p.planAsking(silentPeers(view, now), now)
+}
+
+// replyTime returns how long to wait for the reply to a liveness request.
+func replyTime(view peers.View) time.Duration {
+	var rtt time.Duration
+	for g := range view.All() {
+		if g.Presence != peers.Left {
+			rtt = max(rtt, g.RTT)
+		}
+	}
+	return askTime + 3*rtt
+}
+
+// needsReplies reports whether the takeovers depend on the replies of the unreachable gateways.
+func (p *partition) needsReplies() bool { return p.doubts() || p.state == rejoining }
+
+// presumeDead updates p.dead. Gateways that fail at about the same time count as one side, but some of them may be dead. Then both
+// sides can be in the minority, and each would leave the devices to the other. The replies show that: gateways reply, but none is
+// taking over. The gateways that do not reply are then presumed dead, until they reply or link.
+func (p *partition) presumeDead(view peers.View, wait time.Duration, now time.Time) {
+	if p.inMinority && !p.overtaken && len(p.replying) > 0 && now.Sub(p.changed) >= askInterval+wait {
+		p.dead = slices.Clone(p.unreachable)
+	}
+	p.dead = slices.DeleteFunc(p.dead, func(id gateway.ID) bool {
+		g := view.Of(id)
+		return !g.Unreachable(now) || p.replies(id) || g.Port.Says(now) != vpn.NoReply
+	})
 }
 
 // lastFailures returns the values for p.failed and p.vanished.
@@ -157,10 +185,10 @@ func latest(a, b time.Time) time.Time {
 // before any peer is declared unreachable.
 func (p *partition) planAsking(silent []gateway.ID, now time.Time) {
 	p.toAsk = silent
-	if p.doubts() {
+	if p.needsReplies() || len(p.dead) > 0 {
 		p.toAsk = slices.Concat(silent, p.unreachable)
 	}
-	undecided := p.doubts() && (p.state == listening || p.state == testingPeers || p.state == rejoining)
+	undecided := p.state == rejoining || (p.doubts() && (p.state == listening || p.state == testingPeers))
 	if !undecided && len(silent)+len(p.replying) == 0 {
 		p.asking = time.Time{}
 	} else if p.asking.IsZero() {
@@ -190,6 +218,13 @@ func (p *partition) holdsBackRequester(owner gateway.ID) bool {
 	return p.muted || (p.holdsBack(owner) && !p.othersLive())
 }
 
+// mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live owner. The device sends to a virtual
+// address, which the larger side may have taken without this gateway hearing of it. The higher counters would then make the device refuse
+// the owner's messages, and the owner would not notice. A handshake is safe: it takes the device only if the response arrives here.
+func (c *Core) mayLockOut(row placement.Session) bool {
+	return c.partition.outnumbered && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) && !c.isBalanced(row)
+}
+
 // partitionWatch is a partition with the state that is needed to keep the partition up to date.
 type partitionWatch struct {
 	partition
@@ -213,7 +248,7 @@ func (c *Core) observe() {
 
 	is := Partition{
 		Split: w.anyUnreachable, InMinority: w.inMinority, Outnumbered: w.outnumbered,
-		Doubts: w.state != connected, HoldsBack: !w.mayClaim(), Isolated: w.muted,
+		Doubts: w.state != connected || w.inMinority, HoldsBack: !w.mayClaim(), Isolated: w.muted,
 	}
 	if is != w.reported {
 		w.reported = is
@@ -305,6 +340,6 @@ func (w *partitionWatch) heardBackupPeer(booted bool, now time.Time) {
 
 // Outnumbered reports whether the gateways that have just become unreachable outnumber those on the side of gateway self.
 func Outnumbered(self gateway.ID, view peers.View, now time.Time) bool {
-	s, _ := sidesOf(self, view, nil, now)
+	s, _ := sidesOf(self, view, nil, nil, now)
 	return s.outnumbered
 }
