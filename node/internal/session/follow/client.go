@@ -26,8 +26,10 @@ const (
 	maxPushInterval = 8 * pushInterval
 
 	// maxSilent is the number of handshakes and takeovers without a request after which a device is treated as a stock client again.
-	// Our client never reaches this number, because it pings several times between two rekeys.
-	maxSilent = 3
+	// Handshakes less than countInterval apart count once, because a move can cause several between two pings. Our client never
+	// reaches maxSilent, because it pings at least once in countInterval.
+	maxSilent     = 3
+	countInterval = time.Minute
 )
 
 // client is the state of a device that has sent a request, or that the store records as running our client.
@@ -45,7 +47,8 @@ type client struct {
 	has    uint64          // the configuration version in the client's last ping
 	report *control.Report // received from the client, and not yet stored
 
-	silent int // handshakes and takeovers since its last request
+	silent  int       // handshakes and takeovers since its last request
+	counted time.Time // when silent was last incremented
 
 	pushesLeft int
 	nextPush   time.Time
@@ -123,8 +126,11 @@ func (c *client) countPush(now time.Time) {
 func (c *client) restartPushes() { c.pushesLeft, c.nextPush = maxPushes, time.Time{} }
 
 // onServing counts a handshake or takeover, and restarts the pushes unless the client is up to date.
-func (c *client) onServing() {
-	if c.silent++; c.silent >= maxSilent {
+func (c *client) onServing(now time.Time) {
+	if c.silent == 0 || now.Sub(c.counted) >= countInterval {
+		c.silent, c.counted = c.silent+1, now
+	}
+	if c.silent >= maxSilent {
 		c.heard, c.has, c.report = false, 0, nil
 	}
 	if c.has != c.config.Version() {

@@ -148,7 +148,7 @@ func (s *Server) Serving(devices ...cluster.Key) {
 		}
 		s.mu.Lock()
 		c := s.clientOf(k)
-		c.onServing()
+		c.onServing(time.Now())
 		s.schedule(c)
 		s.mu.Unlock()
 	}
