@@ -42,6 +42,7 @@ var mutations = []mutation{
 	inFailover("an old epoch wins", "cluster/placement/table.go", "return r.Epoch > o.Epoch ||", "return r.Epoch < o.Epoch ||"),
 	inFailover("epochs follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Epoch+1)", "return stamp"),
 	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Owner)\n", ""),
+	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
 	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.Stopping:", "case false:"),

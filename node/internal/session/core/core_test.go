@@ -50,8 +50,8 @@ func TestSimulatorScripts(t *testing.T) {
 	}
 }
 
-// TestSimulator runs random histories. Two of three have overlapping faults. The others have one fault at a time, and a bound for the
-// outage that each fault may cause.
+// TestSimulator runs random histories. Half of them have overlapping faults. A third have one fault, and a bound for the outage that
+// the fault may cause. In the rest the faults last, and the majority must serve the devices.
 //
 //	go test ./node/internal/session/core -run 'TestSimulator$' -core.seeds 100000
 func TestSimulator(t *testing.T) {
@@ -87,7 +87,7 @@ func TestSimulatorExhaustively(t *testing.T) {
 		next := func(n int) (digit int) { digit, i = i%n, i/n; return digit }
 		setup := setups[next(len(setups))]
 		return []string{
-			"cluster gateways=3 front=" + setup[0], "device " + setup[1], "start", "wait 6s",
+			"cluster gateways=3 addressing=" + setup[0], "device " + setup[1], "start", "wait 6s",
 			faults[next(len(faults))], gaps[next(len(gaps))], faults[next(len(faults))], "wait 8s", "rest",
 		}
 	})
@@ -153,8 +153,12 @@ var hostFaults = []string{"crash", "off", "stop", "freeze", "starve", "drain", "
 // randomScript returns the history of a seed.
 func randomScript(seed int) []string {
 	r := scriptWriter{Rand: rand.New(rand.NewPCG(uint64(seed), 1))}
-	r.gateways, r.front = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
-	r.add("cluster seed=%d gateways=%d front=%s delay=%s %s", seed, r.gateways, r.front, r.pick("1ms", "5ms", "20ms"),
+	if seed%6 == 5 {
+		r.addLastingFaults(seed)
+		return r.lines
+	}
+	r.gateways, r.addressing = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
+	r.add("cluster seed=%d gateways=%d addressing=%s delay=%s %s", seed, r.gateways, r.addressing, r.pick("1ms", "5ms", "20ms"),
 		r.pick("", "", "", "", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
 	for range 1 + r.IntN(3) {
 		r.addDevice()
@@ -170,11 +174,11 @@ func randomScript(seed int) []string {
 
 type scriptWriter struct {
 	*rand.Rand
-	lines     []string
-	gateways  int
-	front     string
-	devices   int
-	survivors []string // the busy devices that do not depend on one gateway
+	lines      []string
+	gateways   int
+	addressing string
+	devices    int
+	survivors  []string // the busy devices that do not depend on one gateway
 }
 
 func (w *scriptWriter) add(format string, args ...any) {
@@ -189,14 +193,14 @@ func (w *scriptWriter) addDevice() {
 	w.devices++
 	kind, nat := clientkind.All[w.IntN(len(clientkind.All))], w.pick("none", "cone", "cone", "symmetric")
 	name, backups, extra := w.pick(kind.Name, kind.Name, "android", "", "client"), "", w.pick("", "", "", "", "idle", "prefer="+w.gateway())
-	if kind = clientkind.Of(name); !kind.OnePeer && name != "client" && (w.front == "own" || w.front == "virtual") && w.IntN(3) > 0 {
+	if kind = clientkind.Of(name); !kind.OnePeer && name != "client" && (w.addressing == "own" || w.addressing == "virtual") && w.IntN(3) > 0 {
 		backups = "backups=" + "a,b,c,d,e"[:2*w.gateways-1]
 	}
-	if backups == "" && w.front == "own" && kind.Roaming == clientkind.Roams && name != "client" && w.IntN(4) == 0 {
-		nat, extra = "none", "listens="+w.pick("name", "name")
+	if backups == "" && w.addressing == "own" && kind.Roaming == clientkind.Roams && name != "client" && w.IntN(4) == 0 {
+		nat, extra = "none", "listens="+w.pick("address", "name")
 	}
 	w.add("device kind=%s nat=%s endpoint=%s %s %s", cmp.Or(name, "default"), nat, w.gateway(), backups, extra)
-	if w.front != "own" || (!kind.KeepsEndpoint(backups != "") && (backups != "" || nat == "none")) {
+	if w.addressing != "own" || (!kind.KeepsEndpoint(backups != "") && (backups != "" || nat == "none")) {
 		w.survivors = append(w.survivors, fmt.Sprint("d", w.devices))
 	}
 }
@@ -220,6 +224,38 @@ func (w *scriptWriter) addOverlappingFaults() {
 		w.add("%s", w.pick("steps 1", "steps 2", "steps 4", "wait 30ms", "wait 150ms", "wait 400ms", "wait 900ms", "wait 3s", "wait 7s", "wait 20s"))
 	}
 	w.add("rest")
+}
+
+// addLastingFaults writes a whole script. Its devices can reach every gateway, or the virtual address.
+func (w *scriptWriter) addLastingFaults(seed int) {
+	w.gateways, w.addressing = 3+w.IntN(3), w.pick("own", "own", "virtual")
+	w.add("cluster seed=%d gateways=%d addressing=%s", seed, w.gateways, w.addressing)
+	faults := []string{"off", "off", "sever", "block"}
+	if w.addressing == "virtual" {
+		faults = []string{"off", "inbound"} // a holder whose ports are blocked keeps the address, and so its devices
+	}
+	for range 3 {
+		if w.addressing == "virtual" {
+			w.add("device nat=cone prefer=%s", w.gateway())
+		} else {
+			w.add("device endpoint=%s", w.gateway())
+		}
+	}
+	w.add("start")
+	w.add("wait 6s")
+	var cut []string
+	limit := "2800ms"
+	for range 1 + w.IntN(3) {
+		w.add("%s", w.pick("wait 30ms", "wait 800ms", "wait 1200ms", "wait 2s", "wait 4s", "wait 7s"))
+		if fault, g := w.pick(faults...), w.gateway(); len(cut) > 0 && w.IntN(3) == 0 {
+			w.add("heal %s", cut[0])
+		} else if w.add("%s %s", fault, g); fault != "off" {
+			if cut = append(cut, g); slices.Contains(w.lines, "heal "+cut[0]) {
+				limit = "5s" // a gateway that is rejoining waits for one that replies
+			}
+		}
+	}
+	w.add("majority %s", limit)
 }
 
 // outageOf bounds the outage that one fault may cause, for a device that does not depend on the faulty gateway. A load balancer

@@ -200,8 +200,13 @@ func (c *Core) onDevicesChanged(keys []cluster.Key) {
 		d := c.peek(k)
 		switch _, allowed := c.read.Device(k); {
 		case d.phase == None:
-		case !allowed: // the engine reports no end of a handshake that it has not begun
+		case !allowed: // the engine reports no end of a handshake or takeover that it has refused
 			c.drop(d, Revoked, gateway.ID{})
+			c.endClaim(d)
+			if own, ok := c.table.Own(k); ok && !own.Released {
+				own.Released = true
+				c.table.Put(own)
+			}
 		case c.preferred(k) != nil:
 			d.moving().attempts = nil // they may have been for another preference
 			c.checkPreferred(d)

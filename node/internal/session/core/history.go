@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"slices"
 	"time"
 	"unique"
@@ -162,11 +163,18 @@ func (c *Core) record(d *device, why Reason, other gateway.ID) {
 	}
 }
 
-// Transitions returns the transitions of the last day, of the given devices or, if none is given, of all devices. The transitions
-// of each device are in order. The caller owns the slice.
+// maxLatestDevices bounds the work of Transitions, during which no input is handled.
+const maxLatestDevices = 2000
+
+// Transitions returns the transitions of the last day, of the given devices or, if none is given, of the 2,000 devices with the
+// latest transitions. The transitions of each device are in order. The caller owns the slice.
 func (c *Core) Transitions(keys ...cluster.Key) (all []Transition) {
 	if len(keys) == 0 {
-		keys = keysOf(c.all)
+		changed := slices.DeleteFunc(slices.Clone(c.all), func(d *device) bool { return len(d.history) == 0 })
+		slices.SortFunc(changed, func(a, b *device) int {
+			return cmp.Compare(b.history[len(b.history)-1].at, a.history[len(a.history)-1].at)
+		})
+		keys = keysOf(changed[:min(len(changed), maxLatestDevices)])
 	}
 	for _, k := range keys {
 		for _, t := range c.peek(k).history {

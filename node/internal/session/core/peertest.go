@@ -188,13 +188,14 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 }
 
 // endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the failover.
-// Silent devices are left to their owners.
+// Silent devices are left to their owners, unless links have returned: an owner that has seen this gateway's row has no session left.
 func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
+	linksReturned := c.partition.state == rejoining || c.partition.state == connected
 	for _, h := range handshakes {
 		switch d := c.device(h.session.Device); {
 		case keep && d.phase.sends():
 			c.emit(Kept(h.session))
-		case d.phase == Initiating, d.phase.sends() && !c.heardWithin(d.key, peerTestStep):
+		case d.phase == Initiating, d.phase.sends() && !linksReturned && !c.heardWithin(d.key, peerTestStep):
 			c.table.Withdraw(d.key)
 			c.drop(d, TestEnded, gateway.ID{})
 		}

@@ -167,7 +167,8 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 	case vpn.HeardWhilePaused:
 		c.onStillHeard(d)
 	case vpn.Ended:
-		superseded := e.Dropped && d.dropped && d.phase != None // a takeover or a handshake has begun since the Drop
+		// A handshake or a takeover has begun since the Drop, or a takeover since the expiry.
+		superseded := (e.Dropped && d.dropped && d.phase != None) || (d.phase == Claimed && c.read.Activity(d.key).Confirmed)
 		if d.dropped = false; !superseded || d.phase == Initiating {
 			c.table.Put(row)
 		}

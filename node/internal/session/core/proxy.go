@@ -115,8 +115,9 @@ func (c *Core) routeThrough(k cluster.Key, r vpn.Route) {
 	c.emit(UseRoute(r))
 }
 
-// maxSpareChannels keeps the channels of expectResponseAnywhere within the engine's limit for one device.
-const maxSpareChannels = 4
+// maxSpareChannels keeps the channels of expectResponseAnywhere within the engine's limit for one device. The channels of two
+// initiations can be open at the same time.
+const maxSpareChannels = 3
 
 // expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation from an announced address. The
 // routers may have moved the device's flow, so that the initiations arrive and the responses get lost. Each initiation would then

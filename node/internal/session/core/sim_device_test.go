@@ -26,14 +26,14 @@ var (
 	balancerAddr = netip.MustParseAddr("192.0.2.200")
 )
 
-// front is what the devices send to.
-type front string
+// addressing is what the devices send to.
+type addressing string
 
 const (
-	ownFront       front = "own" // the addresses of single gateways
-	virtualFront   front = "virtual"
-	balancerFront  front = "balancer"
-	announcedFront front = "announced" // routers that spread the flows
+	ownAddressing       addressing = "own" // the addresses of single gateways
+	virtualAddressing   addressing = "virtual"
+	balancerAddressing  addressing = "balancer"
+	announcedAddressing addressing = "announced" // routers that spread the flows
 )
 
 // simDevice is a WireGuard client.
@@ -64,7 +64,7 @@ type simDevice struct {
 // client is the state that a reboot clears.
 type client struct {
 	endpoint                netip.Addr
-	pinned                  bool
+	nonRoaming              bool
 	current, previous, next *keypair
 	pending                 *simKey
 	newest                  time.Time // timestamp of the last initiation that it accepted
@@ -109,14 +109,14 @@ func (d *simDevice) admits(from netip.Addr, to netip.AddrPort) bool {
 // boot starts the client without keys.
 func (d *simDevice) boot() {
 	d.on = true
-	d.client = client{endpoint: d.configured, pinned: d.configured.IsValid() && d.kind.KeepsEndpoint(len(d.backups) > 0)}
+	d.client = client{endpoint: d.configured, nonRoaming: d.configured.IsValid() && d.kind.KeepsEndpoint(len(d.backups) > 0)}
 	d.sendBackups()
 }
 
 // changeNetwork moves the device behind another router.
 func (d *simDevice) changeNetwork() {
 	d.ip, d.mappings = d.ip.Next(), nil
-	d.pinned = d.pinned || (d.kind.Roaming == clientkind.PinsEachChange && d.endpoint.IsValid())
+	d.nonRoaming = d.nonRoaming || (d.kind.Roaming == clientkind.PinsEachChange && d.endpoint.IsValid())
 }
 
 func (d *simDevice) loop() {
@@ -142,7 +142,7 @@ func (d *simDevice) loop() {
 func (d *simDevice) initiate() {
 	d.pending, d.initiatedAt = d.newKey(), d.now
 	m := message{kind: initiationMessage, key: d.pending, stamp: d.now}
-	if d.record.File.Client == nil || d.front != ownFront {
+	if d.record.File.Client == nil || d.addressing != ownAddressing {
 		d.send(m, d.endpoint)
 		return
 	}
@@ -232,7 +232,7 @@ func (g *simGateway) toDevice(m message, to netip.AddrPort, from netip.Addr) {
 		g.failf("%s sends to %s, although it has made no heartbeat for %v", g.name, d.name, silence)
 	}
 	switch {
-	case g.noDevices, from == balancerAddr && g.front == balancerFront && d.flow != g.host:
+	case g.noDevices, from == balancerAddr && g.addressing == balancerAddressing && d.flow != g.host:
 		return
 	case from == balancerAddr, from == virtualAddr && g.now.Sub(g.held) < time.Second:
 	default:
@@ -284,7 +284,7 @@ func (d *simDevice) open(m message, from netip.Addr) {
 }
 
 func (d *simDevice) heardFrom(from netip.Addr) {
-	if d.unanswered = (time.Time{}); !d.pinned {
+	if d.unanswered = (time.Time{}); !d.nonRoaming {
 		d.endpoint = from
 	}
 }

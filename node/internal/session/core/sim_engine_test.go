@@ -228,6 +228,10 @@ func (s *session) seal(k *keypair, ping bool, to route) {
 	if s.paused || !s.usable(k) || s.fenced() {
 		return
 	}
+	// In the step that ends a transfer, the buffered packets are still sent.
+	if d := s.core.peek(s.device.key); d.phase == Passive && s.unreported == 0 && d.history[len(d.history)-1].at < s.wall().UnixMilli() {
+		s.failf("the engine of %s sends to %s, although another gateway has claimed the device", s.name, s.device.name)
+	}
 	counter := k.next
 	k.next++
 	if slices.ContainsFunc(k.used, func(run [2]uint64) bool { return run[0] <= counter && counter <= run[1] }) {
@@ -582,7 +586,7 @@ func (g *simGateway) importSession(d *simDevice, e *export) bool {
 
 func (g *simGateway) takeOver(d *simDevice, to vpn.Route) bool {
 	e := g.devices[d.n].imported
-	if g.devices[d.n].imported = nil; e == nil || !g.usable(&e.keys[0]) {
+	if g.devices[d.n].imported = nil; e == nil || g.revoked[d.n] || !g.usable(&e.keys[0]) {
 		return false
 	}
 	s := g.sessionOf(d)

@@ -31,6 +31,7 @@ type host struct {
 	routes  map[cluster.Key]cluster.LastRoute
 
 	deaf        bool   // it receives nothing at all
+	noFrames    bool   // it hears no other gateway on the segment
 	noDevices   bool   // no datagram passes between it and the devices
 	noMesh      []bool // by host: nothing arrives there from this host's mesh port
 	noWireGuard []bool // the same for the WireGuard port
@@ -454,8 +455,9 @@ func (g *simGateway) learnRevocation(d *simDevice) {
 	if g.revoked[d.n] {
 		return
 	}
-	g.revoked[d.n], g.devices[d.n].imported = true, nil
+	g.revoked[d.n] = true
 	g.onSession(d.key, func(s *session) { s.end(true) })
+	g.notifyEngine(func() { g.devices[d.n].imported = nil })
 	g.notify(DevicesChanged{d.key})
 	for _, h := range g.hosts {
 		g.tell(h, func(p *simGateway) { p.learnRevocation(d) })

@@ -179,7 +179,7 @@ func (g *simGateway) sendReport() {
 		Incarnation: g.incarnation, Port: wireGuardPort, Clock: int64(g.skew), Rx: was.Rx,
 	}
 	_, r.Overflow = g.core.ForHeartbeat()
-	if g.own.Full = r.Full; g.front == virtualFront {
+	if g.own.Full = r.Full; g.addressing == virtualAddressing {
 		r.Virtual = []vip.Claim{g.claim}
 	}
 	if r.Load != was.Load || r.Serving != was.Serving || r.Draining != was.Draining || r.Stopping != was.Stopping || r.Clock != was.Clock ||
@@ -374,7 +374,7 @@ func (g *simGateway) askLiveness(h *host) {
 
 // elect is a model of the election in package vip. The network sends to the gateway that has last taken the address.
 func (g *simGateway) elect() {
-	if g.front != virtualFront {
+	if g.addressing != virtualAddressing {
 		return
 	}
 	claim, status := g.claim, vip.Status{}
@@ -386,7 +386,7 @@ func (g *simGateway) elect() {
 	first := len(status.Next) > 0 && status.Next[0] == g.id
 	switch {
 	case claim.Holds:
-		claim.Holds = g.holder == g && claim.Priority != vip.Unfit
+		claim.Holds = (g.holder == g || g.noFrames) && claim.Priority != vip.Unfit
 	case first && !status.Holder.IsZero():
 		leaving := g.view.Of(status.Holder).Report.Virtual
 		claim.Holds = len(leaving) > 0 && leaving[0].Priority == vip.Leaving && claim.Priority > vip.Leaving
@@ -395,7 +395,8 @@ func (g *simGateway) elect() {
 		g.later(150*time.Millisecond, g.elect)
 	case first:
 		unsure := (g.partition.Outnumbered || g.partition.HoldsBack) && !needed
-		objection := g.holder != nil && g.holder.process == g.holder && !g.holder.frozen && !g.holder.deaf && !g.deaf
+		objection := g.holder != nil && g.holder.process == g.holder && !g.holder.frozen && !g.holder.deaf && !g.deaf &&
+			!g.holder.noFrames && !g.noFrames
 		claim.Holds = !unsure && !objection && g.now.Sub(g.probing) >= 150*time.Millisecond
 	}
 	if !first || claim.Holds {

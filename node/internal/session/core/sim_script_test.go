@@ -18,7 +18,7 @@ import (
 // A script has one command per line; "#" starts a comment. Gateways are named a, b, c and so on, and devices d1, d2 and so on. In
 // place of a gateway, "owner" and "entry" name the owner and the entry gateway of d1, and "other" a running gateway that is neither.
 //
-//	cluster gateways=3 seed=1 [front=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
+//	cluster gateways=3 seed=1 [addressing=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
 //	device [kind=android|client|…] [nat=cone|symmetric] [endpoint=a] [backups=b,c] [prefer=c] [idle] [listens=address|name]
 //	start [G…]             starts the gateways, all by default, and the devices
 //	wait 5s; steps 3       lets time pass; or until the cores have acted that often
@@ -27,11 +27,13 @@ import (
 //	freeze G; starve G; drain G; clock G 30s; standby G; active G
 //	block G [H]; sever G [H]    the mesh port; or both ports. Without H, toward all gateways
 //	oneway G H; deaf G; unplug G   nothing from G reaches H; nothing reaches G; G and the devices do not reach each other
+//	inbound G              nothing from the other gateways reaches G, not even the frames of the segment
 //	heal G; loss 20; revoke D G
 //	reboot D; roam D; forget D; reload D   its NAT forgets the mappings; it loads its file again
 //
 //	rest                   ends all faults, and checks that the cluster comes to rest; see sim.rest
 //	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or rest
+//	majority 2s            within that time, the linked majority of the running gateways serves all devices, if there is such a majority
 //	expect D G PHASE       the device has that phase at the gateway
 //	because D G TEXT…      a transition of the device at the gateway has a reason that contains the text
 
@@ -66,6 +68,8 @@ func (s *sim) command(name string, args []string) {
 	case "rest":
 		s.rest()
 		s.resetOutages()
+	case "majority":
+		s.awaitMajority(duration(args[0]))
 	case "outage", "expect", "because":
 		s.check(name, args)
 	case "reboot", "roam", "forget", "reload", "revoke":
@@ -119,7 +123,7 @@ func (s *sim) hostNamed(name string) *host {
 
 func (s *sim) configure(o map[string]string) {
 	s.rnd = rand.New(rand.NewPCG(uint64(number(cmp.Or(o["seed"], "1"))), 0))
-	s.front, s.capacity, s.delay = cmp.Or(front(o["front"]), ownFront), number(cmp.Or(o["capacity"], "100")), duration(cmp.Or(o["delay"], "2ms"))
+	s.addressing, s.capacity, s.delay = cmp.Or(addressing(o["addressing"]), ownAddressing), number(cmp.Or(o["capacity"], "100")), duration(cmp.Or(o["delay"], "2ms"))
 	s.settings = &Settings{
 		Rebalance: true, AnyAddress: o["addresses"] == "any",
 		Members: map[gateway.ID]cluster.Gateway{}, Balancers: map[gateway.ID]Balancer{},
@@ -137,9 +141,9 @@ func (s *sim) addDevice(o map[string]string) {
 		nat: cmp.Or(o["nat"], "none"), idle: o["idle"] != "", ip: netip.AddrFrom4([4]byte{198, 51, byte(100 + n), 1}),
 	}
 	file, first := &cluster.DeviceFile{Kind: d.kind.Name}, s.hostNamed(cmp.Or(o["endpoint"], "a"))
-	d.configured = map[front]netip.Addr{ownFront: first.addr, virtualFront: virtualAddr}[s.front]
+	d.configured = map[addressing]netip.Addr{ownAddressing: first.addr, virtualAddressing: virtualAddr}[s.addressing]
 	d.configured = cmp.Or(d.configured, balancerAddr)
-	if file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String(); s.front == ownFront {
+	if file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String(); s.addressing == ownAddressing {
 		file.Gateway = first.id
 	}
 	for name := range strings.FieldsFuncSeq(o["backups"], func(r rune) bool { return r == ',' }) {
@@ -199,6 +203,11 @@ func (s *sim) disturbHost(fault string, h *host, args []string) {
 		h.skew = duration(args[0])
 	case "deaf":
 		h.deaf = true
+	case "inbound":
+		h.noFrames = true
+		for _, other := range s.hosts {
+			other.noMesh[h.n], other.noWireGuard[h.n] = true, true
+		}
 	case "unplug":
 		h.noDevices = true
 	case "block", "sever", "oneway":

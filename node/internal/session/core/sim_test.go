@@ -26,11 +26,11 @@ type sim struct {
 	events eventHeap
 	order  uint64
 
-	hosts    []*host
-	devices  []*simDevice
-	settings *Settings
-	front    front
-	capacity int
+	hosts      []*host
+	devices    []*simDevice
+	settings   *Settings
+	addressing addressing
+	capacity   int
 
 	loss  int           // percent of the datagrams
 	delay time.Duration // maximum one-way delay, beyond a millisecond
@@ -79,7 +79,7 @@ func (s *sim) schedule(after time.Duration, process *simGateway, run func()) {
 
 // runUntil lets time pass until the limit, the first failure, or until done returns true. It reports whether done did.
 func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
-	end := s.now.Sub(epoch) + limit
+	end := s.now.Sub(epoch) + max(limit, 0)
 	for sameTime := 0; s.failure == "" && s.events[0].at <= end; sameTime++ {
 		if done != nil && done() {
 			return true
@@ -151,7 +151,7 @@ func (s *sim) afterStep(g *simGateway, in Input, effects []Effect) {
 				s.moves++
 			}
 			if *was = record.phase; s.tracing && len(record.history) > 0 {
-				s.tracef("%s: %s is %v: %s", g.name, d.name, record.phase, s.explain(record.history[len(record.history)-1]))
+				s.tracef("%s: %s is %v: %s", g.name, d.name, record.phase, g.explain(record.history[len(record.history)-1]))
 			}
 		}
 		if row, _ := g.table.Latest(d.key); record.phase.sends() && len(g.merged) == 0 && row.Owner != g.id && !row.Released {
@@ -171,11 +171,8 @@ func isAction(e Effect) bool {
 	return false
 }
 
-func (s *sim) explain(t transition) string {
-	if other := s.gateway(t.other.Value()); other != nil {
-		return strings.ReplaceAll(t.reason.String(), "GATEWAY", other.name)
-	}
-	return t.reason.String()
+func (g *simGateway) explain(t transition) string {
+	return strings.NewReplacer("SELF", g.name, "GATEWAY", g.nameOf(t.other.Value())).Replace(t.reason.String())
 }
 
 func (s *sim) traceEffects(g *simGateway, in Input, effects []Effect) {
@@ -186,7 +183,7 @@ func (s *sim) traceEffects(g *simGateway, in Input, effects []Effect) {
 		switch e := e.(type) {
 		case Handshake:
 			history := g.core.peek(e.Device).history
-			s.tracef("%s: initiates with %s%s: %s", g.name, s.deviceOf(e.Device).name, s.routeText(e.Route), s.explain(history[len(history)-1]))
+			s.tracef("%s: initiates with %s%s: %s", g.name, s.deviceOf(e.Device).name, s.routeText(e.Route), g.explain(history[len(history)-1]))
 		case Confirmed:
 			s.tracef("%s: confirms %s%s with key %d", g.name, s.deviceOf(e.Device).name, s.routeText(through(e.Proxy, placement.Session(e))), e.Index)
 		case Steered:
@@ -290,6 +287,46 @@ func (s *sim) checkOwner(d *simDevice) (wrong string) {
 	return ""
 }
 
+// majority returns the running gateways that are all linked to each other and to no others, if they can know that they are the larger
+// side: they are most of all gateways, or they are most of the running gateways and the others answer liveness requests.
+func (s *sim) majority() []*host {
+	running := slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return !h.runs() })
+	linkedTo := func(h *host) []*host {
+		return slices.DeleteFunc(slices.Clone(running), func(to *host) bool { return to != h && (h.noMesh[to.n] || to.noMesh[h.n]) })
+	}
+	for _, h := range running {
+		group := linkedTo(h)
+		silent := func(other *host) bool {
+			return !slices.Contains(group, other) && (h.noWireGuard[other.n] || other.noWireGuard[h.n])
+		}
+		larger := 2*len(group) > len(s.hosts) || (2*len(group) > len(running) && len(group) < len(running) && !slices.ContainsFunc(running, silent))
+		if larger && !slices.ContainsFunc(group, func(h *host) bool { return !slices.Equal(linkedTo(h), group) }) {
+			return group
+		}
+	}
+	return nil
+}
+
+// awaitMajority checks that the majority, if there is one, serves each device within the limit although the faults last, and again
+// a few seconds later. In between, a gateway of the smaller side may take a device for its peer test.
+func (s *sim) awaitMajority(limit time.Duration) {
+	group := s.majority()
+	if group == nil {
+		return
+	}
+	for range 2 {
+		s.wait(time.Second) // until the fault has been detected
+		since, waiting := s.now, slices.Clone(s.devices)
+		served := func(d *simDevice) bool {
+			return d.answered.After(since) && slices.ContainsFunc(group, func(h *host) bool { return h.process.core.peek(d.key).phase.sends() })
+		}
+		if !s.runUntil(limit-time.Second, func() bool { waiting = slices.DeleteFunc(waiting, served); return len(waiting) == 0 }) && len(waiting) > 0 {
+			s.failf("the majority does not serve %s", waiting[0].name)
+		}
+		s.wait(3 * time.Second)
+	}
+}
+
 func (s *sim) nameOf(id gateway.ID) string {
 	if h := s.gateway(id); h != nil {
 		return h.name
@@ -313,7 +350,7 @@ func (s *sim) repair() {
 
 // heal ends the faults of one host, and starts its gateway.
 func (s *sim) heal(h *host) {
-	h.deaf, h.noDevices = false, false
+	h.deaf, h.noDevices, h.noFrames = false, false, false
 	for _, other := range s.hosts {
 		h.noMesh[other.n], h.noWireGuard[other.n], other.noMesh[h.n], other.noWireGuard[h.n] = false, false, false, false
 	}
@@ -339,9 +376,9 @@ func (s *sim) addHost(standby bool, site string) {
 		revoked: make([]bool, maxSimDevices), noMesh: make([]bool, maxSimHosts), noWireGuard: make([]bool, maxSimHosts),
 	}
 	member := cluster.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
-	if s.front == balancerFront || s.front == announcedFront {
+	if s.addressing == balancerAddressing || s.addressing == announcedAddressing {
 		b := Balancer{Address: netip.AddrPortFrom(balancerAddr, wireGuardPort).String(), Checked: true}
-		if s.front == announcedFront {
+		if s.addressing == announcedAddressing {
 			b.Announced = balancerAddr
 		}
 		s.settings.Balancers[h.id], member.Public = b, b.Address
