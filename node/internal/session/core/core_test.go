@@ -63,8 +63,12 @@ func TestSimulator(t *testing.T) {
 // reacted to the first fault.
 func TestSimulatorExhaustively(t *testing.T) {
 	setups := [][2]string{
-		{"own", "nat=symmetric backups=a,b,c"}, {"own", "nat=cone prefer=b"}, {"own", "nat=cone kind=android backups=a,b,c"},
-		{"own", "kind=gluetun"}, {"virtual", "nat=cone prefer=b"}, {"balancer", "nat=cone"},
+		{"own", "nat=symmetric backups=a,b,c"},
+		{"own", "nat=cone prefer=b"},
+		{"own", "nat=cone kind=android backups=a,b,c"},
+		{"own", "kind=gluetun"},
+		{"virtual", "nat=cone prefer=b"},
+		{"balancer", "nat=cone"},
 	}
 	var faults []string
 	for _, g := range []string{"a", "b", "c"} {
@@ -187,7 +191,8 @@ func (w *scriptWriter) add(format string, args ...any) {
 
 func (w *scriptWriter) pick(choices ...string) string { return choices[w.IntN(len(choices))] }
 func (w *scriptWriter) gateway() string               { return string(rune('a' + w.IntN(w.gateways))) }
-func (w *scriptWriter) device() string                { return fmt.Sprint("d", 1+w.IntN(w.devices)) }
+
+func (w *scriptWriter) device() string { return fmt.Sprint("d", 1+w.IntN(w.devices)) }
 
 func (w *scriptWriter) addDevice() {
 	w.devices++

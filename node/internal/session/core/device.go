@@ -110,6 +110,7 @@ func (c *Core) rowOf(k cluster.Key) placement.Session {
 func (c *Core) heardWithin(k cluster.Key, d time.Duration) bool {
 	return c.read.Activity(k).Silence <= d
 }
+
 func (c *Core) keyedWithin(k cluster.Key, d time.Duration) bool {
 	return c.read.Activity(k).KeyAge <= d
 }
