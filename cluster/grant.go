@@ -87,7 +87,8 @@ type Grant struct {
 	ID               GrantID
 	Name             string            // of the person, the token, or the invited device
 	Method           string            // login method
-	Person           string            // for a login, the person's permanent ID at the login method; for other grants, the creator's PersonID
+	Person           string            // for a login, the person's permanent ID at the login method
+	Parent           Parent            // of an API token, an invitation or an enrol key
 	From             string            // in a login, the client address; otherwise the creator
 	Details          map[string]string // details of the invited device, or of a device login
 	Created, Expires time.Time         // to the millisecond
@@ -99,6 +100,12 @@ type Grant struct {
 	// evicted gateway may have seen the secret in a request, or made another gateway create the grant. An enrol key is also void once
 	// its WireGuard key is retired.
 	Void bool
+}
+
+// Parent identifies the creator of a grant or a join token. The zero value is the control socket, whose rights never end.
+type Parent struct {
+	Person string  `cbor:"1,keyasint,omitempty"` // PersonID of the person at the top of the chain; "": the control socket
+	Token  GrantID `cbor:"2,keyasint,omitzero"`  // the API token that made the request; zero: none
 }
 
 // GrantState is the mutable part of a grant.
@@ -120,6 +127,7 @@ type wireTerms struct {
 	Details   map[string]string `cbor:"6,keyasint,omitempty"`
 	Evictions []byte            `cbor:"7,keyasint,omitempty"` // hash of the evictions known to the writer
 	Enrol     EnrolTerms        `cbor:"8,keyasint,omitzero"`
+	Parent    Parent            `cbor:"9,keyasint,omitzero"`
 }
 
 func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
@@ -140,7 +148,7 @@ func (t *tx) addGrant(g Grant) error {
 	}
 	fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
 	fields[fieldTerms], err = encoder.Marshal(wireTerms{
-		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol,
+		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol, g.Parent,
 	})
 	if err != nil {
 		return fmt.Errorf("encode %s: %w", g.Kind, err)
@@ -256,7 +264,7 @@ func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 
 func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireTerms, e *entity) (Grant, error) {
 	g := Grant{
-		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), From: w.From,
+		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), Parent: w.Parent, From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
 		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Evictions, v.hash()), Enrol: w.Enrol, Used: usesOf(e),
 	}

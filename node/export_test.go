@@ -19,7 +19,7 @@ import (
 // Invite makes a join token that only the gateway with this key can use.
 func Invite(ctx context.Context, n *Node, key ed25519.PublicKey) (*membership.JoinToken, error) {
 	id := gateway.IDOf(key)
-	made, err := n.membership.IssueToken(ctx, api.NewToken{TTL: 600, Uses: 1, Label: "test"}, "", &id)
+	made, err := n.membership.IssueToken(ctx, api.NewToken{TTL: 600, Uses: 1, Label: "test"}, cluster.Parent{}, &id)
 	return &made.Secret, err
 }
 

@@ -145,9 +145,10 @@ func New(cfg Config) (*Node, error) {
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool, Peers: n.peers,
 		// These callbacks are not called before Run.
-		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error {
+		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
 			return n.access.AuthorizeJoin(ctx, from, c, permitted)
 		},
+		CheckParent:     func(p cluster.Parent) error { return n.access.CheckJoinToken(p) },
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
 		RoleChanged:     func() { n.sessions.Changed() },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
@@ -162,7 +163,7 @@ func New(cfg Config) (*Node, error) {
 	n.newSessions()
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
-		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenMaker: membership.TokenMaker,
+		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenParent: membership.TokenParent,
 	})
 	n.openProblems()
 	n.service = service.New(service.Config{

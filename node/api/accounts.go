@@ -97,7 +97,8 @@ type Login struct {
 var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
-	ListAPITokens  = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
+	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
+	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the token.
 	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
 )
 
@@ -206,7 +207,7 @@ type NewOwnDevice struct {
 // {ref} is the device's name or a prefix of the invitation's ID.
 var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Create an invitation link for adding one device")
-	// ListInvitations returns the open invitations, oldest first.
+	// ListInvitations returns the unused invitations, oldest first.
 	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
 )
@@ -222,6 +223,7 @@ type NewInvitation struct {
 type Invitation struct {
 	ID        string    `json:"id"`
 	Device    string    `json:"device"`
+	State     string    `json:"state"` // TokenOpen or TokenSuspended
 	CreatedBy string    `json:"created_by"`
 	Created   time.Time `json:"created"`
 	Expires   time.Time `json:"expires"`

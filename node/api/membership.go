@@ -234,7 +234,7 @@ const (
 	TokenUsed      = "used up"
 	TokenExpired   = "expired"
 	TokenRevoked   = "revoked"
-	TokenSuspended = "suspended"    // the API token predates an eviction, or its creator does not have the token's role
+	TokenSuspended = "suspended"    // it predates an eviction, or the person or API token that created it has lost the necessary role
 	TokenInvalid   = "key replaced" // the token was created under a cluster key that has since been replaced
 	// TokenWaiting is the state of a valid token that this gateway issued but does not accept yet. After it starts, a gateway
 	// accepts its own tokens only once it has connected to another gateway.

@@ -131,6 +131,7 @@ func apiTokenCommand() *cli.Command {
 			derive(api.ListAPITokens, cli.Command{Name: "list", Usage: "list API tokens"}, nil, apiTokenTable),
 			derive(api.RevokeAPIToken, cli.Command{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke an API token", ArgsUsage: "NAME",
+				Description: "The API tokens, invitations, enrol keys and join tokens that were created with the token stop working, too.",
 			}, nil, nil),
 		},
 	}
@@ -277,7 +278,7 @@ func invitationCommands() []*cli.Command {
 	}
 }
 
-var invitationTable = asTable(table.Row{"device", "id", "expires", "created by"},
+var invitationTable = asTable(table.Row{"device", "id", "state", "expires", "created by"},
 	func(i api.Invitation) table.Row {
-		return table.Row{i.Device, i.ID[:8], localTime(i.Expires), i.CreatedBy}
+		return table.Row{i.Device, i.ID[:8], i.State, localTime(i.Expires), i.CreatedBy}
 	})

@@ -407,13 +407,29 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer gateway.ID, c 
 		}
 	}
 	token := cluster.TokenID(payload.ID)
-	if t, err := m.store.Token(token); err == nil && t.Revoked { // the issuer may not know of the revocation yet
-		return redeemRefusal(cluster.ErrRevoked)
+	if err := m.checkNotEnded(token); err != nil { // the issuer may not know of the revocation yet
+		return err
 	}
 	if _, ok, err := m.store.Admitted(payload.issuer()); err != nil || !ok {
 		return errOrRefusal(err, "the gateway that issued the join token is no longer a member", newTokenHint)
 	}
 	return m.redeemAtIssuer(ctx, payload.issuer(), token, newcomer)
+}
+
+// checkNotEnded returns a *mesh.RefusedError if this gateway knows that a token was revoked, or that its parent may no longer add
+// gateways. It returns nil for an unknown token, which the issuer refuses.
+func (m *Manager) checkNotEnded(id cluster.TokenID) error {
+	switch t, err := m.store.Token(id); {
+	case errors.Is(err, cluster.ErrNotFound):
+		return nil
+	case err != nil:
+		return err
+	case t.Revoked:
+		return redeemRefusal(cluster.ErrRevoked)
+	case m.cfg.CheckParent(TokenParent(t)) != nil:
+		return &mesh.RefusedError{Reason: "the join token is suspended: its creator may no longer add gateways", Hint: newTokenHint}
+	}
+	return nil
 }
 
 // redeemAtIssuer counts the use of a token by a newcomer.
@@ -488,6 +504,9 @@ func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gate
 		m.store.ConfirmTokens()
 	}
 	for end := time.Now().Add(confirmWait); ; {
+		if err := m.checkNotEnded(id); err != nil {
+			return err
+		}
 		_, err := m.store.SpendToken(ctx, id, [32]byte{}, by)
 		if !errors.Is(err, cluster.ErrUnconfirmed) || time.Now().After(end) {
 			return redeemRefusal(err)

@@ -48,7 +48,7 @@ func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.
 
 // AddGateway adopts a running gateway of another cluster. It sends that gateway a join token, with which the gateway leaves its
 // cluster and joins this cluster.
-func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.AddedGateway, err error) {
+func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt, parent cluster.Parent) (out api.AddedGateway, err error) {
 	if a.Fingerprint == "" {
 		return out, api.Errorf(api.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
 	}
@@ -59,7 +59,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.Adde
 			return nil, err
 		}
 		out.Name, id = info.Name, gateway.IDOf(info.Key)
-		if token, err = m.issueTokenFor(ctx, info.Key, "gateway add "+a.Address); err != nil {
+		if token, err = m.issueTokenFor(ctx, info.Key, parent, "gateway add "+a.Address); err != nil {
 			return nil, err
 		}
 		return cbor.Marshal(adoptionOffer{Token: token.Secret.String(), Devices: info.Devices, Force: a.Force, By: m.name})
@@ -147,9 +147,9 @@ func (m *Manager) checkWouldAdmit(ctx context.Context, at netip.AddrPort) error 
 }
 
 // issueTokenFor creates a join token that only the gateway with this key can use.
-func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, label string) (IssuedToken, error) {
+func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, parent cluster.Parent, label string) (IssuedToken, error) {
 	id := gateway.IDOf(key)
-	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, "", &id)
+	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, parent, &id)
 }
 
 // waitAdmitted waits until a gateway is a member. It returns false if that takes too long.

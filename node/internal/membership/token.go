@@ -200,12 +200,12 @@ const (
 
 // tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
 //
-//	join KEY [standby] [from PREFIX] [by PERSON]
+//	join KEY [standby] [from PREFIX] [by PERSON] [with API-TOKEN]
 type tokenTerms struct {
 	key     string // keyName in hex
 	standby bool
 	host    string
-	maker   string // the cluster.PersonID of the token's creator; "" if none
+	parent  cluster.Parent
 }
 
 const tokenPurpose = "join"
@@ -218,8 +218,11 @@ func (t tokenTerms) String() string {
 	if t.host != "" {
 		words = append(words, "from", t.host)
 	}
-	if t.maker != "" {
-		words = append(words, "by", t.maker)
+	if t.parent.Person != "" {
+		words = append(words, "by", t.parent.Person)
+	}
+	if t.parent.Token != (cluster.GrantID{}) {
+		words = append(words, "with", t.parent.Token.String())
 	}
 	return strings.Join(words, " ")
 }
@@ -239,16 +242,18 @@ func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 		case words[1+i] == "from":
 			t.host = w
 		case words[1+i] == "by":
-			t.maker = w
+			t.parent.Person = w
+		case words[1+i] == "with":
+			t.parent.Token, _ = cluster.ParseGrantID(w)
 		}
 	}
 	return t, true
 }
 
-// TokenMaker returns the [cluster.PersonID] of the person who created a join token, or "".
-func TokenMaker(t cluster.Token) string {
+// TokenParent returns the parent of a join token.
+func TokenParent(t cluster.Token) cluster.Parent {
 	terms, _ := parseTokenTerms(t.Purpose)
-	return terms.maker
+	return terms.parent
 }
 
 // IssuedToken is a new token: its store record and the secret for the newcomer.
@@ -258,8 +263,9 @@ type IssuedToken struct {
 }
 
 // IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero fields in
-// the request get defaults, and invalid fields cause an *api.Error. The maker is stored for [TokenMaker].
-func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *gateway.ID) (out IssuedToken, err error) {
+// the request get defaults, and invalid fields cause an *api.Error. The token works only while Config.CheckParent
+// accepts its parent.
+func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, parent cluster.Parent, only *gateway.ID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
 	}
@@ -267,7 +273,7 @@ func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker strin
 	if err != nil {
 		return out, err
 	}
-	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host, maker}
+	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host, parent}
 	expires := m.cfg.Now().Add(time.Duration(want.TTL) * time.Second).Truncate(time.Second)
 	out.Token, err = m.store.MintToken(ctx, terms.String(), want.Label, want.Uses, expires, [32]byte{})
 	if err != nil {
@@ -388,6 +394,8 @@ func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (o
 		out.State = api.TokenExpired
 	case !current:
 		out.State = api.TokenInvalid
+	case m.cfg.CheckParent(terms.parent) != nil:
+		out.State = api.TokenSuspended
 	case t.Issuer == m.self && !m.isCurrent():
 		out.State = api.TokenWaiting
 	default:

@@ -358,7 +358,7 @@ var (
 	})
 	APITokensSuspended = declare(Kind{
 		Code: "api-tokens-suspended", Scope: Cluster, Category: "logins", AlertAfter: 5 * time.Minute,
-		Summary: "API tokens are suspended, because their creators are demoted, disabled or removed",
+		Summary: "API tokens are suspended, because their creators are revoked, demoted, disabled or removed",
 	})
 	FailedLogins = declare(Kind{
 		Code: "failed-logins", Scope: Gateway, Category: "logins",

@@ -130,10 +130,10 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	if a.Config.EnrolKeys != nil {
 		defer s.cfg.Access.LockGrants()()
 	}
-	if err := cmp.Or(s.addRules(ctx, &p, a, users, people), s.addReceivers(&p, a), s.addEnrolKeys(&p, a)); err != nil || a.DryRun {
+	if err := cmp.Or(s.addRules(ctx, &p, a, users, people), s.addReceivers(&p, a), s.addEnrolKeys(ctx, &p, a)); err != nil || a.DryRun {
 		return p, err
 	}
-	if err := s.cfg.Access.SetCreator(ctx, p.change.EnrolKeys.Add); err != nil {
+	if err := s.cfg.Access.SetParents(ctx, p.change.EnrolKeys.Add); err != nil {
 		return p, err
 	}
 	for _, e := range p.change.Devices {

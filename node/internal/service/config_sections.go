@@ -3,8 +3,10 @@ package service
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -57,7 +59,7 @@ func (s *Service) addReceivers(p *configPlan, a api.ConfigApply) error {
 }
 
 // addEnrolKeys adds a document's enrol keys to p.
-func (s *Service) addEnrolKeys(p *configPlan, a api.ConfigApply) error {
+func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a api.ConfigApply) error {
 	if a.Config.EnrolKeys == nil {
 		return nil
 	}
@@ -71,6 +73,12 @@ func (s *Service) addEnrolKeys(p *configPlan, a api.ConfigApply) error {
 	}
 	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge, keys[0].ID)
 	p.change.EnrolKeys, p.Changes, p.Warnings = plan.EnrolKeyEdits, append(p.Changes, plan.Changes...), append(p.Warnings, plan.Warnings...)
+	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
+		for _, g := range plan.Add {
+			p.Warnings = append(p.Warnings, fmt.Sprintf("enrol key %s works only as long as the API token %s, which expires on %s",
+				g.Name, c.Name, c.Expires.Format(time.DateOnly)))
+		}
+	}
 	return cmp.Or(configError(err), checkRemovals(a, "enrol keys", plan.Removed))
 }
 

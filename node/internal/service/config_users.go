@@ -192,7 +192,9 @@ func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err
 	}
 	author := caller.ID
 	if caller.Method == api.ByAPIToken { // a token has no more rights than its creator
-		author, err = s.cfg.Access.Maker(ctx)
+		var parent cluster.Parent
+		parent, err = s.cfg.Access.Parent(ctx)
+		author = parent.Person
 	}
 	if u := p.before[author]; access.IsAdmin(u) && !access.IsAdmin(p.after[author]) && !force {
 		return api.Errorf(api.Invalid, "apply the file as another administrator, or add --force",

@@ -40,7 +40,11 @@ func (s *Service) InspectGateway(ctx context.Context, a api.GatewayAt) (api.Cand
 
 // AddGateway implements [api.AddGateway].
 func (s *Service) AddGateway(ctx context.Context, a api.GatewayAt) (api.AddedGateway, error) {
-	return s.membership.AddGateway(ctx, a)
+	parent, err := s.cfg.Access.Parent(ctx)
+	if err != nil {
+		return api.AddedGateway{}, err
+	}
+	return s.membership.AddGateway(ctx, a, parent)
 }
 
 // minTokenRef is the shortest ID prefix that identifies a token.
@@ -48,11 +52,11 @@ const minTokenRef = 6
 
 // CreateToken implements [api.CreateToken].
 func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.MintedToken, err error) {
-	maker, err := s.cfg.Access.Maker(ctx)
+	parent, err := s.cfg.Access.Parent(ctx)
 	if err != nil {
 		return out, err
 	}
-	t, err := s.membership.IssueToken(ctx, want, maker, nil)
+	t, err := s.membership.IssueToken(ctx, want, parent, nil)
 	if err != nil {
 		return out, deviceError("", err)
 	}

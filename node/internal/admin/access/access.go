@@ -30,12 +30,12 @@ type Config struct {
 	// Spread waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
 	// them.
 	Spread func(context.Context)
-	// TokenMaker returns the [cluster.PersonID] of the person who created a join token, or "".
-	TokenMaker func(cluster.Token) string
-	Dialer     outbound.Dialer // for connections to directories
-	Now        func() time.Time
-	Log        *slog.Logger
-	Warn       func(msg string, args ...any) // rate-limited log for events that unauthenticated clients can trigger
+	// TokenParent returns the parent of a join token.
+	TokenParent func(cluster.Token) cluster.Parent
+	Dialer      outbound.Dialer // for connections to directories
+	Now         func() time.Time
+	Log         *slog.Logger
+	Warn        func(msg string, args ...any) // rate-limited log for events that unauthenticated clients can trigger
 }
 
 // Manager authenticates people and programs. Its methods take the [api.Caller] from their context.
@@ -258,6 +258,9 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		if err != nil || i.SpentBy != c.Login || i.Void {
 			return c, orEnded(err)
 		}
+		if _, err := m.inviterRole(i); err != nil {
+			return c, err
+		}
 	}
 	if checkRole(c.Role, api.Roles) != nil { // the role may be from a newer version
 		return c, errEnded
@@ -287,8 +290,10 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	case m.expired(g):
 		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
 	}
-	role, err := m.tokenRole(g)
-	if err != nil {
+	role, err := m.roleOf(g)
+	if why, suspended := errors.AsType[suspension](err); suspended {
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because %s", why)
+	} else if err != nil {
 		return api.Caller{}, err
 	}
 	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil

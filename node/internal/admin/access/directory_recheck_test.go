@@ -354,7 +354,7 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 			by, err = g.Authenticate(g.ctx, secret)
 			must(t, err)
 		}
-		must(t, errors.Join(g.RevokeLogin(g.ctx, anna.Login), g.RevokeAPIToken(g.ctx, "parent")))
+		must(t, g.RevokeLogin(g.ctx, anna.Login))
 		p.round("")
 		if checks := g.CheckAPITokenMakers(); len(checks) > 0 {
 			t.Error(checks)
@@ -368,7 +368,7 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 		p.round("")
 		_, err := g.Authenticate(g.ctx, secret)
 		refused(t, err, api.Unauthenticated, "anna is disabled")
-		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: child (anna)") {
+		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: ") || !strings.Contains(got, "child (anna)") {
 			t.Error(got)
 		}
 	})

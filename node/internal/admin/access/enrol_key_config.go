@@ -29,7 +29,7 @@ func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 
 // EnrolKeyPlan holds the changes of enrol keys that a configuration document requires.
 type EnrolKeyPlan struct {
-	cluster.EnrolKeyEdits // the keys in Add lack their creator; see SetCreator
+	cluster.EnrolKeyEdits // the keys in Add lack their parent; see SetParents
 
 	Changes  []api.ConfigChange
 	Removed  []string // names
@@ -178,12 +178,10 @@ func (m *Manager) checkNewEnrolKey(g cluster.Grant, secret string) error {
 	return nil
 }
 
-// SetCreator records the caller as the creator of new enrol keys.
-func (m *Manager) SetCreator(ctx context.Context, keys []cluster.Grant) (err error) {
+// SetParents records the caller as the parent of new enrol keys.
+func (m *Manager) SetParents(ctx context.Context, keys []cluster.Grant) error {
 	for i := range keys {
-		g := &keys[i]
-		g.From, g.Role = creator(ctx), api.CallerOf(ctx).Role
-		if g.Person, err = m.Maker(ctx); err != nil {
+		if err := m.setParent(ctx, &keys[i]); err != nil {
 			return err
 		}
 	}

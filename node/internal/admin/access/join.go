@@ -22,14 +22,23 @@ var errWrongJoinPassword = api.Errorf(api.Unauthenticated,
 		maxJoinNameFailures, Minutes(lockout)),
 	"wrong user name or password")
 
-// AuthorizeJoin returns nil if c are the credentials of a local administrator, who may add a gateway from the given address. It calls
-// permitted after the password was found correct and before the one-time code is consumed, and returns any error from that call. Other
-// refusals are an *api.Error, with the code NeedsCode if the one-time code is missing or wrong.
-func (m *Manager) AuthorizeJoin(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error {
+// AuthorizeJoin succeeds if c are the credentials of a local administrator, who may add a gateway from the given address. It returns
+// that administrator as the parent for the gateway's join token. It calls permitted after the password was found correct and before
+// the one-time code is consumed, and returns any error from that call. Other refusals are an *api.Error, with the code NeedsCode if the
+// one-time code is missing or wrong.
+func (m *Manager) AuthorizeJoin(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
 	u, err := m.store.User(c.Name)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
-		return err
+	if err == nil || errors.Is(err, cluster.ErrNotFound) {
+		err = m.checkJoin(ctx, from, u, c, permitted)
 	}
+	if err != nil {
+		return cluster.Parent{}, err
+	}
+	return cluster.Parent{Person: cluster.PersonID(cluster.MethodPassword, u.ID)}, nil
+}
+
+// checkJoin makes the checks of AuthorizeJoin. u is zero if no user has the name in c.
+func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User, c api.Credentials, permitted func() error) error {
 	if err := m.checkJoinPassword(ctx, attempt{name: c.Name, host: hostOf(from)}, u, c.Password); err != nil {
 		return err
 	}

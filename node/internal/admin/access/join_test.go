@@ -15,7 +15,8 @@ import (
 
 // join tries a password at the mesh port.
 func (g testGateway) join(from, name, password string) error {
-	return g.AuthorizeJoin(g.ctx, netip.MustParseAddr(from), api.Credentials{Name: name, Password: password}, func() error { return nil })
+	_, err := g.AuthorizeJoin(g.ctx, netip.MustParseAddr(from), api.Credentials{Name: name, Password: password}, func() error { return nil })
+	return err
 }
 
 func TestLockoutCoversBothPorts(t *testing.T) {

@@ -20,7 +20,7 @@ type OwnDevices struct {
 	Devices     []cluster.Device // sorted by name
 	Limit       int
 	Invited     string // name of the device that the caller's invitation is for
-	InviterRole string // role of the invitation's creator; "" for the control socket
+	InviterRole string // role with which the invitation adds its device
 }
 
 // OwnDevices returns the caller's own devices. Callers with an API token or the setup link have none.
@@ -33,8 +33,10 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 		keys = m.DevicesOf(c.ID)
 	case api.ByInvitation:
 		var i cluster.Grant
-		i, err = m.invitationOf(c)
-		own.Limit, own.Invited, own.InviterRole = 1, i.Name, i.Role
+		if i, err = m.invitationOf(c); err == nil {
+			own.InviterRole, err = m.inviterRole(i)
+		}
+		own.Limit, own.Invited = 1, i.Name
 		if key, err := cluster.ParseKey(i.Added); err == nil {
 			keys = append(keys, key)
 		}
@@ -174,27 +176,27 @@ func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 	}
 	invitations, err := m.store.Grants(cluster.GrantInvitation)
 	for _, g := range invitations {
-		if g.Person != "" && g.Added == "" && (g.SpentBy != "" || !m.expired(g)) {
-			h := all[g.Person]
+		if g.Parent.Person != "" && g.Added == "" && (g.SpentBy != "" || !m.expired(g)) {
+			h := all[g.Parent.Person]
 			h.Invitations = append(h.Invitations, g.ID)
-			all[g.Person] = h
+			all[g.Parent.Person] = h
 		}
 	}
 	tokens, failed := m.store.Grants(cluster.GrantAPIToken)
 	for _, g := range tokens {
-		if g.Person != "" && m.isOpen(g) {
-			h := all[g.Person]
+		if g.Parent.Person != "" && m.isOpen(g) {
+			h := all[g.Parent.Person]
 			h.APITokens = append(h.APITokens, g.Name)
-			all[g.Person] = h
+			all[g.Parent.Person] = h
 		}
 	}
 	err = cmp.Or(err, failed)
 	keys, failed := m.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range keys {
-		if g.Person != "" && m.isOpen(g) {
-			h := all[g.Person]
+		if g.Parent.Person != "" && m.isOpen(g) {
+			h := all[g.Parent.Person]
 			h.EnrolKeys = append(h.EnrolKeys, g.Name)
-			all[g.Person] = h
+			all[g.Parent.Person] = h
 		}
 	}
 	return all, cmp.Or(err, failed, m.addJoinTokens(all))
@@ -205,7 +207,7 @@ func (m *Manager) addJoinTokens(all map[string]OwnedResources) error {
 	const leeway = 2 * time.Minute // covers clock skew, and the minute for which the issuer accepts an expired token
 	tokens, err := m.store.Tokens()
 	for _, t := range tokens {
-		if maker := m.cfg.TokenMaker(t); maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
+		if maker := m.cfg.TokenParent(t).Person; maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
 			h := all[maker]
 			h.JoinTokens = append(h.JoinTokens, t.ID)
 			all[maker] = h

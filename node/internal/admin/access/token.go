@@ -10,7 +10,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
 	"gatemesh/node/internal/problem"
 )
 
@@ -18,17 +17,14 @@ const maxAPITokens = 1000
 
 // CreateAPIToken implements [api.CreateAPIToken]. It may return a *cluster.NameError.
 func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out api.MintedAPIToken, err error) {
-	if err := checkRole(t.Role, []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}); err != nil {
+	if err := checkRole(t.Role, grantRoles); err != nil {
 		return out, err
 	}
 	ttl, err := lifetime(t.TTL, 90*day, 3650*day)
 	if err != nil {
 		return out, err
 	}
-	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, From: creator(ctx), GrantState: cluster.GrantState{Role: t.Role}}
-	if g.Person, err = m.Maker(ctx); err != nil {
-		return out, err
-	}
+	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, GrantState: cluster.GrantState{Role: t.Role}}
 	secret := newSecret(apiTokenPrefix)
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxAPITokens, "API token"); err != nil {
 		return out, err
@@ -37,81 +33,32 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
 }
 
-// Maker returns the ID of the person to record as the creator of a new API token or join token. That person is the caller or, if the
-// caller uses an API token, the creator of that API token. Maker returns "" if there is no such person.
-func (m *Manager) Maker(ctx context.Context) (string, error) {
-	c := api.CallerOf(ctx)
-	if c.Method != api.ByAPIToken {
-		return c.ID, m.registerOwner(ctx)
-	}
-	id, _ := cluster.ParseGrantID(c.Login)
-	parent, err := m.store.Grant(cluster.GrantAPIToken, id)
-	if err != nil {
-		return "", orEnded(err)
-	}
-	return parent.Person, nil
-}
-
-// tokenRole returns the effective role of an API token, which never exceeds its creator's current role. If no role remains, the
-// error is an *api.Error.
-func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
-	if g.Person == "" {
-		return g.Role, nil
-	}
-	o, err := m.store.Owner(g.Person)
-	switch {
-	case err != nil:
-		return "", err
-	case o.ID == "": // created with the setup link
-		return g.Role, nil
-	case o.Disabled:
-		return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s is disabled or removed", o.Name)
-	}
-	makerRole, err := m.ownerRole(o)
-	switch {
-	case err != nil:
-		return "", err
-	case makerRole == api.RoleAdmin || makerRole == g.Role:
-		return g.Role, nil
-	case g.Role == api.RoleAdmin && (makerRole == api.RoleOperator || makerRole == api.RoleViewer):
-		return makerRole, nil
-	}
-	return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s no longer has the role %s",
-		o.Name, g.Role)
-}
-
-// ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups that the
-// directory last reported.
-func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
-	if o.Method == cluster.MethodPassword {
-		u, err := m.store.User(o.Name)
-		return u.Role, err
-	}
-	_, roles := m.serverOf(m.usableDirectory(), o.Method)
-	return directory.Role(roles, ownerStateOf(o).Groups), nil
-}
-
-// CheckAPITokenMakers warns about API tokens that are suspended because their creator was demoted, disabled or removed. Programs
-// may still depend on them.
+// CheckAPITokenMakers warns about API tokens that are suspended because of their parents. Programs may still depend on them.
 func (m *Manager) CheckAPITokenMakers() []api.Check {
 	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report store errors
 	var names []string
 	for _, g := range all {
-		if _, err := m.tokenRole(g); err != nil && m.isOpen(g) {
-			o, _ := m.store.Owner(g.Person)
-			names = append(names, g.Name+" ("+o.Name+")")
+		if _, err := m.roleOf(g); err != nil && m.isOpen(g) {
+			o, _ := m.store.Owner(g.Parent.Person)
+			names = append(names, g.Name+" ("+cmp.Or(o.Name, g.From)+")")
 		}
 	}
 	if len(names) == 0 {
 		return nil
 	}
-	return []api.Check{problem.APITokensSuspended.New("these API tokens are suspended, because their creators are demoted, disabled or removed: "+someNames(names),
+	return []api.Check{problem.APITokensSuspended.New("these API tokens are suspended, because their creators are revoked, demoted, disabled or removed: "+someNames(names),
 		"revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed")}
 }
 
-// grantNamed stores a grant, unless there are too many of its kind or a usable grant has the same name. An unusable grant with
-// that name is replaced.
+// grantNamed stores a grant whose parent is the caller, unless there are too many of its kind or an open grant has the same name.
+// Any other grant with that name is replaced. The new grant expires no later than the caller's API token.
 func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string) error {
+	if err := m.setParent(ctx, g); err != nil {
+		return err
+	}
+	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
+		ttl = min(ttl, c.Expires.Sub(m.cfg.Now().Truncate(time.Millisecond)))
+	}
 	defer m.cfg.Spread(ctx)
 	m.granting.Lock()
 	defer m.granting.Unlock()
@@ -132,7 +79,7 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	return m.grant(ctx, g, secret, ttl)
 }
 
-// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used.
+// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used, if its parents allow it.
 func (m *Manager) isOpen(g cluster.Grant) bool {
 	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
 }
@@ -181,7 +128,7 @@ func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 		ID: g.ID.String(), Name: g.Name, Role: g.Role, State: api.TokenOpen, CreatedBy: g.From,
 		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 	}
-	switch role, err := m.tokenRole(g); {
+	switch role, err := m.roleOf(g); {
 	case !g.Void && m.expired(g):
 		t.State = api.TokenExpired
 	case g.Void || err != nil:
@@ -213,12 +160,8 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned 
 	}
 	secret = newSecret("")
 	g := cluster.Grant{
-		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]), From: creator(ctx),
-		Enrol:      cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, WireGuard: pinned},
-		GrantState: cluster.GrantState{Role: api.CallerOf(ctx).Role},
-	}
-	if g.Person, err = m.Maker(ctx); err != nil {
-		return out, "", err
+		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
+		Enrol: cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, WireGuard: pinned},
 	}
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
 		return out, "", err
@@ -242,12 +185,11 @@ func (m *Manager) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantEnrolKey, ref, "enrol key", "`gatemesh enrol-key list`")
 }
 
-// CheckEnrolKey returns the effective role of an enrol key, which never exceeds its creator's current role, or "" for a key
-// created on the control socket. It returns the errors of [cluster.Grant.CheckEnrolment], and also ErrRevoked if the creator may
-// no longer add devices.
+// CheckEnrolKey returns the role with which an enrol key adds devices. It returns the errors of [cluster.Grant.CheckEnrolment], and
+// also ErrRevoked if the key's parents may no longer add devices.
 func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
-	role, err = m.tokenRole(g)
-	if _, suspended := errors.AsType[*api.Error](err); suspended || role == api.RoleViewer {
+	role, err = m.roleOf(g)
+	if _, suspended := errors.AsType[suspension](err); suspended {
 		return "", cluster.ErrRevoked
 	}
 	return role, cmp.Or(err, g.CheckEnrolment(m.cfg.Now()))
@@ -291,11 +233,7 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 	if d, err := m.store.FindDevice(i.Device); err == nil && d.Name == i.Device {
 		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: cluster.KeyString(d.Key)}
 	}
-	if err := m.registerOwner(ctx); err != nil {
-		return api.Link{}, err
-	}
-	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, From: creator(ctx), Person: api.CallerOf(ctx).ID, Details: details}
-	g.Role = api.CallerOf(ctx).Role
+	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, Details: details}
 	code := newSecret(invitationPrefix)
 	if err := m.grantNamed(ctx, &g, code, ttl, maxInvitations, "invitation"); err != nil {
 		return api.Link{}, err
@@ -308,11 +246,16 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	all, err := m.store.Grants(cluster.GrantInvitation)
 	out := []api.Invitation{}
 	for _, g := range all {
-		if m.isOpen(g) {
-			out = append(out, api.Invitation{
-				ID: g.ID.String(), Device: g.Name, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
-			})
+		if !m.isOpen(g) {
+			continue
 		}
+		i := api.Invitation{
+			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+		}
+		if _, err := m.roleOf(g); err != nil {
+			i.State = api.TokenSuspended
+		}
+		out = append(out, i)
 	}
 	return out, err
 }
@@ -331,6 +274,9 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 	} else if err != nil {
 		return api.NewLogin{}, err
 	}
+	if _, err := m.inviterRole(i); err != nil {
+		return api.NewLogin{}, err
+	}
 	token := newSecret(loginPrefix)
 	ctx = actAs(context.WithoutCancel(ctx), i.Name, api.ByInvitation)
 	err = m.store.ChangeGrant(ctx, i.Kind, i.ID, func(s *cluster.GrantState) error {
@@ -347,6 +293,16 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 	}
 	g := cluster.Grant{Method: api.ByInvitation, Person: i.ID.String(), Name: i.Name, GrantState: cluster.GrantState{Role: api.RoleUser}}
 	return m.storeLogin(ctx, g, token, invitedTime)
+}
+
+// inviterRole returns the role with which an invitation adds its device. The holder has no account, and is not told why an
+// invitation is suspended.
+func (m *Manager) inviterRole(invitation cluster.Grant) (string, error) {
+	role, err := m.roleOf(invitation)
+	if _, suspended := errors.AsType[suspension](err); suspended {
+		return "", errInvitation
+	}
+	return role, err
 }
 
 // invitationOf returns the invitation that the caller has redeemed.

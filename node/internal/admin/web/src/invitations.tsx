@@ -4,7 +4,7 @@ import { DevicesHeading } from "./devices"
 import { confirm } from "./form"
 import { useRead } from "./live"
 import type { Invitation } from "./types"
-import { Empty, Loaded, Table, When } from "./ui"
+import { Badge, Empty, Loaded, Table, When } from "./ui"
 
 const revoke = (i: Invitation) =>
   confirm(`Revoke the invitation for ${i.device}?`, <p>Its link stops working.</p>, {
@@ -32,7 +32,10 @@ export function Invitations() {
               columns={[
                 { head: "Device", cell: i => i.device },
                 { head: "Invited by", class: "md", cell: i => i.created_by },
-                { head: "Expires", cell: i => <When time={i.expires} /> },
+                {
+                  head: "Expires",
+                  cell: i => (i.state == "open" ? <When time={i.expires} /> : <Badge tone="warn">{i.state}</Badge>),
+                },
                 { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
               ]}
             />

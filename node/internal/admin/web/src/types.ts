@@ -844,6 +844,7 @@ export interface ImportPlan {
 export interface Invitation {
   id: string
   device: string
+  state: string
   created_by: string
   created: string
   expires: string

@@ -345,11 +345,11 @@ const createToken = () =>
   )
 
 const revokeToken = (t: APIToken) =>
-  confirm(`Revoke ${t.name}?`, <p>Programs that use it are refused at once.</p>, {
-    submit: "Revoke token",
-    danger: true,
-    run: () => call("revokeAPIToken", t.id).then(() => `Revoked ${t.name}.`),
-  })
+  confirm(
+    `Revoke ${t.name}?`,
+    <p>Programs that use it are refused at once. The tokens, invitations and enrol keys that it has created stop working.</p>,
+    { submit: "Revoke token", danger: true, run: () => call("revokeAPIToken", t.id).then(() => `Revoked ${t.name}.`) },
+  )
 
 export const APITokens = () => (
   <Card
