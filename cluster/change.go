@@ -85,8 +85,9 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	if len(steps) == 0 {
 		return nil
 	}
+	ctx, author := s.authorOf(ctx)
 	if IsDryRun(ctx) {
-		return cmp.Or(s.Refusal(), s.dryRun(steps...))
+		return cmp.Or(s.Refusal(), s.dryRunAs(author, steps))
 	}
 	err := s.update(ctx, sequence(steps))
 	// Retry in several transactions if the change is too large, and also if the pool is full. An address that a step releases
@@ -94,7 +95,7 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	if !errors.Is(err, ErrTooLarge) && !errors.Is(err, ErrPoolFull) {
 		return err
 	}
-	if err := s.dryRun(steps...); err != nil {
+	if err := s.dryRunAs(author, steps); err != nil {
 		return err
 	}
 	return s.updateInParts(context.WithValue(ctx, idempotencyContextKey{}, nil), steps)
@@ -119,10 +120,12 @@ func inParts(ctx context.Context, steps []step, write func(part step, last bool)
 }
 
 // dryRun returns the error that writing steps would return now. It runs them on a snapshot, outside the committer.
-func (s *Store) dryRun(steps ...step) error {
+func (s *Store) dryRun(steps ...step) error { return s.dryRunAs(Author{}, steps) }
+
+func (s *Store) dryRunAs(a Author, steps []step) error {
 	return s.View(func(txn snapshot) error {
 		writes := crdt.Overlay{}
-		_, err := inParts(context.Background(), steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(part)) })
+		_, err := inParts(context.Background(), steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(a.runs(part))) })
 		return err
 	})
 }

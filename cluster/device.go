@@ -37,6 +37,7 @@ const minPrefix = 6
 type Device struct {
 	Key          Key
 	Name         string
+	NamedBy      Namer
 	Addresses    []netip.Addr    // IPv4 first; omits addresses lost to an older device, see AddressConflicts
 	Exact        bool            // in some IP family, the device deliberately has no address or more than one
 	Networks     []BranchNetwork // networks claimed behind the device; Store.Branch returns the routed ones
@@ -55,6 +56,7 @@ var _ = declare(kind{
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
 		{name: fieldName, flags: public | conflicts | keptOnRekey},
+		{name: fieldNamedBy, flags: public | keptOnRekey},
 		{name: fieldPSK, flags: conflicts | revokes | keptOnRekey},
 		{name: fieldOwnerOff, flags: offFlags, label: "enabled", text: enabledText},
 		{name: fieldOff + "*", flags: offFlags | conflicts, label: "enabled", text: enabledText},
@@ -100,7 +102,9 @@ func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
 		rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"enabled", yesNo(enabled(was)), yesNo(enabled(is))})
 	}
 	dropIfUnchanged(rec, id, was, is)
-	affectsAccess := func(c FieldChange) bool { return c.Field != fieldName && c.Field != DetailNote }
+	affectsAccess := func(c FieldChange) bool {
+		return c.Field != fieldName && c.Field != fieldNamedBy && c.Field != DetailNote
+	}
 	if rec.Action == "change" && !slices.ContainsFunc(rec.Changes, affectsAccess) {
 		rec.Level = AuditAll
 	}
@@ -118,6 +122,7 @@ func claimedDevice(key Key, e *entity) Device {
 	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
+	d.NamedBy = namerOf(e)
 	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d

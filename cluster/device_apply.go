@@ -125,7 +125,7 @@ func (w *DesiredDevice) differs(d *Device) bool {
 func checkDesired(want []DesiredDevice, pool Pool) error {
 	names, keys, addresses := map[string]Key{}, map[Key]bool{}, map[netip.Addr]string{}
 	for _, w := range want {
-		if err := checkName(w.Name); err != nil {
+		if err := CheckDeviceName(w.Name); err != nil {
 			return err
 		}
 		if err := validKey(w.Key); err != nil {

@@ -162,7 +162,7 @@ func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 }
 
 func (t *tx) chooseAddresses(w *DesiredDevice) error {
-	if err := checkName(w.Name); err != nil {
+	if err := CheckDeviceName(w.Name); err != nil {
 		return err
 	}
 	if err := cmp.Or(t.checkNameFree(w.Name, w.Key), t.checkKeyFree(w.Key)); err != nil {

@@ -79,11 +79,17 @@ func (f DeviceFile) Names(n gateway.ID) bool {
 	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
 }
 
-// endpoints lists the file's endpoints, for the audit log.
+// endpoints lists the file's endpoints, and the options that redirect the device's traffic, for the audit log.
 func (f DeviceFile) endpoints() string {
 	all := []string{f.Endpoint}
 	for _, b := range f.Backups {
 		all = append(all, "backup "+b.Endpoint)
+	}
+	if f.DNS != "" {
+		all = append(all, "DNS "+brief(f.DNS))
+	}
+	if len(f.AllowedIPs) > 0 {
+		all = append(all, "allowed IPs "+brief(joinAddrs(f.AllowedIPs)))
 	}
 	return strings.Join(all, ", ")
 }

@@ -35,7 +35,7 @@ func checkName(name string) error {
 // *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
-	if err := checkName(name); err != nil {
+	if err := CheckDeviceName(name); err != nil {
 		return Device{}, err
 	}
 	if err := validKey(key); err != nil {
@@ -360,7 +360,7 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 
 // DeviceChange is a partial update of a device. Nil fields are left unchanged.
 type DeviceChange struct {
-	Name *string
+	Name *string // is written even if it is unchanged, which makes the author its Namer
 	// Enabled enables or disables the device. Enabling does not undo a concurrent disable on another gateway.
 	Enabled    *bool
 	Networks   []BranchNetwork   // replaces the networks behind the device; an empty list clears them
@@ -405,10 +405,12 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 	}
 	fields := (&DesiredDevice{Networks: c.Networks}).addressCells(e)
 	if c.Name != nil {
-		if err := cmp.Or(checkName(*c.Name), t.checkNameFree(*c.Name, key)); err != nil {
+		if err := cmp.Or(CheckDeviceName(*c.Name), t.checkNameFree(*c.Name, key)); err != nil {
 			return err
 		}
-		fields[fieldName] = []byte(*c.Name)
+		if err := t.Put(deviceRef(key), fieldName, []byte(*c.Name)); err != nil {
+			return err
+		}
 	}
 	texts := map[string]string{}
 	maps.Copy(texts, c.Details)

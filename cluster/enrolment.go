@@ -131,7 +131,7 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}
-		err = cmp.Or(t.Put(r, fieldEnrolment, []byte(enrolment)), t.Put(r, fieldClient, client),
+		err = cmp.Or(t.Put(r, fieldEnrolment, []byte(enrolment)), t.Put(r, fieldClient, client), t.Put(r, fieldNamedBy, NamedByDevice.cellValue()),
 			t.putDetails(a.Key, map[string]string{DetailTags: string(terms.Tags)}))
 		if err == nil && terms.Approve {
 			err = t.Write(r, cell{Field: fieldUnapproved, Rank: 1})
@@ -196,7 +196,10 @@ func nameOfHost(host string) string {
 		}
 		return '-'
 	}, label)
-	return cmp.Or(strings.Trim(name[:min(len(name), maxHostName)], "-"), "device")
+	if name = strings.Trim(name[:min(len(name), maxHostName)], "-"); IsReservedName(name) {
+		return "device-" + name
+	}
+	return cmp.Or(name, "device")
 }
 
 // freeName returns the given name if no other device has it. Otherwise it appends a suffix. The suffix is derived from the device's
@@ -230,14 +233,15 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, key) {
 				return err
 			}
-			if _, err := t.aliveDevice(key); err != nil {
+			e, err := t.aliveDevice(key)
+			if err != nil {
 				return err
 			}
 			free, err := t.freeName(name, key)
 			if err != nil {
 				return err
 			}
-			return t.Put(deviceRef(key), fieldName, []byte(free))
+			return cmp.Or(t.Put(deviceRef(key), fieldName, []byte(free)), t.Put(deviceRef(key), fieldNamedBy, namerOf(e).cellValue()))
 		})
 		if err != nil {
 			return err

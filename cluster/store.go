@@ -123,6 +123,7 @@ type Store struct {
 	tokenLeadsMu sync.Mutex
 	tokenLeads   map[TokenID]time.Duration // how far SteadyNow was ahead of the wall clock at the token's creation
 
+	authors        atomic.Pointer[func(context.Context) Author] // see SetAuthors; nil: only administrators
 	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
 	effects        atomic.Pointer[cachedEffects]
@@ -255,7 +256,8 @@ func (s *Store) updateNow(run func(*tx) error) error { return s.SubmitNow(s.adap
 
 // updateAlways is like update, but also works on a read-only store, unless the disk is full.
 func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
-	run, actor := s.idempotent(ctx, run), actorOf(ctx)
+	ctx, author := s.authorOf(ctx)
+	run, actor := s.idempotent(ctx, author.runs(run)), actorOf(ctx)
 	return s.submit(ctx, func(t *tx) error {
 		if ctx.Err() != nil { // t is stamped before this check, so it precedes any write made after a later cancel
 			return context.Cause(ctx)

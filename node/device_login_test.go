@@ -304,3 +304,19 @@ func TestDeviceLoginWithOpenID(t *testing.T) {
 		}
 	})
 }
+
+func TestOldLoginAddsNoDevice(t *testing.T) {
+	t.Parallel()
+	withLoginFleet(t, "that would need no login", 1, "tag:laptop", func(f loginFleet) {
+		g := f.gateways[0]
+		old := f.asAnna(g)
+		g.Skew(6 * time.Minute)
+		_, err := g.AddOwnDevice(old, api.NewOwnDevice{Name: "thief", PublicKey: newPublicKey()})
+		if !refused(err, "from the last 5 minutes") || !succeeds(g.ListOwnDevices(old)).LogInToAdd {
+			f.t.Errorf("with an old login: %v", err)
+		}
+		succeeds(g.AddOwnDevice(f.asAnna(g), api.NewOwnDevice{Name: "phone", PublicKey: newPublicKey()}))
+		succeeds(g.RequireLogin(f.t.Context(), api.LoginRequirementChange{Devices: "tag:laptop"}))
+		succeeds(g.AddOwnDevice(old, api.NewOwnDevice{Name: "tablet", PublicKey: newPublicKey()}))
+	})
+}

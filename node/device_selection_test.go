@@ -93,7 +93,7 @@ func TestDeviceSelection(t *testing.T) {
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
 		b := api.DeviceBatch{Devices: succeeds(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
-		f.wantRefusal(g.AddDevices(operator, b), "f:2: the role operator may not choose this owner")
+		f.wantRefusal(g.AddDevices(operator, b), "f:2: the role operator may not add other: it may not choose this owner")
 
 		// An administrator removes the tag while the operator's request waits for the lock.
 		waiting := waitHook{operator, sync.OnceFunc(func() {
@@ -133,9 +133,9 @@ func TestDeviceSelection(t *testing.T) {
 
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Tag: []string{"admins"}, Force: true})), "may not assign")
-		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Enabled: new(true)})), "may not enable")
+		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Enabled: new(true)})), "may not change till-")
 		for csv, want := range map[string]string{
-			"name,tags\nplain,\nmine,admins":                   "f:3: the role operator may not assign the tag admins",
+			"name,tags\nplain,\nmine,admins":                   "f:3: the role operator may not add mine: it may not assign the tag admins",
 			"name,networks\nplain,\nmine,10.20.0.0/16":         "f:3: ",
 			"name,addresses\nplain,\nmine," + address.String(): "f:3: ",
 		} {
@@ -145,7 +145,7 @@ func TestDeviceSelection(t *testing.T) {
 		}
 		f.wantFound(api.DeviceQuery{Tag: "admins", State: "disabled"}, "boss")
 		succeeds(g.RemoveDevices(operator, api.DeviceRemoval{DeviceSelection: named("*"), Force: true}))
-		f.wantRefusal(errorOf(g.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not restore")
+		f.wantRefusal(errorOf(g.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not add till-")
 		f.wantFound(*all, "")
 	})
 }

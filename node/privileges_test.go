@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
 )
 
 // An operator may not write rules, and so may not get a device that rules give more than others.
@@ -69,19 +70,19 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			return err
 		}
 		for what, err := range map[string]error{
-			"add with a tag of a rule":  addTagged("mine", "other,admins"),
-			"add with a reserved tag":   addTagged("mine", "future"),
-			"add many with the tag":     batch(tags("admins")),
-			"add with a rule's address": batch(api.Details{}, "100.64.9.9"),
-			"set the tag":               change("plain", "admins"),
-			"add the tag to many":       errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
-			"set the tag for a moment": errorOf(g.SetDetails(operator,
-				api.DetailChange{Devices: []string{"plain"}, Details: tags("admins"), Untag: []string{"admins"}})),
-			"invite with the tag":       invite("admins"),
-			"rekey a tagged device":     rekey("boss"),
-			"rekey a named device":      rekey("named"),
-			"rekey by a rule's address": rekey("printer"),
-			"rekey a branch":            rekey("office"),
+			"add with a tag of a rule":     addTagged("mine", "other,admins"),
+			"add with a reserved tag":      addTagged("mine", "future"),
+			"add many with the tag":        batch(tags("admins")),
+			"add with a rule's address":    batch(api.Details{}, "100.64.9.9"),
+			"set the tag":                  change("plain", "admins"),
+			"add the tag to many":          errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
+			"add a tag to a tagged device": change("boss", "admins,other"),
+			"untag a tagged device":        change("boss", ""),
+			"invite with the tag":          invite("admins"),
+			"rekey a tagged device":        rekey("boss"),
+			"rekey a named device":         rekey("named"),
+			"rekey by a rule's address":    rekey("printer"),
+			"rekey a branch":               rekey("office"),
 		} {
 			if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Forbidden || e.Hint == "" {
 				f.t.Errorf("%s: %v", what, err)
@@ -91,7 +92,11 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			f.t.Errorf("after the refusals: %+v, %v", all, err)
 		}
 		f.ok(errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
-			change("plain", "kiosk"), change("boss", "admins,other"), change("boss2", "")))
+			change("plain", "kiosk")))
+		succeeds(g.SetDetails(operator, api.DetailChange{Devices: []string{"plain2"}, Details: tags("admins"), Untag: []string{"admins"}}))
+		if tags := succeeds(g.ShowDevice(admin, "plain2")).Tags; len(tags) > 0 {
+			f.t.Errorf("a tag that one request sets and removes: %v", tags)
+		}
 	})
 	withFleet(t, "earlier prefixes of the pool", 1, 0, func(f *fleet) {
 		g, admin := f.gateways[0], f.t.Context()
@@ -173,7 +178,8 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: new(strings.Repeat("a", 32) + " anna")}
 			succeeds(g.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
 			f.ok(change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
-			f.ok(change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
+			check("disable and change", change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
+			f.ok(change(api.DeviceChange{Enabled: new(false)}))
 			check("enable", change(api.DeviceChange{Enabled: new(true)}))
 			check("extend", change(api.DeviceChange{Details: details("expires", "2041-01-01T00:00:00Z")}))
 			check("clear the expiry of", errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")})))
@@ -190,6 +196,58 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		succeeds(g.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
 		if _, err := g.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
 			f.t.Errorf("a rule names the device that an operator has added with the name and key of a removed one: %v", err)
+		}
+	})
+}
+
+// Our client follows the options of its file, so they are a remote control for its resolver and its routes.
+func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, g, _ *nodetest.Gateway, anna api.NewLogin) {
+		admin := t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
+		succeeds(g.AddDevice(admin, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+		succeeds(g.AddDevice(admin, api.NewDevice{Name: "boss", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"admins"}}}))
+		succeeds(g.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
+		addOwnDevice(t, g, anna, "laptop")
+		for _, name := range []string{"plain", "boss", "anna.laptop"} {
+			for what, err := range map[string]error{
+				"resolver":  errorOf(g.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
+				"routes":    errorOf(g.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
+				"same file": errorOf(g.RenewDeviceFile(operator, name, api.FileOptions{})),
+				"dry run":   errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
+				"call-at":   errorOf(g.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
+				"clock":     errorOf(g.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
+				"name":      errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
+			} {
+				if (name == "plain" && err != nil) || (name != "plain" && !refused(err, "may not change "+name)) {
+					t.Errorf("%s of %s: %v", what, name, err)
+				}
+			}
+			succeeds(g.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(false)}))
+			noError(t, g.RemoveDevice(operator, name))
+		}
+	})
+}
+
+func TestClusterKeysAreNoDeviceKeys(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, g, _ *nodetest.Gateway, anna api.NewLogin) {
+		ctx := t.Context()
+		file := succeeds(g.AddDevice(ctx, api.NewDevice{Name: "first", PublicKey: newPublicKey()}))
+		for _, key := range []string{file.PublicKey, file.Backups[0].PublicKey} {
+			config := api.Config{Devices: []api.ConfigDevice{{Name: "filed", Key: key}}}
+			for what, err := range map[string]error{
+				"add":   errorOf(g.AddDevice(ctx, api.NewDevice{Name: "second", PublicKey: key})),
+				"own":   errorOf(g.AddOwnDevice(api.WithCaller(ctx, anna.Caller), api.NewOwnDevice{Name: "pc", PublicKey: key})),
+				"rekey": errorOf(g.RekeyDevice(ctx, "first", api.NewKey{PublicKey: key})),
+				"batch": errorOf(g.PlanDevices(ctx, api.DeviceBatch{Devices: []api.BatchDevice{{Name: "many", PublicKey: key}}})),
+				"file":  errorOf(g.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: config})),
+			} {
+				if !refused(err, "belongs to the cluster") {
+					t.Errorf("%s: %v", what, err)
+				}
+			}
 		}
 	})
 }

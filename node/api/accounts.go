@@ -194,6 +194,8 @@ type OwnDeviceList struct {
 	Current string `json:"current,omitempty"` // name of the device through whose tunnel the request came
 	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if the cluster requires no logins.
 	FreshLogin bool `json:"fresh_login,omitempty"`
+	// LogInToAdd says that AddOwnDevice needs a more recent login. It does so only while the cluster requires logins for devices.
+	LogInToAdd bool `json:"log_in_to_add,omitempty"`
 }
 
 // NewOwnDevice describes a device to add.

@@ -228,7 +228,8 @@ type Connections struct {
 // Device is a device and where it is connected.
 type Device struct {
 	Name          string          `json:"name"`
-	ID            string          `json:"id"` // public key
+	NamedBy       string          `json:"named_by"` // who chose the name: "administrator", "person" (an operator or the owner) or "device"
+	ID            string          `json:"id"`       // public key
 	Addresses     []string        `json:"addresses"`
 	Networks      []BranchNetwork `json:"networks,omitempty"` // networks behind the device
 	Unrouted      []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason

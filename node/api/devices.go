@@ -193,7 +193,8 @@ type DetailChange struct {
 	ResetClock bool     `json:"reset_clock,omitempty"` // as in a DeviceChange
 	Force      bool     `json:"force,omitempty"`       // apply the change even if it locks the caller out
 	DryRun     bool     `json:"dry_run,omitempty"`     // make all checks, and change nothing
-	// Name and Networks are the same as in a DeviceChange. They may be set only if exactly one device is selected.
+	// Name and Networks are the same as in a DeviceChange. They may be set only if exactly one device is selected. An
+	// administrator confirms a name by setting it again; see Device.NamedBy.
 	Name     *string         `json:"name,omitempty"`
 	Networks []BranchNetwork `json:"networks,omitzero"`
 }

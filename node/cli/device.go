@@ -43,7 +43,10 @@ func deviceCommand() *cli.Command {
 			deviceExportCommand(),
 			deviceSetCommand(),
 			deviceFileCommand(),
-			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename},
+			{
+				Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename,
+				Description: "By giving the same name twice, an administrator confirms a name that somebody else has chosen, for use in rules and DNS.",
+			},
 			changeCommand(cli.Command{Name: "disable", Usage: "disconnect devices and refuse them until they are enabled", Flags: []cli.Flag{lockOutFlag}},
 				verb{"disable", "Disabled"}, api.DetailChange{Enabled: new(false)}),
 			changeCommand(cli.Command{Name: "enable", Usage: "let disabled devices connect again", Description: "This also approves devices that await approval."},
@@ -193,6 +196,9 @@ func deviceText(d api.Device, now time.Time) string {
 	var b strings.Builder
 	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
 	row("name", d.Name)
+	if d.NamedBy != "administrator" {
+		row("named by", "a "+d.NamedBy+"; no administrator has confirmed the name")
+	}
 	if d.Owner != "" {
 		row("belongs to", d.Owner)
 	}

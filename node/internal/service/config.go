@@ -270,10 +270,17 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	}
 	want := a.Config.Devices
 	if a.Merge {
-		var err error
-		if want, err = withOmitted(want, have); err != nil {
+		c, err := s.rules()
+		if err != nil {
 			return nil, err
 		}
+		if want, err = withOmitted(want, have, trustOfDocument(c, a.Config)); err != nil {
+			return nil, err
+		}
+	}
+	own, err := s.ownKeys()
+	if err != nil {
+		return nil, err
 	}
 	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
 	for i, w := range want {
@@ -281,7 +288,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 			return nil, err
 		}
 		d, err := parseDesired(w)
-		if err != nil {
+		if err := cmp.Or(err, api.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key))); err != nil {
 			return nil, err
 		}
 		d.Created = now // a rule identifies a new device by its key and creation time

@@ -13,7 +13,7 @@ import (
 )
 
 // withOmitted returns a copy of the wanted devices, with missing keys and enabled states filled in from the existing devices.
-func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDevice, error) {
+func withOmitted(want []api.ConfigDevice, have []cluster.Device, trust nameTrust) ([]api.ConfigDevice, error) {
 	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
 	for _, d := range have {
 		byKey[cluster.KeyString(d.Key)], byName[d.Name] = d, append(byName[d.Name], d)
@@ -30,6 +30,9 @@ func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDe
 				"device %q has no key in the file, and %d devices have that name", w.Name, len(byName[w.Name]))
 		}
 		if w.Key == "" {
+			if err := trust.check(old); err != nil {
+				return nil, err
+			}
 			w.Key = cluster.KeyString(old.Key)
 		}
 		if w.Enabled == nil && known {
@@ -188,7 +191,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 	if err != nil {
 		return nil, err
 	}
-	p := &rulePlan{ruleEnds: s.ruleEnds(c), anyTag: true, anyNetwork: true}
+	p := &rulePlan{ruleEnds: s.ruleEnds(c), anyTag: true, anyNetwork: true, trust: trustOfDocument(c, a.Config)}
 	want := a.Config.Rules
 	if want == nil {
 		return p, nil

@@ -101,6 +101,11 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
 	}
+	own, err1 := s.ownKeys()
+	p, err2 := s.privilegesOf(ctx)
+	if err := cmp.Or(err1, err2); err != nil {
+		return nil, err
+	}
 	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
 	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
@@ -109,24 +114,15 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		w, err := parseBatchDevice(d, b.Details)
 		w.File = file
 		if err == nil && len(w.Networks) > 0 {
-			if err = mayRouteToDevice(ctx); err == nil {
-				w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
-			}
+			w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
 		}
-		if err != nil {
+		if err := cmp.Or(err, own.check(w.Key), p.mayHaveMade("add", plannedDevice(w))); err != nil { // before the caller writes files
 			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
 		w.File.Backups = gateways.backups(w.Key, w.File)
 		want, seen[d.Name] = append(want, w), d.Where
 	}
-	return want, s.checkPrivileges(ctx, func(p privileges) error {
-		for i, w := range want {
-			if err := cmp.Or(p.mayAssignDetails(w.Details), p.mayUse(w.Addresses)); err != nil {
-				return batchError(b, &cluster.BatchError{Index: i, Err: err})
-			}
-		}
-		return nil
-	})
+	return want, nil
 }
 
 // parseBatchDevice returns a device of a batch that has the given common details.
@@ -184,7 +180,8 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	var devices []cluster.Device
 	for i, d := range selected {
 		skip := c.Approve && !d.Enrolment.Pending
-		out.Devices[i].Unchanged = skip || !alters(change, d)
+		confirms := c.Name != nil && d.NamedBy != cluster.NamedByAdmin
+		out.Devices[i].Unchanged = skip || !(confirms || alters(change, d))
 		// Enabling needs privileges, so it skips enabled devices. Other changes are written even to unchanged devices, because the
 		// write may override a concurrent change at another gateway.
 		if enables := change.Enabled != nil && *change.Enabled; !enables || !out.Devices[i].Unchanged {
@@ -251,28 +248,9 @@ func selectionError(err error) error {
 	return deviceError("", err)
 }
 
-// mayChange returns an error if the caller may not make change c to device d. The caller may not add a tag that its role cannot
-// assign. It also may not enable a privileged device or extend that device's lifetime.
-func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
-	set, err1 := cluster.DeviceChange{Details: c.Details}.TagsOf(d.Details)
-	after, err2 := c.TagsOf(d.Details)
-	err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set), p.mayAssign(d.Tags, after), p.mayLiftLimits(d, c.Details))
-	if owner := ownerAfter(d, c.Details); err == nil && owner != d.OwnerID {
-		err = p.mayAssignOwner(owner)
-	}
-	err = cmp.Or(err, p.mayKeepLogin(d, after, ownerAfter(d, c.Details)))
-	if err == nil && c.Enabled != nil && *c.Enabled {
-		return p.mayGrantAccess("enable", d)
-	}
-	return err
-}
-
-// changeDevices applies change c to the devices in one transaction. It refuses the change if the caller may not make it, or if
+// changeDevices applies change c to the devices in one transaction. It refuses the change if
 // it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
 func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
-	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
-		return err
-	}
 	_, setsTags := c.Details[cluster.DetailTags]
 	_, setsOwner := c.Details[cluster.DetailOwner]
 	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
@@ -283,13 +261,10 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 			return err
 		}
 		defer unlock()
-		// Check the current state. Otherwise a request that has waited for the lock could restore a tag that was revoked meanwhile.
+		// The devices may have changed while the request has waited for the lock.
 		if devices, err = s.currentDevices(devices); err != nil {
 			return err
 		}
-	}
-	if err := s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayChange(d, c) }); err != nil {
-		return err
 	}
 	keys, after := make([]cluster.Key, len(devices)), slices.Clone(devices)
 	for i, d := range devices {

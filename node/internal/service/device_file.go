@@ -31,6 +31,9 @@ const deviceKeepalive = 25
 // RenewDeviceFile implements [api.RenewDeviceFile].
 func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.Enrolment, error) {
 	d, err := s.store.FindDevice(ref)
+	if err == nil { // an unchanged file is not written, but still reveals the preshared key
+		err = s.checkAhead(ctx, "change", d)
+	}
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}

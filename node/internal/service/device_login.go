@@ -267,21 +267,6 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
 }
 
-// mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it. The
-// arguments are the device, and its tags and owner after the change.
-func (p privileges) mayKeepLogin(d cluster.Device, tags cluster.Tags, ownerID string) error {
-	const hint = "it needs the role admin"
-	for _, r := range p.compiled.LoginPolicy.Requirements {
-		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && d.Tags.Has(tag) && !tags.Has(tag) {
-			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.role, tag)
-		}
-	}
-	if _, required := p.compiled.Login(d.Key); required && ownerID != d.OwnerID {
-		return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.role, d.Name)
-	}
-	return nil
-}
-
 // clientLogins provides the login state for the configurations of clients.
 type clientLogins struct {
 	rules   *network.CompiledRules // nil until the rules have been read

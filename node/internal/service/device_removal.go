@@ -209,10 +209,7 @@ func (s *Service) restoreDevices(ctx context.Context, removed []cluster.RemovedD
 	for i, d := range removed {
 		devices[i] = d.Device
 	}
-	err := s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayGrantAccess("restore", d) })
-	if err == nil {
-		err = s.changingDevices(ctx, true, devices, func() error { return done(s.store.RestoreDevices(once(ctx), removed)) })
-	}
+	err := s.changingDevices(ctx, true, devices, func() error { return done(s.store.RestoreDevices(once(ctx), removed)) })
 	if refused, ok := errors.AsType[*cluster.BatchError](err); ok {
 		return api.Affected{}, restoreError(devices[refused.Index].Name, refused.Err)
 	}

@@ -212,15 +212,15 @@ func parseDevices(_ context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
 // CheckFiles implements [api.CheckFiles].
 func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected, error) {
 	devices, err := s.selectDevices(ctx, c.DeviceSelection)
-	if err == nil && c.Rekey {
-		err = s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayGrantAccess("rekey", d) })
+	if err == nil {
+		err = s.checkAhead(ctx, "change", devices...)
 	}
 	if err == nil && c.Rekey && len(devices) > 1 {
 		err = checkCallerStays(ctx, devices, "leave that device out, and rekey it separately")
 	}
 	if err == nil && c.PublicKey != "" {
 		var key cluster.Key
-		if key, err = parseDeviceKey(c.PublicKey); err == nil {
+		if key, err = s.parseDeviceKey(c.PublicKey); err == nil {
 			_, err = s.store.RekeyDeviceWithFile(cluster.WithDryRun(ctx), devices[0].Key, key, nil, cluster.DeviceFile{})
 			err = deviceError(devices[0].Name, err)
 		}
@@ -231,18 +231,6 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 		err = cmp.Or(deviceError(d.Name, err), ctx.Err())
 	}
 	return s.affected(devices, true), cmp.Or(err, s.store.Refusal())
-}
-
-// checkEach is like checkPrivileges, for a check of each device. It returns the first error.
-func (s *Service) checkEach(ctx context.Context, devices []cluster.Device, check func(privileges, cluster.Device) error) error {
-	return s.checkPrivileges(ctx, func(p privileges) error {
-		for _, d := range devices {
-			if err := check(p, d); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
 }
 
 // ShowDeviceFacets implements [api.ShowDeviceFacets].

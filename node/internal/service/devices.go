@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 	"time"
 
 	"gatemesh/cluster"
@@ -94,11 +95,8 @@ func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Devi
 
 // AddDevice implements [api.AddDevice].
 func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
-	key, err := parseDeviceKey(d.PublicKey)
+	key, err := s.parseDeviceKey(d.PublicKey)
 	if err != nil {
-		return api.Enrolment{}, err
-	}
-	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Texts()) }); err != nil {
 		return api.Enrolment{}, err
 	}
 	added, err := s.addDevice(withDryRun(ctx, d.DryRun), key, d)
@@ -109,9 +107,6 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 }
 
 func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
-	if err := mayRouteToDevice(ctx); err != nil && len(d.Networks) > 0 {
-		return cluster.Device{}, err
-	}
 	networks := convertNetworks[cluster.BranchNetwork](d.Networks)
 	f, err := s.planFile(key, key, d.File, networks)
 	if err != nil {
@@ -158,14 +153,11 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 
 // RekeyDevice implements [api.RekeyDevice].
 func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.Enrolment, error) {
-	key, err := parseDeviceKey(k.PublicKey)
+	key, err := s.parseDeviceKey(k.PublicKey)
 	if err != nil {
 		return api.Enrolment{}, err
 	}
 	d, err := s.findOnce(ctx, ref)
-	if err == nil {
-		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("rekey", d) })
-	}
 	var f cluster.DeviceFile
 	if err == nil {
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
@@ -186,19 +178,45 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	return s.enrolment(d)
 }
 
-// parseDeviceKey parses a public key. The error does not quote s, which may be a mistyped private key.
-func parseDeviceKey(s string) (cluster.Key, error) {
-	k, err := cluster.ParseKey(s)
+// parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private key.
+func (s *Service) parseDeviceKey(text string) (cluster.Key, error) {
+	k, err := cluster.ParseKey(text)
 	if err != nil {
 		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
 	}
-	return k, nil
+	own, err := s.ownKeys()
+	return k, cmp.Or(err, own.check(k))
+}
+
+// ownKeys are the public WireGuard keys of the cluster and of its gateways.
+type ownKeys []cluster.Key
+
+func (s *Service) ownKeys() (own ownKeys, err error) {
+	keys, err1 := s.store.WireGuardKeys()
+	gateways, err2 := s.store.Gateways()
+	for _, k := range keys {
+		own = append(own, k.Public)
+	}
+	for _, g := range gateways {
+		own = append(own, g.WireGuard)
+	}
+	return own, cmp.Or(err1, err2)
+}
+
+// check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are easily copied by
+// mistake.
+func (own ownKeys) check(key cluster.Key) error {
+	key[31] &= 0x7f // X25519 ignores this bit
+	if slices.Contains(own, key) {
+		return api.Errorf(api.Invalid, "give the device's own public key, not that of a peer in its file", "the key belongs to the cluster or one of its gateways")
+	}
+	return nil
 }
 
 // device returns the API form of a stored device, including its session.
 func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats sessionstats.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
-	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
+	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
@@ -266,15 +284,6 @@ func addressTexts(d cluster.Device) []string {
 func apiDetails(texts map[string]string) api.Details {
 	d, _ := api.DetailsOf(texts)
 	return d
-}
-
-// mayRouteToDevice returns an error unless the caller may set the networks behind a device. Only administrators may, because
-// such a network attracts other devices' traffic.
-func mayRouteToDevice(ctx context.Context) error {
-	if role := restrictedRole(ctx); role != "" {
-		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
-	}
-	return nil
 }
 
 // convertNetworks converts between the API and store types. It preserves the difference between nil and empty.

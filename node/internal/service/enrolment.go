@@ -22,7 +22,7 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	if err != nil {
 		return out, deviceError("", err)
 	}
-	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssign("", tags) }); err != nil {
+	if err := s.checkAhead(ctx, "add", cluster.Device{Name: "devices with this key", Details: cluster.Details{Tags: tags}}); err != nil {
 		return out, err
 	}
 	keys, err := s.store.WireGuardKeys()
@@ -142,16 +142,13 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 		Client: cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups},
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	// Check the key's tags again. A rule added since the key was created may have made one of them privileged.
-	err = s.checkPrivileges(api.WithCaller(ctx, api.Caller{Role: role}), func(p privileges) error { return p.mayAssign("", g.Enrol.Tags) })
+	ctx = withRights(ctx, rights{role: role})
 	var d cluster.Device
-	if err == nil {
-		want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
-		err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
-			d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
-			return err
-		})
-	}
+	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
+	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
+		d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
+		return err
+	})
 	_, taken := errors.AsType[*cluster.ExistsError](err)
 	if refusal, ok := errors.AsType[*api.Error](err); taken || (ok && refusal.Code != api.Unavailable) {
 		return fmt.Errorf("%w with the key %s: %w", errEnrolmentRefused, g.Name, err)

@@ -199,6 +199,10 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 		if err != nil {
 			return refuse(fmt.Errorf("peer %.80q: %w", server.Peers[i].Name, err))
 		}
+		if d.Key == p.im.PublicKey {
+			p.warnf("%s is not imported: it has the server's own key, so WireGuard ignores it", d.Name)
+			continue
+		}
 		p.im.Devices = append(p.im.Devices, d)
 	}
 	if err := p.im.Check(); err != nil {
@@ -284,6 +288,10 @@ func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d 
 	}
 	if d.Key, err = cluster.ParseKey(peer.PublicKey); err != nil {
 		return d, err
+	}
+	if cluster.IsReservedName(d.Name) {
+		d.Name = "peer-" + d.Name
+		p.warnf("%s is imported as %s, because its name has another meaning in rules", peer.Name, d.Name)
 	}
 	if peer.PresharedKey != "" && !p.dryRun {
 		if *d.PresharedKey, err = parseSecretKey(peer.PresharedKey); err != nil {

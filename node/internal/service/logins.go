@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -145,6 +146,7 @@ func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation)
 func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error) {
 	own, err := s.cfg.Access.OwnDevices(ctx)
 	list := api.OwnDeviceList{Devices: []api.Device{}, Limit: own.Limit, Invited: own.Invited}
+	list.LogInToAdd = own.Invited == "" && s.cfg.Access.CheckRecentLogin(api.CallerOf(ctx)) != nil
 	if err != nil || len(own.Devices) == 0 {
 		return list, err
 	}
@@ -161,19 +163,19 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 
 // AddOwnDevice implements [api.AddOwnDevice].
 func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.Enrolment, error) {
-	key, err := parseDeviceKey(want.PublicKey)
+	key, err := s.parseDeviceKey(want.PublicKey)
 	if err != nil {
 		return api.Enrolment{}, err
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		if err == nil { // check the tags again: a rule added since the invitation may have made one privileged
-			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
-			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
+		as := rights{role: api.RoleUser, owner: api.CallerOf(ctx).ID}
+		if own.Invited != "" {
+			as = rights{role: own.InviterRole}
 		}
 		if err == nil {
 			d.File.For = want.For
-			_, err = s.addDevice(ctx, key, d)
+			_, err = s.addDevice(withRights(ctx, as), key, d)
 		}
 		return err
 	})
@@ -207,7 +209,8 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
 	if err == nil {
-		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(i.Texts()) })
+		err = cmp.Or(deviceError(i.Device, cluster.CheckDeviceName(i.Device)),
+			s.checkAhead(ctx, "add", plannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})))
 	}
 	if err != nil {
 		return api.Link{}, err

@@ -118,7 +118,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	if err != nil {
 		return out, err
 	}
-	p := rulePlan{ruleEnds: s.ruleEnds(c), anyTag: want.Force}
+	p := rulePlan{ruleEnds: s.ruleEnds(c), anyTag: want.Force, trust: nameTrust{least: cluster.NamedByPerson, named: endsOf(c.Rules)}}
 	err = cmp.Or(p.setDefaults(want.Defaults), p.add(want.Add), p.remove(want.Remove),
 		p.setDisabled(want.Enable, false), p.setDisabled(want.Disable, true), p.checkLimits())
 	if err != nil {
@@ -142,6 +142,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 type rulePlan struct {
 	*ruleEnds
 	anyTag, anyNetwork bool // accept tags and groups, or networks, that do not exist
+	trust              nameTrust
 	change             cluster.RuleChange
 }
 
@@ -161,7 +162,13 @@ func (p *rulePlan) add(rules []api.NewRule) error {
 		if w.Expect != "" {
 			parse = p.ofFlow
 		}
+		known := len(p.named)
 		from, to, err := parse(w.From, w.To)
+		for _, d := range p.named[known:] {
+			if w.Expect == "" { // an expectation gives no access
+				err = cmp.Or(err, p.trust.check(d))
+			}
+		}
 		if err != nil {
 			return err
 		}
@@ -596,10 +603,7 @@ func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevic
 	var devices []cluster.Device
 	var owners []string
 	for _, w := range want {
-		details, _ := cluster.NormalDetails(w.Details) // the write function reports invalid details itself
-		d := cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
-		d.Tags, d.OwnerID = cluster.Tags(details[cluster.DetailTags]), ownerAfter(cluster.Device{}, details)
-		if d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
+		if d := plannedDevice(w); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
 			devices, owners = append(devices, d), append(owners, d.OwnerID)
 		}
 	}

@@ -154,6 +154,7 @@ func New(cfg Config) *Service {
 	}
 	s.collector = s.newCollector()
 	s.exposure.expensive, s.metrics.expensive, s.reportedConflicts.expensive = true, true, true
+	cfg.Store.SetAuthors(s.authorOf)
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
 	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)

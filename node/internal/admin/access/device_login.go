@@ -58,6 +58,17 @@ func (m *Manager) IsFresh(c api.Caller) bool {
 	return err == nil
 }
 
+// CheckRecentLogin returns an *api.Error if the caller's login is too old to add a device of their own. While any device needs a
+// login, that takes a login that could unlock a device. Otherwise the thief of a locked laptop could use its browser to add a device
+// that needs no login.
+func (m *Manager) CheckRecentLogin(c api.Caller) error {
+	if p, err := m.store.LoginPolicy(); err != nil || len(p.Requirements) == 0 {
+		return err
+	}
+	_, err := m.freshLoginOf(c)
+	return err
+}
+
 // LogInDevice stores a login for device d, which the caller must own. It replaces the device's earlier logins.
 func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime time.Duration) error {
 	c := api.CallerOf(ctx)

@@ -84,6 +84,9 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	case !ownName.MatchString(want.Name):
 		return api.Errorf(api.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
 	}
+	if err := m.CheckRecentLogin(c); err != nil {
+		return err
+	}
 	if err := m.registerOwner(ctx); err != nil {
 		return err
 	}

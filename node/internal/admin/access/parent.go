@@ -125,6 +125,19 @@ func lesserRole(a, b string) string {
 // grantRoles are the roles with which a grant can act.
 var grantRoles = []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}
 
+// IsAdministrator reports whether the person with the given [cluster.PersonID] is known to have the role admin.
+func (m *Manager) IsAdministrator(person string) (bool, error) {
+	o, err := m.store.Owner(person)
+	if err != nil || o.ID == "" {
+		return false, err
+	}
+	role, err := m.ownerRole(o)
+	if errors.Is(err, cluster.ErrNotFound) { // a removed user
+		return false, nil
+	}
+	return role == api.RoleAdmin, err
+}
+
 // ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups that the
 // directory last reported.
 func (m *Manager) ownerRole(o cluster.Owner) (string, error) {

@@ -26,8 +26,8 @@ func label(name string) string {
 	}, strings.ToLower(name[:min(len(name), cluster.MaxName)]))
 }
 
-// reserved lists the labels that operating systems look up to find a proxy, a router or the local host. A device that a user owns
-// cannot have these labels.
+// reserved lists the labels that operating systems look up to find a proxy, a router or the local host. A device gets such a label only
+// from an administrator.
 var reserved = []string{"wpad", "isatap", "autodiscover", "autoconfig", "localhost"}
 
 // host is a device or a gateway.
@@ -43,8 +43,9 @@ type rank uint8
 
 const (
 	gatewayRank rank = iota
-	deviceRank
-	ownedRank // owned by a user, who may have chosen its name
+	adminRank        // a device whose name an administrator has given
+	personRank       // a device that a user owns, or that an operator has named
+	deviceRank       // a device that has named itself
 )
 
 // compareHosts orders hosts that claim the same label; the first wins. The order is the same on every gateway.
@@ -54,11 +55,13 @@ func compareHosts(a, b *host) int {
 
 // deviceHost returns nil for a device that has no name in the DNS.
 func deviceHost(d cluster.Device) *host {
-	h := &host{label: label(d.Name), addresses: d.Addresses, rank: deviceRank, created: d.Created.UnixMilli(), id: d.Key}
-	if d.OwnerID != "" {
-		h.rank = ownedRank
+	h := &host{label: label(d.Name), addresses: d.Addresses, rank: adminRank, created: d.Created.UnixMilli(), id: d.Key}
+	if d.NamedBy == cluster.NamedByDevice {
+		h.rank = deviceRank
+	} else if d.NamedBy == cluster.NamedByPerson || d.OwnerID != "" {
+		h.rank = personRank
 	}
-	if h.label == "" || (h.rank == ownedRank && slices.Contains(reserved, h.label)) {
+	if h.label == "" || d.Enrolment.Pending || (h.rank > adminRank && slices.Contains(reserved, h.label)) {
 		return nil
 	}
 	return h
@@ -176,11 +179,11 @@ func (z *insideZone) isShared(name string) bool {
 	return slices.ContainsFunc(z.shared, func(domain string) bool { return within(name, domain) })
 }
 
-// hostNamed returns the host for a name within the domain, or nil. Where the domain is shared with a configured resolver, it does
-// not return devices that users own, because such a device could impersonate one of the company's servers.
+// hostNamed returns the host for a name within the domain, or nil. Where the domain is shared with a configured resolver, it
+// returns only hosts that an administrator has named, because another device could impersonate one of the company's servers.
 func (z *insideZone) hostNamed(name string) *host {
 	h := z.hosts.named(strings.TrimSuffix(name, "."+z.domain))
-	if h != nil && h.rank == ownedRank && z.isShared(name) {
+	if h != nil && h.rank > adminRank && z.isShared(name) {
 		return nil
 	}
 	return h

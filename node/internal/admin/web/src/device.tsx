@@ -134,6 +134,16 @@ const removeDevice = (d: Device) =>
     },
   )
 
+const confirmName = (d: Device) =>
+  confirm(
+    `Confirm the name ${d.name}?`,
+    <p>
+      {d.named_by == "device" ? "The device itself" : "An operator or the device's owner"} chose this name. Once it is confirmed,
+      rules and the company's DNS domain can use it for this device.
+    </p>,
+    { submit: "Confirm name", run: () => call("setDetails", { devices: [d.id], name: d.name }).then(() => "Confirmed the name.") },
+  )
+
 export const deviceActions = (d: Device): (MenuItem | false)[] => [
   ["Edit", () => edit(d)],
   d.enabled
@@ -143,6 +153,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
         () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`),
       ],
   may.administer() && ["Change owner", () => changeOwner(d)],
+  may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
   ["Renew file", () => renewFile(d)],
   ["New key", () => show(<Rekey device={d} />)],
   ["Remove", () => removeDevice(d), true],

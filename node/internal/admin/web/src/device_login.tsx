@@ -31,11 +31,11 @@ export function loginText({ login, owner }: Device) {
   return owner ? `required; locked until ${owner} logs in` : "required; locked, because it has no owner"
 }
 
-/** Shows the login page, and returns to the device afterwards. */
-async function logInAgain(d: Device) {
+/** Shows the login page, and then the page at the given address. */
+export async function logInAgain(purpose: string, address: string) {
   await call("logOut").catch(() => {}) // the login may have ended
-  rename("#/connect/" + encodeURIComponent(d.name))
-  loginReason.value = new Refusal("log in again to unlock " + d.name, "unlocking a device needs a recent login")
+  rename(address)
+  loginReason.value = new Refusal("log in again to " + purpose, "this needs a recent login")
   me.value = null
 }
 
@@ -43,7 +43,7 @@ const logInDevice = (d: Device) => call("logInDevice", d.id).then(l => `Unlocked
 
 /** Unlocks a device. It asks first, unless this page was opened through the device's own tunnel. */
 function unlock(d: Device, list: OwnDeviceList) {
-  if (!list.fresh_login) return logInAgain(d)
+  if (!list.fresh_login) return logInAgain("unlock " + d.name, "#/connect/" + encodeURIComponent(d.name))
   if (d.name == list.current) return logInDevice(d).then(notify, notifyFailure)
   confirm(
     `Unlock ${d.name}?`,

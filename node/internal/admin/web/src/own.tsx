@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks"
 import { call, logIn, me, urlOf } from "./api"
 import { DeviceState } from "./device"
-import { loginColumn, UnlockNote } from "./device_login"
+import { logInAgain, loginColumn, UnlockNote } from "./device_login"
 import { Dialog, Done, show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair } from "./enrol"
 import { confirm, Field, Form, FormDialog, More, type Values } from "./form"
@@ -75,6 +75,7 @@ export function OwnDevices() {
     devices = read.data?.devices ?? [],
     limit = read.data?.limit ?? 0
   const room = devices.length < limit
+  const add = () => (read.data?.log_in_to_add ? logInAgain("add a device", location.hash) : show(<AddOwnDevice />))
   const lead = !read.data
     ? " "
     : !limit
@@ -89,7 +90,7 @@ export function OwnDevices() {
     <>
       <Heading title="My devices" lead={lead}>
         {room && (
-          <button class="primary" onClick={() => show(<AddOwnDevice />)}>
+          <button class="primary" onClick={add}>
             <Icon name="plus" />
             Add my device
           </button>

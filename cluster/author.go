@@ -1,0 +1,141 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+)
+
+// Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
+// whichever operation has made the change. The zero value is an administrator, or the gateway itself.
+type Author struct {
+	Namer Namer // recorded for each name that the author gives to a device
+	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
+	// only disabled or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but must not
+	// block. If it is nil, everything is allowed.
+	MayWrite func(was, is Device) error
+}
+
+// Namer says who has chosen a device's name. A greater value deserves less trust.
+type Namer uint8
+
+// The values of Namer.
+const (
+	NamedByAdmin  Namer = iota
+	NamedByPerson       // an operator, or the device's owner
+	NamedByDevice       // the device itself, when it enrolled
+)
+
+// fieldNamedBy holds Device.NamedBy, as Namer.cellValue encodes it. It is written together with the name, so the same write wins
+// both cells in a merge.
+const fieldNamedBy = "named-by"
+
+func (n Namer) String() string { return [...]string{"administrator", "person", "device"}[n] }
+
+func (n Namer) cellValue() []byte {
+	if n == NamedByAdmin {
+		return nil
+	}
+	return []byte(n.String())
+}
+
+// namerOf returns Device.NamedBy. An unknown value gets the least trust.
+func namerOf(e *entity) Namer {
+	switch string(e.Value(fieldNamedBy)) {
+	case "":
+		return NamedByAdmin
+	case NamedByPerson.String():
+		return NamedByPerson
+	}
+	return NamedByDevice
+}
+
+// SetAuthors registers the function that returns the author of a write, given the write's context. The function is called once for
+// each write, outside the committer.
+func (s *Store) SetAuthors(of func(context.Context) Author) { s.authors.Store(&of) }
+
+type authorKey struct{}
+
+// authorOf returns the author of a write. The returned context remembers the author, for a write that takes several transactions.
+func (s *Store) authorOf(ctx context.Context) (context.Context, Author) {
+	a, known := ctx.Value(authorKey{}).(Author)
+	if of := s.authors.Load(); !known && of != nil {
+		a = (*of)(ctx)
+		ctx = context.WithValue(ctx, authorKey{}, a)
+	}
+	return ctx, a
+}
+
+// runs returns a step that runs a whole transaction, and then applies the author to the devices that it has changed.
+func (a Author) runs(transaction step) step {
+	return func(t *tx) error {
+		if err := transaction(t); err != nil {
+			return err
+		}
+		for _, r := range t.Changed() {
+			if !isDevice(r) || !t.Stored(r).Alive() {
+				continue
+			}
+			if err := a.check(r, t.Before(r), t.Stored(r)); err != nil {
+				return err
+			}
+			if err := t.recordNamer(r, a.Namer); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+// check calls MayWrite for a device that exists after a transaction.
+func (a Author) check(r ref, was, is *entity) error {
+	switch key := Key(r.ID()); {
+	case a.MayWrite == nil:
+		return nil
+	case !was.Alive():
+		return a.MayWrite(Device{}, claimedDevice(key, is))
+	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(c) }):
+		return nil
+	default:
+		return a.MayWrite(claimedDevice(key, was), claimedDevice(key, is))
+	}
+}
+
+// disables reports whether a cell of a device disables the device.
+func disables(c cell) bool { return isOff(c.Field) && c.Rank%2 == 1 }
+
+// wrote reports whether a transaction has written a field. The arguments are the entity before and after the transaction.
+func wrote(was, is *entity, field string) bool {
+	before, after := was.Get(field), is.Get(field)
+	return after != nil && (before == nil || before.Stamp != after.Stamp || before.Rank != after.Rank)
+}
+
+// recordNamer writes fieldNamedBy if the transaction has written a device's name. If the transaction has also written
+// fieldNamedBy, as a restore does, the value with less trust counts.
+func (t *tx) recordNamer(r ref, by Namer) error {
+	was, is := t.Before(r), t.Stored(r)
+	if !wrote(was, is, fieldName) {
+		return nil
+	}
+	if wrote(was, is, fieldNamedBy) {
+		by = max(by, namerOf(is))
+	}
+	if by == NamedByAdmin && is.Get(fieldNamedBy) == nil {
+		return nil
+	}
+	return t.Put(r, fieldNamedBy, by.cellValue())
+}
+
+// IsReservedName reports whether a rule reads a word as a keyword or an address, so that no device can have it as its name.
+func IsReservedName(word string) bool {
+	_, isAddress, _ := parseAddressSelector(word)
+	return isAddress || slices.Contains(selectorWords, SelectorKind(word))
+}
+
+// CheckDeviceName returns a [Refusal] unless a device can have the name.
+func CheckDeviceName(name string) error {
+	if IsReservedName(name) {
+		return &refusal{fmt.Sprintf("a device cannot be called %.63q, which has another meaning in rules", name), "invalid", "choose another name"}
+	}
+	return checkName(name)
+}
