@@ -111,7 +111,7 @@ func (d *demoRun) introduce(ctx context.Context) error {
 		if overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
 			return err
 		}
-		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Password: rand.Text()}) // nobody learns the password
+		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Role: api.RoleAdmin, Password: rand.Text()}) // nobody learns the password
 	})
 	if err != nil {
 		return fmt.Errorf("prepare the web page: %w", err)

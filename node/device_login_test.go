@@ -145,7 +145,7 @@ func TestDeviceLogin(t *testing.T) {
 		anna := f.asAnna(g)
 		f.staysLocked("after a login to the page")
 
-		succeeds(g.AddUser(admin, api.NewUser{Name: "ben", Password: "korrekt pferd"}))
+		succeeds(g.AddUser(admin, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 		ben := succeeds(g.Login(admin, api.Credentials{Name: "ben", Password: "korrekt pferd"}))
 		wantRefused := func(ctx context.Context, says string) {
 			f.t.Helper()

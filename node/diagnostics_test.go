@@ -161,7 +161,7 @@ func (p *planted) plantAccounts() {
 	const password, passphrase = "Wq7 zebra Lk29 mulch", "Yv3-quince-Hd84-tarmac"
 	a, ctx := p.gateways[0], api.WithCaller(p.t.Context(), api.Caller{Address: netip.MustParseAddr("198.51.100.77"), Origin: "https://a"})
 	setup, err := a.SetupLink(ctx)
-	_, err2 := a.AddUser(ctx, api.NewUser{Name: "ottilie", Password: password})
+	_, err2 := a.AddUser(ctx, api.NewUser{Name: "ottilie", Role: api.RoleAdmin, Password: password})
 	login, err3 := a.Login(ctx, api.Credentials{Name: "ottilie", Password: password})
 	p.must(err, err2, err3)
 	her := api.WithCaller(ctx, login.Caller)

@@ -167,7 +167,7 @@ func TestUsersNeedNoDirectory(t *testing.T) {
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a := c.t, c.gateways[0]
-		_, err := a.AddUser(t.Context(), api.NewUser{Name: "vera", Password: "korrekt pferd"})
+		_, err := a.AddUser(t.Context(), api.NewUser{Name: "vera", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		c.must(err)
 		_, err = c.logIn("vera", directorytest.Password)
 		c.wantRefusal(err, api.Unauthenticated, "wrong name or password")

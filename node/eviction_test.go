@@ -145,7 +145,7 @@ func TestPasswordsAfterEviction(t *testing.T) {
 		w := nodetest.New(t, 32)
 		a, b, c := three(t, w)
 		ctx := context.Background()
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"}); err != nil {
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)

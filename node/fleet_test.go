@@ -159,7 +159,7 @@ func withAnna(t *testing.T, test func(t *testing.T, w *nodetest.World, a, b *nod
 		a.Start()
 		b.Start()
 		w.WaitReady(15*time.Second, a, b)
-		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Password: "korrekt pferd"}); err != nil {
+		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		test(t, w, a, b, annaAt(t, a))

@@ -70,7 +70,7 @@ func TestLoginIsInterrupted(t *testing.T) {
 		a := w.Gateway(1, "a")
 		a.Start()
 		w.WaitReady(15*time.Second, a)
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"}); err != nil {
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		x := w.Gateway(2, "x")
@@ -114,15 +114,15 @@ func TestJoinByLogin(t *testing.T) {
 		b.Start()
 		w.WaitReady(15*time.Second, a, b)
 		for _, name := range []string{"anna", "bob"} {
-			if _, err := a.AddUser(ctx, api.NewUser{Name: name, Password: "korrekt pferd " + name}); err != nil {
+			if _, err := a.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleAdmin, Password: "korrekt pferd " + name}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"}); !refused(err,
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); !refused(err,
 			`user "anna" exists`) {
 			t.Errorf("twice: %v", err)
 		}
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "carl", Password: "kurz"}); !refused(err, "the password is too short") {
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "carl", Role: api.RoleAdmin, Password: "kurz"}); !refused(err, "the password is too short") {
 			t.Errorf("short: %v", err)
 		}
 		time.Sleep(time.Second)

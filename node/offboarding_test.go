@@ -125,7 +125,7 @@ func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
 		ctx := t.Context()
 		b.Disconnect()
 		noError(t, a.RemoveUser(ctx, "anna"))
-		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		noError(t, err)
 		addOwnDevice(t, a, annaAt(t, a), "new")
 		addOwnDevice(t, b, l, "old")

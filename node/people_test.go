@@ -105,7 +105,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		}
 
 		// A local group and a local user with the same names get nothing.
-		namesake, err := a.AddUser(ctx, api.NewUser{Name: "ursula", Password: "korrekt pferd", Groups: []string{"ops"}})
+		namesake, err := a.AddUser(ctx, api.NewUser{Name: "ursula", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}})
 		c.must(err)
 		c.Enrol(a, "local")
 		c.must(errorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"local"}, Details: api.Details{Owner: new(namesake.ID + " ursula")}})))
@@ -193,7 +193,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		want("anna.pc", true, true)
 
 		noError(t, a.RemoveUser(ctx, "anna"))
-		successor, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		successor, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		noError(t, err)
 		_, err = a.AddDevice(ctx, api.NewDevice{Name: "new", PublicKey: newPublicKey(), Details: ownedBy(successor.ID)})
 		noError(t, err)

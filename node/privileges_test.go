@@ -251,3 +251,12 @@ func TestClusterKeysAreNoDeviceKeys(t *testing.T) {
 		}
 	})
 }
+
+func TestNewUserHasTheLeastRole(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "without a role", 1, 0, func(f *fleet) {
+		if u := succeeds(f.last().AddUser(f.t.Context(), api.NewUser{Name: "ben", Password: "korrekt pferd"})); u.Role != api.RoleUser {
+			f.t.Errorf("the role is %s", u.Role)
+		}
+	})
+}

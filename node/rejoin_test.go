@@ -21,7 +21,7 @@ import (
 func withNewcomer(t *testing.T, name string, test func(f *fleet, a, x *nodetest.Gateway)) {
 	withFleet(t, name, 1, 0, func(f *fleet) {
 		f.Enrol(f.last(), "phone")
-		succeeds(f.last().AddUser(context.Background(), api.NewUser{Name: "anna", Password: "korrekt pferd"}))
+		succeeds(f.last().AddUser(context.Background(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 		test(f, f.last(), alone(f.World, 9, "x"))
 	})
 }

@@ -66,7 +66,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		d := f.devicesAt(b, 6)
 		f.ok(errorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
 		rules := f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
-		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		f.ok(err)
 		login := annaAt(f.t, a)
 		_, err = a.AddUser(ctx, api.NewUser{Name: "bob", Password: "korrekt pferd", Role: api.RoleUser})

@@ -57,7 +57,7 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 		succeeds(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
 		wantRoles("enabled", api.RoleAdmin, api.RoleViewer)
 		noError(t, a.RemoveUser(ctx, "anna"))
-		succeeds(a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"}))
+		succeeds(a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 		wantRoles("removed, and a namesake added", "", "")
 	})
 }

@@ -25,7 +25,7 @@ func TestClientAsksForLogin(t *testing.T) {
 		g.Stop()
 		g.Start(func(c *node.Config) { c.Admin = ":7443" })
 		w.WaitReady(15*time.Second, g)
-		_, err := g.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		_, err := g.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		w.must(err)
 		anna, err := g.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"})
 		w.must(err)

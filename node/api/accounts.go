@@ -41,7 +41,7 @@ type User struct {
 // NewUser describes a user to add.
 type NewUser struct {
 	Name     string   `json:"name" arg:"NAME"`
-	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"admin"` // "": RoleAdmin
+	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"user"` // "": RoleUser
 	Password string   `json:"password"`
 	Groups   []string `json:"groups,omitempty" flag:"group GROUP" help:"local group that the user is in; may be repeated" repeat:"true"`
 }

@@ -42,7 +42,7 @@ func startSmallHost(t *testing.T, lab *labtest.Lab, limit int64) *smallHost {
 	if err := os.WriteFile(h.file("password"), []byte(smallHostPassword), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	h.CLI("user", "add", "--password-file", h.file("password"), "anna")
+	h.CLI("user", "add", "--role", "admin", "--password-file", h.file("password"), "anna")
 	h.token = strings.TrimSpace(h.CLI("api-token", "create", "--role", "admin", "backups"))
 	h.browser = httpFrom(lab.Node("browser", labtest.Internet, 240), h.CLI("certificate"))
 	t.Cleanup(h.browser.CloseIdleConnections)

@@ -174,7 +174,7 @@ func TestLoginFlood(t *testing.T) {
 	g.WaitReady()
 	client := api.NewClient(g.Socket())
 	defer client.Close()
-	_, err := api.AddUser.Call(t.Context(), client, "", api.NewUser{Name: "anna", Password: password})
+	_, err := api.AddUser.Call(t.Context(), client, "", api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: password})
 	check(t, err)
 	logIn := func(network, host int, password string) bool {
 		web := http.Client{Timeout: patience, Transport: &http.Transport{

@@ -74,7 +74,7 @@ func ownerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPass
 
 // AddUser implements [api.AddUser].
 func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) {
-	u.Role = cmp.Or(u.Role, api.RoleAdmin)
+	u.Role = cmp.Or(u.Role, api.RoleUser)
 	if err := access.CheckRole(u.Role); err != nil {
 		return api.User{}, err
 	}

@@ -298,7 +298,7 @@ type setup struct {
 }
 
 var errHasAdmin = api.Errorf(api.Exists,
-	"log in; `gatemesh user password NAME` replaces a lost password, and `gatemesh user add NAME` adds an administrator",
+	"log in; `gatemesh user password NAME` replaces a lost password, and `gatemesh user add --role admin NAME` adds an administrator",
 	"the cluster is set up already: it has an administrator")
 
 // IsAdmin reports whether a user can log in as an administrator.

@@ -53,7 +53,7 @@ const addUser = () =>
     "Add a user",
     <>
       <Field label="Name" name="name" required />
-      <RoleChoice initial="viewer" />
+      <RoleChoice initial="user" />
       <GroupsField />
       <NewPassword />
     </>,
