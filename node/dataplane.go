@@ -84,6 +84,14 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	return dev, nil
 }
 
+// deviceBehind implements admin.Proxy.DeviceBehind.
+func (d *dataplane) deviceBehind(from, to netip.AddrPort) (netip.AddrPort, bool) {
+	if u := d.userspace.Load(); u != nil {
+		return u.DeviceBehind(from, to)
+	}
+	return netip.AddrPort{}, false
+}
+
 // resetLinger is the time that the engine gets to send the resets of resetConnections.
 const resetLinger = 200 * time.Millisecond
 

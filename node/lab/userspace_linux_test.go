@@ -5,10 +5,14 @@ package lab_test
 import (
 	"fmt"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -104,4 +108,37 @@ func waitAnswer(lab *labtest.Lab, c *labtest.Client, server netip.AddrPort) {
 		_, err := c.Ask(server, 100*time.Millisecond)
 		return err == nil
 	})
+}
+
+// The userspace data plane opens its devices' connections from the gateway's own address. The admin port must still tell the
+// devices apart, or the wrong passwords of one device would lock out the owners of all others.
+func TestLabUserspaceLocksOutOneDevice(t *testing.T) {
+	const nobody, password = 65534, "korrekt pferd"
+	testenv.NeedPrograms(t, "curl")
+	lab := newLab(t)
+	machine := lab.Node("machine", labtest.Internet, 1)
+	page := netip.MustParseAddrPort("203.0.113.9:7443")
+	if err := machine.AddAddress("lo", netip.PrefixFrom(page.Addr(), 32)); err != nil {
+		t.Fatal(err)
+	}
+	g := machine.Gateway("gw", nobody)
+	g.Start("--public", netip.AddrPortFrom(machine.Addr, 51820).String(), "--admin", page.String())
+	g.WaitReady()
+	file := filepath.Join(t.TempDir(), "password")
+	if err := os.WriteFile(file, []byte(password), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	g.CLI("user", "add", "--password-file", file, "anna")
+	g.CLI("rule", "allow", "--from", "devices", "--to", page.Addr().String()+":tcp/7443")
+	logIn := func(c *labtest.Client, password string) string {
+		out, _ := c.Try("", "curl", "-skm", "20", "--noproxy", "*", "--json", `{"name":"anna","password":"`+password+`"}`, "https://"+page.String()+"/api/v1/login")
+		return out
+	}
+	thief, owner := lab.Client("thief", g.AddDevice("thief")), lab.Client("owner", g.AddDevice("owner"))
+	thief.Up()
+	owner.Up()
+	lab.Eventually(time.Minute, "the thief is locked out", func() bool { return strings.Contains(logIn(thief, "a wrong guess"), "too many wrong passwords") })
+	if answer := logIn(owner, password); !strings.Contains(answer, `"role":"user"`) {
+		t.Errorf("the owner of another device cannot log in: %s", answer)
+	}
 }

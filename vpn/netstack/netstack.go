@@ -121,6 +121,8 @@ type Stack struct {
 	mu     sync.Mutex // guards closed
 	closed bool       // if set, new connections are refused
 
+	sources sync.Map // the device's netip.AddrPort, by the hostEnds of each open TCP connection
+
 	dialed, refused, failed atomic.Uint64
 }
 

@@ -91,6 +91,30 @@ func connectDevice(t testing.TB, d *tuntest.Device, l *net.TCPListener, to netip
 	return device, host
 }
 
+func TestDeviceBehind(t *testing.T) {
+	inUserspace(t, nil, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+		device, host := connectDevice(t, d, l, server4)
+		defer host.Close()
+		if _, err := device.Write([]byte{1}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := host.Read(make([]byte, 1)); err != nil {
+			t.Fatal(err)
+		}
+		from, to := netip.MustParseAddrPort(host.RemoteAddr().String()), netip.MustParseAddrPort(host.LocalAddr().String())
+		if got, _ := u.DeviceBehind(from, to); got.Addr() != device4 {
+			t.Errorf("the connection comes from %v", got)
+		}
+		if got, ok := u.DeviceBehind(from, server4); ok {
+			t.Errorf("a connection to another server comes from %v", got)
+		}
+		u.Close()
+		if got, ok := u.DeviceBehind(from, to); ok {
+			t.Errorf("a closed connection comes from %v", got)
+		}
+	})
+}
+
 func TestUserspaceSplice(t *testing.T) {
 	for _, to := range []netip.AddrPort{server4, server6} {
 		_, family := tuntest.NetworkOf(to.Addr())

@@ -46,11 +46,28 @@ func (u *Stack) handleSYN(r *tcp.ForwarderRequest) {
 		return
 	}
 	u.dialed.Add(1)
+	ends, source := endsOf(c.host.LocalAddr(), c.host.RemoteAddr()), netip.AddrPortFrom(device, id.RemotePort)
+	u.sources.Store(ends, source)
+	defer u.sources.CompareAndDelete(ends, source) // a new connection may have the same ends by then
 	up := u.buffers.open(device, receiveSizes, newReceiveQueue(c.endpoint, c.host))
 	defer up.close()
 	down := u.buffers.open(device, sendSizes, &sendQueue{endpoint: c.endpoint, host: c.host, mtu: u.mtu, closed: c.closing})
 	defer down.close()
 	c.run(u.connCtx, u.connIdle, up, down)
+}
+
+// hostEnds identifies a host's TCP connection by its source and destination.
+type hostEnds struct{ from, to string }
+
+func endsOf(from, to fmt.Stringer) hostEnds { return hostEnds{from.String(), to.String()} }
+
+// DeviceBehind returns the address of the device for which the stack has opened the host's TCP connection from one address to
+// another. A server on this host otherwise sees all devices at the host's own address. The result is valid from before the
+// connection carries data until it is closed. ok is false for any other connection.
+func (u *Stack) DeviceBehind(from, to netip.AddrPort) (device netip.AddrPort, ok bool) {
+	found, _ := u.sources.Load(endsOf(from, to))
+	device, ok = found.(netip.AddrPort)
+	return device, ok
 }
 
 // connect dials the destination and then completes or refuses the device's handshake.

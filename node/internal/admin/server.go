@@ -249,13 +249,16 @@ func newMux(routes map[string]http.Handler) *http.ServeMux {
 	return mux
 }
 
-// Proxy describes a reverse proxy in front of the admin port. The zero value means no proxy.
+// Proxy describes the proxies in front of the admin port. The zero value means no proxy.
 type Proxy struct {
 	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's host is
 	// used.
 	URL *url.URL
 	// Trusted lists the addresses whose X-Forwarded-For header is trusted. No other forwarding header is read.
 	Trusted []netip.Prefix
+	// DeviceBehind returns the device for which this gateway's userspace data plane has opened a connection, if it has. It may be
+	// nil.
+	DeviceBehind func(from, to netip.AddrPort) (device netip.AddrPort, ok bool)
 }
 
 // unwrap returns a handler that restores the real client address of each request. The handler also strips the path of p.URL from
@@ -275,10 +278,23 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 		}
 		r = r.WithContext(ctx)
 		if peer, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
+			peer = p.source(ctx, peer)
 			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")), peer.Port()).String()
 		}
 		handler.ServeHTTP(w, r)
 	})
+}
+
+// source returns the device behind the connection of a request, or else the connection's remote address (peer). It must precede
+// the check for trusted proxies, which may include this host's own address.
+func (p Proxy) source(ctx context.Context, peer netip.AddrPort) netip.AddrPort {
+	if local, ok := ctx.Value(http.LocalAddrContextKey).(net.Addr); ok && p.DeviceBehind != nil {
+		to, _ := netip.ParseAddrPort(local.String())
+		if device, ok := p.DeviceBehind(peer, to); ok {
+			return device
+		}
+	}
+	return peer
 }
 
 // client returns the address of the real client, given the connection's remote address (peer) and the X-Forwarded-For header.
