@@ -111,7 +111,7 @@ type Parent struct {
 // GrantState is the mutable part of a grant.
 type GrantState struct {
 	Role    string
-	Seal    string // User.Seal, in the login of a user
+	Seal    string // Codes.Seal of the account, in the login of a person
 	Secret  []byte // used to query the directory about the person again
 	SpentBy string // ID of the login that used an invitation; if uses are concurrent, one of them wins
 	Added   string // key of the device that was added with an invitation

@@ -124,8 +124,8 @@ func TestTOTPInTheStore(t *testing.T) {
 	check(t, a.ChangeUser(root, "anna", UserChange{TOTP: &one}))
 	check(t, b.ChangeUser(root, "anna", UserChange{TOTP: &other}))
 	before := len(records(t, a))
-	check(t, a.UseCode(root, "anna", 100, 90))
-	check(t, b.UseCode(root, "anna", 101, 90))
+	check(t, a.UseCode(root, Account{Name: "anna"}, 100, 90))
+	check(t, b.UseCode(root, Account{Name: "anna"}, 101, 90))
 	if got := records(t, a); len(got) != before || strings.Contains(story(got), "SECRET") {
 		t.Error(story(got))
 	}

@@ -193,7 +193,7 @@ var AdminSettings = []AdminSetting{
 		oneOf(AddressesInFile, AnyAddress),
 	},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
-	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},
+	{SettingTOTPRoles, "", "none", "roles whose people must use one-time codes, such as admin,operator", checkRoles},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.

@@ -131,18 +131,23 @@ type UserChange struct {
 
 // ChangeUser applies c to a user. The error wraps ErrNotFound if the user does not exist or the login c.By has ended.
 func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error {
+	return s.ChangeAccount(ctx, Account{Name: name}, c)
+}
+
+// ChangeAccount is like ChangeUser. For a person in a directory, c may set only TOTP, RecoveryCodes and By.
+func (s *Store) ChangeAccount(ctx context.Context, a Account, c UserChange) error {
 	for _, text := range []*string{c.Role, c.Verifier, c.TOTP} {
 		if text != nil && len(*text) > maxVerifier {
 			return checkLength("a user's field", len(*text), maxVerifier)
 		}
 	}
 	return s.update(ctx, func(t *tx) error {
-		e, err := userTable.existing(t, []byte(name))
+		e, err := a.read(t)
 		if err != nil {
 			return err
 		}
 		if c.By == (GrantID{}) {
-			return t.changeUser(userRef(name), e, c)
+			return t.changeAccount(a, e, c)
 		}
 		login, err := t.Entity(grantRef(GrantLogin, c.By))
 		if err != nil {
@@ -151,7 +156,7 @@ func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error
 		if !login.Alive() || string(login.Value(fieldSeal)) != sealOf(e) {
 			return fmt.Errorf("login %s: %w", c.By, ErrNotFound)
 		}
-		if err := t.changeUser(userRef(name), e, c); err != nil {
+		if err := t.changeAccount(a, e, c); err != nil {
 			return err
 		}
 		return t.Put(grantRef(GrantLogin, c.By), fieldSeal, []byte(sealOf(e)))
@@ -212,9 +217,9 @@ func sealOf(e *entity) string {
 // UseCode records that a user has used the one-time code of the given TOTP time step. It also drops the records of steps earlier
 // than the parameter "oldest". It returns ErrCodeUsed if the code was used before, or an error that wraps ErrNotFound if the user
 // does not exist.
-func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) error {
+func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := userTable.existing(t, []byte(name))
+		e, err := a.read(t)
 		if err != nil {
 			return err
 		}
@@ -227,7 +232,7 @@ func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) e
 				used = append(used, b[:8]...)
 			}
 		}
-		return t.Put(userRef(name), fieldUsedTOTP, used)
+		return t.Put(a.ref(), fieldUsedTOTP, used)
 	})
 }
 
@@ -362,9 +367,9 @@ func (v *evictionEffects) unusedRecoveryCodes(s source, user *entity) (cells []c
 }
 
 // UseRecoveryCode spends the recovery code with a hash. It returns ErrNoRecoveryCode, or an error that wraps ErrNotFound.
-func (s *Store) UseRecoveryCode(ctx context.Context, name string, hash []byte) error {
+func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := userTable.existing(t, []byte(name))
+		e, err := a.read(t)
 		if err != nil {
 			return err
 		}
@@ -378,7 +383,7 @@ func (s *Store) UseRecoveryCode(ctx context.Context, name string, hash []byte) e
 		}
 		for _, c := range unused {
 			if subtle.ConstantTimeCompare(c.Value, hash) == 1 {
-				return t.Put(userRef(name), c.Field, nil)
+				return t.Put(a.ref(), c.Field, nil)
 			}
 		}
 		return ErrNoRecoveryCode

@@ -87,7 +87,7 @@ func TestRecoveryCodesMerge(t *testing.T) {
 	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
 	check(t, a.ChangeUser(ctx, "anna", UserChange{TOTP: new("secret"), RecoveryCodes: [][]byte{{1}, {2}, {3}}}))
 	converge(t, c.all...)
-	check(t, errors.Join(a.UseRecoveryCode(ctx, "anna", []byte{1}), b.UseRecoveryCode(ctx, "anna", []byte{2})))
+	check(t, errors.Join(a.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{1}), b.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{2})))
 	converge(t, c.all...)
 	if u, err := b.User("anna"); err != nil || u.RecoveryCodes != 1 {
 		t.Errorf("%d are left, %v", u.RecoveryCodes, err)
@@ -97,7 +97,7 @@ func TestRecoveryCodesMerge(t *testing.T) {
 	converge(t, b, evicted)
 	converge(t, a, b)
 	for _, hash := range [][]byte{{1}, {2}, {4}, nil} {
-		if err := b.UseRecoveryCode(ctx, "anna", hash); !errors.Is(err, ErrNoRecoveryCode) {
+		if err := b.UseRecoveryCode(ctx, Account{Name: "anna"}, hash); !errors.Is(err, ErrNoRecoveryCode) {
 			t.Errorf("%v: %v", hash, err)
 		}
 	}

@@ -15,6 +15,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pquerna/otp/totp"
+
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory/directorytest"
@@ -281,5 +283,33 @@ func TestDirectorySecrets(t *testing.T) {
 			t.Errorf("a secret is in the log, or in answer %d", i)
 		}
 		c.wantStatus(a, "settings are ignored", false)
+	})
+}
+
+func TestOneTimeCodesWithLDAP(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		t, ctx, g := c.t, c.t.Context(), c.gateways[0]
+		succeeds(g.ChangeSettings(ctx, map[string]string{"totp-roles": api.RoleOperator}))
+		logIn := func(code string) (api.NewLogin, error) {
+			return g.Login(c.browser, api.Credentials{Name: "oscar", Password: directorytest.Password, Code: code})
+		}
+		first := succeeds(logIn(""))
+		oscar := api.WithCaller(ctx, first.Caller)
+		secret := succeeds(g.NewTOTP(oscar)).Secret
+		succeeds(g.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: succeeds(totp.GenerateCode(secret, time.Now()))}))
+		_, err := logIn("")
+		c.wantRefusal(err, api.NeedsCode, "a one-time code is needed")
+		time.Sleep(time.Minute)
+		second := succeeds(logIn(succeeds(totp.GenerateCode(secret, time.Now()))))
+		if !first.TOTPMissing || second.TOTPMissing || !succeeds(g.ShowPerson(ctx, "ldap/oscar")).TOTP {
+			t.Errorf("without codes: %+v; with a code: %+v", first.Caller, second.Caller)
+		}
+		succeeds(g.ChangeUser(ctx, "ldap/oscar", api.UserChange{ResetTOTP: true}))
+		letsIn(t, g, second.Token, "has ended")
+		if !succeeds(logIn("")).TOTPMissing {
+			t.Error("after a reset, the password alone gives the role")
+		}
 	})
 }

@@ -51,7 +51,7 @@ func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 }
 
 // needSecrets are the operations that random input does not get past.
-var needSecrets = []*api.Operation{api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewOwnRecoveryCodes.Operation}
+var needSecrets = []*api.Operation{api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewOwnRecoveryCodes.Operation, api.ConfirmLogin.Operation}
 
 // rightsWorld is a gateway whose rules give access to one server for each kind of privilege.
 type rightsWorld struct {

@@ -54,7 +54,8 @@ type Password struct {
 // These operations manage users' access and logins. In a path, {ref} identifies a login by at least the first 6 digits of its
 // ID.
 var (
-	// ChangeUser changes a user. The change applies to existing logins immediately.
+	// ChangeUser changes a user. The change applies to existing logins immediately. With ResetTOTP alone, {ref} may also name a person
+	// in a directory, as for ShowPerson.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
 		"Change a user's role or groups, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
@@ -128,7 +129,8 @@ type MintedAPIToken struct {
 
 func (MintedAPIToken) shownOnce() {}
 
-// These operations let a local [User] change their own password and one-time codes.
+// These operations let a person change their own one-time codes, and a local [User] their password. A person in a directory gives no
+// password, and needs a login from the last 5 minutes instead.
 var (
 	// ChangeOwnPassword ends the user's other logins.
 	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password", httpsOnly)
@@ -136,6 +138,8 @@ var (
 	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Generate a secret for one-time codes", httpsOnly, forTOTPSetup)
 	// SetTOTP returns new recovery codes if it has switched one-time codes on.
 	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch the caller's one-time codes on or off", httpsOnly, forTOTPSetup)
+	// ConfirmLogin completes the OpenID login of a person who has one-time codes; see Caller.TOTPMissing.
+	ConfirmLogin = op[OneTimeCode, None]("POST /v1/me/code", people, "Complete the caller's login with a one-time code", httpsOnly, forTOTPSetup)
 	// RenewOwnRecoveryCodes replaces all of the user's recovery codes.
 	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace the caller's recovery codes", httpsOnly)
 )
@@ -159,6 +163,11 @@ type TOTPChange struct {
 	Password string `json:"password"`
 	Secret   string `json:"secret"` // "": off
 	Code     string `json:"code"`   // one-time code for Secret; to switch off: a code for the current secret, or a recovery code
+}
+
+// OneTimeCode holds a one-time code or a recovery code.
+type OneTimeCode struct {
+	Code string `json:"code"`
 }
 
 // Confirmation re-authenticates the caller.

@@ -49,13 +49,22 @@ type Caller struct {
 	Login   string    `json:"login"`  // ID of the login or API token
 	Expires time.Time `json:"expires"`
 	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
-	// TOTPMissing says that the role requires one-time codes and the user has none. The login is good only for setting them up.
+	// TOTPMissing says that the login lacks a one-time code. If TOTP is set, the login is good only for ConfirmLogin. Otherwise the
+	// role requires codes and the person has none, and the login is good only for setting them up.
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 
 	Address netip.Addr     `json:"-"` // source address of the request
 	Local   netip.AddrPort `json:"-"` // local address of the connection
 	Origin  string         `json:"-"` // the web page's URL: the value set by WithPageURL, or else https://HOST[:PORT] of the request
+}
+
+// CodeError returns the error for a caller whose TOTPMissing is set.
+func (c Caller) CodeError() error {
+	if c.TOTP {
+		return Errorf(Forbidden, "enter it on the web page", "your login still needs a one-time code")
+	}
+	return Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
 }
 
 type callerKey struct{}
@@ -133,7 +142,7 @@ func authorize(op *Operation, next http.Handler, a Authenticator, identify func(
 				err = op.forbidden(c.Role)
 			}
 			if err == nil && c.TOTPMissing && !op.forTOTPSetup {
-				err = Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
+				err = c.CodeError()
 			}
 			return c, err
 		}

@@ -30,6 +30,7 @@ const MaxPersonDevices = 50
 type PersonDetails struct {
 	Person
 	User  *User    `json:"user"`  // nil for a person in a directory
+	TOTP  bool     `json:"totp"`  // the person has one-time codes
 	Owned []Device `json:"owned"` // the first devices by name
 	Rules []Rule   `json:"rules"` // the rules that name the person or one of their groups
 }

@@ -31,8 +31,10 @@ func userCommand() *cli.Command {
 			groupChangeCommand("remove-group", "remove a user from a local group", func(c *api.UserChange) *[]string { return &c.Leave }),
 			derive(api.ListGroups, cli.Command{Name: "groups", Usage: "list the local and directory groups that rules can name"}, nil, groupTable),
 			derive(api.ListPeople, cli.Command{Name: "people", Usage: "list the users and directory people that rules can name"}, nil, personTable),
-			derive(api.ChangeUser, cli.Command{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name},
-				always(api.UserChange{ResetTOTP: true}), nil),
+			derive(api.ChangeUser, cli.Command{
+				Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name,
+				Description: "NAME may also be a person in a directory, such as ldap/alice.",
+			}, always(api.UserChange{ResetTOTP: true}), nil),
 			derive(api.RenewRecoveryCodes, cli.Command{
 				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name,
 				Description: "Each code can be used once instead of a one-time code: on the web page, and with `gatemesh up --user`.",

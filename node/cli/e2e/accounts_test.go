@@ -65,7 +65,8 @@ func TestRoleRequiresOneTimeCodes(t *testing.T) {
 	if err := json.Unmarshal(g.call(200, viewer, "GET", "/openapi.json", nil), &d); err != nil {
 		t.Fatal(err)
 	}
-	allowed := []string{"GET /v1/me", "POST /v1/me/totp", "PUT /v1/me/totp", "DELETE /v1/login"}
+	allowed := []string{"GET /v1/me", "POST /v1/me/totp", "PUT /v1/me/totp", "POST /v1/me/code", "DELETE /v1/login"}
+	g.call(400, admin, "POST", "/me/code", api.OneTimeCode{Code: "123456"})
 	for _, op := range d.operations() {
 		if !slices.Contains(allowed, op.String()) && !slices.Contains(op.Roles, "anybody") {
 			g.call(403, admin, op.method, strings.Replace(strings.TrimPrefix(op.path, "/v1"), "{ref}", "x", 1), nil)

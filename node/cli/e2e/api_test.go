@@ -485,6 +485,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/me/devices":                {"", `{"name":"own","public_key":"` + own + `"}`, 200},
 		"DELETE /v1/me/devices/{ref}":        {me + "-kept", "", 404}, // not the caller's own
 		"PUT /v1/me/password":                {"", `{"old":` + password + `,"new":` + password + `}`, 200},
+		"POST /v1/me/code":                   {"", `{"code":""}`, 400},
 		"POST /v1/me/recovery-codes":         {"", `{"password":` + password + `,"code":""}`, 400},
 		"POST /v1/users/{ref}/recovery":      {"user", "", 400},
 		"PUT /v1/me/totp":                    {"", `{"password":` + password + `,"secret":"` + strings.Repeat("A", 32) + `","code":"no"}`, 400},

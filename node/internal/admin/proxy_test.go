@@ -71,7 +71,7 @@ func TestBehindProxy(t *testing.T) {
 	u, _ := url.Parse(page)
 	var caller api.Caller
 	h := Handler(Config{
-		Service: proxiedService{}, Log: slog.New(slog.DiscardHandler), Proxy: Proxy{u, testProxies},
+		Service: proxiedService{}, Log: slog.New(slog.DiscardHandler), Proxy: Proxy{URL: u, Trusted: testProxies},
 		Identify: func(ctx context.Context, c api.Caller) context.Context { caller = c; return ctx },
 	})
 	get := func(path string) *httptest.ResponseRecorder {

@@ -137,6 +137,11 @@ func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	return s.cfg.Access.SetTOTP(ctx, c)
 }
 
+// ConfirmLogin implements [api.ConfirmLogin].
+func (s *Service) ConfirmLogin(ctx context.Context, code api.OneTimeCode) error {
+	return s.cfg.Access.ConfirmLogin(ctx, code)
+}
+
 // RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
 func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
 	return s.cfg.Access.RenewOwnRecoveryCodes(ctx, c)

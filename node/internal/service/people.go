@@ -55,12 +55,15 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	if err := cmp.Or(err1, err2); err != nil {
 		return out, err
 	}
-	p, isID := people[ref]
-	if !isID {
-		if p, err = findPerson(people, ref); err != nil {
-			return out, err
-		}
+	p, err := personByRef(people, ref)
+	if err != nil {
+		return out, err
 	}
+	codes, err := s.store.Codes(accountOf(p))
+	if err != nil {
+		return out, err
+	}
+	out.TOTP = codes.TOTP != ""
 	keys := s.cfg.Access.DevicesOf(p.ID)
 	out.Person = describePerson(people, p, len(keys))
 	out.Rules = describeRules(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r cluster.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
@@ -73,6 +76,34 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	}
 	out.Owned, err = s.describeDevices(ctx, keys[:min(len(keys), api.MaxPersonDevices)])
 	return out, err
+}
+
+// personByRef is like findPerson, but also takes a person's ID.
+func personByRef(people cluster.People, ref string) (cluster.Person, error) {
+	if p, isID := people[ref]; isID {
+		return p, nil
+	}
+	return findPerson(people, ref)
+}
+
+func accountOf(p cluster.Person) cluster.Account {
+	if p.Source == cluster.SourceLocal {
+		return cluster.Account{Name: p.Name}
+	}
+	return cluster.Account{Name: p.Name, Person: p.ID}
+}
+
+// resetCodesOf switches off the one-time codes of the person that ref names. Only the ID and the name of the result are set.
+func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return api.User{}, err
+	}
+	p, err := personByRef(people, ref)
+	if err == nil {
+		err = done(s.store.ChangeAccount(once(ctx), accountOf(p), cluster.UserChange{TOTP: new(string)}))
+	}
+	return api.User{ID: p.ID, Name: p.Name}, err
 }
 
 // describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.

@@ -95,6 +95,9 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
 	if c.ResetTOTP {
 		change.TOTP = new(string)
+		if _, err := s.store.User(name); errors.Is(err, cluster.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
+			return s.resetCodesOf(ctx, name)
+		}
 	}
 	s.demoting.Lock()
 	defer s.demoting.Unlock()

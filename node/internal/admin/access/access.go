@@ -4,6 +4,7 @@ package access
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -242,16 +243,19 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
 	case g.Method == api.ByPassword:
 		u, err := m.store.User(g.Name)
-		if err != nil || u.Seal != g.Seal || u.Suspended || u.Disabled {
+		if err != nil || u.Suspended || u.Disabled {
 			return c, orEnded(err)
 		}
-		required, err := m.store.RequiresTOTP(u.Role)
-		if err != nil {
+		c.Role = u.Role
+		if err := m.applyCodes(&c, g.Seal, u.Codes()); err != nil {
 			return c, err
 		}
-		c.Role, c.TOTP, c.TOTPMissing, c.RecoveryCodes = u.Role, u.TOTP != "", required && u.TOTP == "", u.RecoveryCodes
 	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
 		c.Role = m.directoryRole(m.usableDirectory(), g)
+		codes, err := m.store.Codes(cluster.Account{Name: c.Name, Person: c.ID})
+		if err := cmp.Or(err, m.applyCodes(&c, g.Seal, codes)); err != nil {
+			return c, err
+		}
 	case g.Method == api.ByInvitation:
 		id, _ := cluster.ParseGrantID(g.Person)
 		i, err := m.store.Grant(cluster.GrantInvitation, id)

@@ -398,3 +398,57 @@ func FuzzNamePrefix(f *testing.F) {
 		}
 	})
 }
+
+func TestOneTimeCodesInADirectory(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		d := api.Directory{OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleAdmin}}}
+		must(t, errors.Join(g.SetDirectory(g.ctx, d), g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(api.RoleAdmin)})))
+		logIn := func() string {
+			l, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "anna"})
+			must(t, err)
+			return l.Token
+		}
+		as := func(token string, restricted bool) context.Context {
+			t.Helper()
+			c, err := g.Authenticate(g.ctx, token)
+			if err != nil || c.TOTPMissing != restricted {
+				t.Fatalf("%+v, %v", c, err)
+			}
+			return api.WithCaller(g.ctx, c)
+		}
+		old := logIn()
+		time.Sleep(freshLogin + time.Second)
+		first := logIn()
+		s, err := g.NewTOTP(as(first, true))
+		must(t, err)
+		code := func() string {
+			time.Sleep(time.Minute)
+			c, err := totp.GenerateCode(s.Secret, time.Now())
+			must(t, err)
+			return c
+		}
+		_, err = g.SetTOTP(as(old, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		refused(t, err, api.Unauthenticated, "from the last 5 minutes")
+		recovery, err := g.SetTOTP(as(first, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		must(t, err)
+		as(first, false)
+		g.hasRole(old, "")
+
+		second, used := logIn(), code()
+		_, err = g.SetTOTP(as(second, true), api.TOTPChange{Secret: s.Secret, Code: used})
+		refused(t, err, api.Forbidden, "still needs a one-time code")
+		refused(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{}), api.Invalid, "is needed")
+		refused(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
+		must(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{Code: used}))
+		as(second, false)
+		third := logIn()
+		refused(t, g.ConfirmLogin(as(third, true), api.OneTimeCode{Code: used}), api.Invalid, "used before")
+		must(t, g.ConfirmLogin(as(third, true), api.OneTimeCode{Code: recovery.Codes[0]}))
+
+		waiting := logIn()
+		_, err = g.SetTOTP(as(third, false), api.TOTPChange{Code: code()})
+		must(t, err)
+		as(third, true)
+		g.hasRole(waiting, "")
+	})
+}

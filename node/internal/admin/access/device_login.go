@@ -34,7 +34,7 @@ func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 		return cluster.Grant{}, api.Errorf(api.Forbidden, "log in on the web page", "only a person's own login can connect a device")
 	}
 	if c.TOTPMissing {
-		return cluster.Grant{}, api.Errorf(api.Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
+		return cluster.Grant{}, c.CodeError()
 	}
 	id, _ := cluster.ParseGrantID(c.Login)
 	g, err := m.store.Grant(cluster.GrantLogin, id)

@@ -169,20 +169,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 				"local users can log in; `gatemesh directory test` shows details"))
 		}
 	}
-	return append(checks, m.checkLDAPNeedsNoCode()...)
-}
-
-// checkLDAPNeedsNoCode warns if LDAP grants a role that requires one-time codes. Only local users have such codes, so an LDAP
-// account would get the role with a password alone.
-func (m *Manager) checkLDAPNeedsNoCode() []api.Check {
-	_, roles := m.serverOf(m.usableDirectory(), api.ByLDAP)
-	for _, role := range slices.Sorted(maps.Values(roles)) {
-		if required, _ := m.store.RequiresTOTP(role); required { // other checks report store errors
-			return []api.Check{problem.Directory.About(api.ByLDAP, "the role "+role+" requires one-time codes, but LDAP accounts get that role with a password alone",
-				"give that role only to local users, or to users of an OpenID provider that requires a second factor")}
-		}
-	}
-	return nil
+	return checks
 }
 
 // uncheckedLogin is the lifetime of a login that cannot be rechecked with its directory.
@@ -218,12 +205,28 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 	return ""
 }
 
-// admit creates a login for a person authenticated by a directory.
-func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
+// codesOf returns the state of the one-time codes of a person in a directory.
+func (m *Manager) codesOf(method string, p directory.Person) (cluster.Codes, error) {
+	return m.store.Codes(cluster.Account{Name: strings.Map(printable, p.Name), Person: cluster.PersonID(method, p.ID)})
+}
+
+// admit creates a login for a person authenticated by a directory. If the person has one-time codes, the login awaits one.
+func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (api.NewLogin, error) {
+	codes, err := m.codesOf(method, p)
+	if err != nil {
+		return api.NewLogin{}, err
+	}
+	if codes.TOTP != "" {
+		codes.Seal = awaitsCode + codes.Seal
+	}
+	return m.storeDirectoryLogin(ctx, d, method, p, codes.Seal)
+}
+
+func (m *Manager) storeDirectoryLogin(ctx context.Context, d api.Directory, method string, p directory.Person, seal string) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name, Details: loginDetails(p)}
 	status := directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle, AllGroups: m.boundedGroups(method, p.AllGroups)}
-	g.Role, g.Secret = directory.Role(roles, p.Groups), status.encode()
+	g.Role, g.Seal, g.Secret = directory.Role(roles, p.Groups), seal, status.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
 	} else {
@@ -244,7 +247,14 @@ func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt,
 	if err != nil {
 		return api.NewLogin{}, err
 	}
-	return m.admit(ctx, d, api.ByLDAP, p)
+	codes, err := m.codesOf(api.ByLDAP, p)
+	if err == nil {
+		err = m.checkCode(ctx, codes, c.Code, who.browser != "")
+	}
+	if err != nil {
+		return api.NewLogin{}, err
+	}
+	return m.storeDirectoryLogin(ctx, d, api.ByLDAP, p, codes.Seal)
 }
 
 // askLDAP checks a password with the LDAP server. Failures are counted per LDAP entry, in addition to the usual count per typed

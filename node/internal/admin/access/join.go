@@ -57,7 +57,7 @@ func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User
 		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a token: `gatemesh token create`",
 			"administrators must use one-time codes, and the user has none")
 	}
-	return m.checkCode(ctx, u, c.Code, false)
+	return m.checkCode(ctx, u.Codes(), c.Code, false)
 }
 
 // checkJoinPassword checks that u is an administrator with this password. It takes the same time for any other User.

@@ -206,7 +206,7 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
 	}
-	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil { // last, because it consumes the code
+	if err := m.checkCode(ctx, u.Codes(), c.Code, who.browser != ""); err != nil { // last, because it consumes the code
 		return api.NewLogin{}, err
 	}
 	return m.storeUserLogin(ctx, u)
@@ -262,11 +262,10 @@ func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.Use
 	return u, err
 }
 
-// changeSelf updates the caller's user record, which invalidates their other logins.
-func (m *Manager) changeSelf(ctx context.Context, change cluster.UserChange) error {
-	c := api.CallerOf(ctx)
-	change.By, _ = cluster.ParseGrantID(c.Login)
-	if err := m.store.ChangeUser(ctx, c.Name, change); err != nil {
+// changeSelf updates the caller's account, which invalidates their other logins.
+func (m *Manager) changeSelf(ctx context.Context, own cluster.Account, change cluster.UserChange) error {
+	change.By, _ = cluster.ParseGrantID(api.CallerOf(ctx).Login)
+	if err := m.store.ChangeAccount(ctx, own, change); err != nil {
 		return orEnded(err)
 	}
 	return nil
@@ -286,7 +285,7 @@ func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 	if err != nil {
 		return err
 	}
-	return m.changeSelf(ctx, cluster.UserChange{Verifier: &hash})
+	return m.changeSelf(ctx, cluster.Account{Name: u.Name}, cluster.UserChange{Verifier: &hash})
 }
 
 // setup holds the setup link or, once the link is redeemed, the resulting login. Both exist only in this gateway's memory.

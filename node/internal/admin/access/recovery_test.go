@@ -58,15 +58,3 @@ func TestRecoveryCodes(t *testing.T) {
 		refused(t, logIn(password, third[0]), api.TooMany, "one-time codes")
 	})
 }
-
-func TestRequiredCodesDoNotCoverLDAP(t *testing.T) {
-	withGateway(t, func(t *testing.T, g testGateway) {
-		must(t, g.SetDirectory(g.ctx, api.Directory{LDAP: &api.LDAP{Groups: map[string]string{"cn=helpdesk": api.RoleOperator}}}))
-		for roles, warnings := range map[string]int{"admin": 0, "admin,operator": 1} {
-			must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(roles)}))
-			if checks := g.CheckDirectories(); len(checks) != warnings {
-				t.Errorf("%s: %+v", roles, checks)
-			}
-		}
-	})
-}

@@ -63,7 +63,7 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 
 // checkCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
 // returns nil if the user needs no code. A refusal is an *api.Error with the code NeedsCode or TooMany.
-func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, knownBrowser bool) error {
+func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, knownBrowser bool) error {
 	if u.TOTP == "" {
 		return nil
 	}
@@ -82,21 +82,21 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, kn
 	return err
 }
 
-func (m *Manager) spendCode(ctx context.Context, u cluster.User, code string, now time.Time) error {
+func (m *Manager) spendCode(ctx context.Context, u cluster.Codes, code string, now time.Time) error {
 	if hash, ok := hashRecoveryCode(code); ok {
-		return m.useRecoveryCode(ctx, u.Name, hash)
+		return m.useRecoveryCode(ctx, u.Account, hash)
 	}
 	step, refusal := matchCode(u.TOTP, code, now)
 	if step+goodSteps >= stepAt(now) { // also consume a code refused as too early: a guesser could resend it once it is valid
-		if err := m.useCode(ctx, u.Name, step); err != nil {
+		if err := m.useCode(ctx, u.Account, step); err != nil {
 			return err
 		}
 	}
 	return refusal
 }
 
-func (m *Manager) useCode(ctx context.Context, name string, step uint64) error {
-	err := m.store.UseCode(ctx, name, step, stepAt(m.cfg.Now())-farSteps) // other gateways' clocks may be behind
+func (m *Manager) useCode(ctx context.Context, a cluster.Account, step uint64) error {
+	err := m.store.UseCode(ctx, a, step, stepAt(m.cfg.Now())-farSteps) // other gateways' clocks may be behind
 	switch {
 	case errors.Is(err, cluster.ErrCodeUsed):
 		return errUsedCode
@@ -106,9 +106,89 @@ func (m *Manager) useCode(ctx context.Context, name string, step uint64) error {
 	return err
 }
 
+// ownCodes returns the state of the caller's one-time codes.
+func (m *Manager) ownCodes(ctx context.Context) (cluster.Codes, error) {
+	if c := api.CallerOf(ctx); directorySettings[c.Method] != "" {
+		return m.store.Codes(cluster.Account{Name: c.Name, Person: c.ID})
+	}
+	u, err := m.self(ctx)
+	return u.Codes(), err
+}
+
+// confirmForCodes is like ownCodes, but also authenticates the caller again. A local user gives their password. The cluster cannot
+// check the password of every directory, so a person in a directory needs a recent login instead.
+func (m *Manager) confirmForCodes(ctx context.Context, password string) (cluster.Codes, error) {
+	c := api.CallerOf(ctx)
+	if directorySettings[c.Method] == "" {
+		u, err := m.confirmSelf(ctx, password)
+		return u.Codes(), err
+	}
+	id, _ := cluster.ParseGrantID(c.Login)
+	login, err := m.store.Grant(cluster.GrantLogin, id)
+	switch {
+	case err != nil:
+		return cluster.Codes{}, orEnded(err)
+	case strings.HasPrefix(login.Seal, awaitsCode):
+		return cluster.Codes{}, c.CodeError()
+	case m.cfg.Now().Sub(login.Created).Abs() > freshLogin:
+		return cluster.Codes{}, api.Errorf(api.Unauthenticated, logInAgain, "changing one-time codes needs a login from the last %.0f minutes", freshLogin.Minutes())
+	}
+	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
+		return cluster.Codes{}, err
+	}
+	if err := m.registerOwner(ctx); err != nil { // so that an administrator can find the person, to switch the codes off
+		return cluster.Codes{}, err
+	}
+	return m.ownCodes(ctx)
+}
+
+// awaitsCode precedes the Seal of a login that is good only for ConfirmLogin. An OpenID login begins in that state if the person has
+// one-time codes, because the redirect from the provider cannot carry a code.
+const awaitsCode = "awaits code "
+
+// applyCodes completes the caller of a login, given the login's seal and the account's codes. It returns errEnded if the codes
+// have changed since the login.
+func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) error {
+	awaits := seal == awaitsCode+codes.Seal
+	if seal != codes.Seal && !awaits {
+		return errEnded
+	}
+	required, err := m.store.RequiresTOTP(c.Role)
+	c.TOTP, c.TOTPMissing, c.RecoveryCodes = codes.TOTP != "", awaits || (required && codes.TOTP == ""), codes.RecoveryCodes
+	return err
+}
+
+// ConfirmLogin implements [api.ConfirmLogin].
+func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) error {
+	c := api.CallerOf(ctx)
+	if !c.TOTP || !c.TOTPMissing {
+		return api.Errorf(api.Invalid, "", "your login awaits no one-time code")
+	}
+	codes, err := m.ownCodes(ctx)
+	if err == nil {
+		err = keepLogin(m.checkCode(ctx, codes, code.Code, false))
+	}
+	if err != nil {
+		return err
+	}
+	defer m.cfg.Spread(ctx)
+	id, _ := cluster.ParseGrantID(c.Login)
+	err = m.store.ChangeGrant(ctx, cluster.GrantLogin, id, func(s *cluster.GrantState) error {
+		if s.Seal != awaitsCode+codes.Seal {
+			return cluster.ErrNotFound
+		}
+		s.Seal = codes.Seal
+		return nil
+	})
+	if err != nil {
+		return orEnded(err)
+	}
+	return nil
+}
+
 // NewTOTP implements [api.NewTOTP].
 func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
-	u, err := m.self(ctx)
+	u, err := m.ownCodes(ctx)
 	if err != nil {
 		return api.TOTPSecret{}, err
 	}
@@ -127,7 +207,7 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
 		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
 	}
-	u, err := m.confirmSelf(ctx, c.Password)
+	u, err := m.confirmForCodes(ctx, c.Password)
 	if err != nil {
 		return api.RecoveryCodes{}, err
 	}
@@ -144,10 +224,10 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 		recovery, change.RecoveryCodes = newRecoveryCodes()
 	}
 	if err == nil {
-		err = m.changeSelf(ctx, change)
+		err = m.changeSelf(ctx, u.Account, change)
 	}
 	if err == nil && step > 0 {
-		err = m.useCode(ctx, u.Name, step)
+		err = m.useCode(ctx, u.Account, step)
 	}
 	if err != nil {
 		return api.RecoveryCodes{}, keepLogin(err)
@@ -188,9 +268,9 @@ func hashRecoveryCode(typed string) (hash []byte, ok bool) {
 	return sum[:], len(code) == recoveryCodeLength
 }
 
-func (m *Manager) useRecoveryCode(ctx context.Context, name string, hash []byte) error {
-	ctx = cluster.WithActor(ctx, cluster.Actor{Name: name, Source: "recovery code"})
-	switch err := m.store.UseRecoveryCode(ctx, name, hash); {
+func (m *Manager) useRecoveryCode(ctx context.Context, a cluster.Account, hash []byte) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: a.Name, Source: "recovery code"})
+	switch err := m.store.UseRecoveryCode(ctx, a, hash); {
 	case errors.Is(err, cluster.ErrNoRecoveryCode):
 		return errWrongRecoveryCode
 	case errors.Is(err, cluster.ErrNotFound):
@@ -198,7 +278,7 @@ func (m *Manager) useRecoveryCode(ctx context.Context, name string, hash []byte)
 	case err != nil:
 		return err
 	}
-	m.cfg.Log.Info("recovery code used", "user", name)
+	m.cfg.Log.Info("recovery code used", "user", a.Name)
 	m.cfg.Spread(ctx)
 	return nil
 }
@@ -209,11 +289,15 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 	if err != nil {
 		return api.RecoveryCodes{}, err
 	}
+	return m.renewRecoveryCodes(ctx, u.Codes())
+}
+
+func (m *Manager) renewRecoveryCodes(ctx context.Context, u cluster.Codes) (api.RecoveryCodes, error) {
 	if u.TOTP == "" {
-		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", name)
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", u.Name)
 	}
 	codes, hashes := newRecoveryCodes()
-	if err := m.store.ChangeUser(ctx, name, cluster.UserChange{RecoveryCodes: hashes}); err != nil {
+	if err := m.store.ChangeAccount(ctx, u.Account, cluster.UserChange{RecoveryCodes: hashes}); err != nil {
 		return api.RecoveryCodes{}, err
 	}
 	return codes, nil
@@ -221,12 +305,12 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 
 // RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
 func (m *Manager) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
-	u, err := m.confirmSelf(ctx, c.Password)
+	u, err := m.confirmForCodes(ctx, c.Password)
 	if err == nil {
 		err = keepLogin(m.checkCode(ctx, u, c.Code, true))
 	}
 	if err != nil {
 		return api.RecoveryCodes{}, err
 	}
-	return m.RenewRecoveryCodes(ctx, u.Name)
+	return m.renewRecoveryCodes(ctx, u)
 }

@@ -2,7 +2,7 @@
 import { call, identify, loginReason, me, roles, urlOf } from "./api"
 import { attempt, Dialog, Done, show, useUnsaved } from "./dialog"
 import { download } from "./files"
-import { confirm, Field, NewPassword, newPassword, OneTimeCode } from "./form"
+import { confirm, Field, Form, NewPassword, newPassword, OneTimeCode } from "./form"
 import { count, date, moment, names } from "./format"
 import { useRead } from "./live"
 import { go } from "./route"
@@ -11,9 +11,11 @@ import { Badge, Card, Copyable, Entrance, Facts, Heading, Icon, QR } from "./ui"
 
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
 
-const PresentPassword = () => (
-  <Field label="Current password" name="old" type="password" autocomplete="current-password" required />
-)
+/** A person in a directory needs a recent login instead. */
+const PresentPassword = () =>
+  me.value?.method == "password" ? (
+    <Field label="Current password" name="old" type="password" autocomplete="current-password" required />
+  ) : null
 
 const changePassword = () =>
   confirm(
@@ -44,7 +46,7 @@ function RecoveryCodeList({ codes }: RecoveryCodes) {
 export const showRecoveryCodes = (r: RecoveryCodes) => show(<RecoveryCodeList {...r} />)
 
 const setTOTP = (secret: string) => async (v: Record<string, string>) => {
-  const recovery = await call("setTOTP", { password: v.old, secret, code: v.code })
+  const recovery = await call("setTOTP", { password: v.old ?? "", secret, code: v.code })
   if (secret) showRecoveryCodes(recovery) // show them first, in case the next request fails
   await identify()
   return secret ? undefined : "One-time codes are off."
@@ -62,7 +64,10 @@ const renewRecoveryCodes = () =>
     </>,
     {
       submit: "Replace",
-      run: v => call("renewOwnRecoveryCodes", { password: v.old, code: v.code }).then(showRecoveryCodes).then(identify),
+      run: v =>
+        call("renewOwnRecoveryCodes", { password: v.old ?? "", code: v.code })
+          .then(showRecoveryCodes)
+          .then(identify),
     },
   )
 
@@ -106,13 +111,21 @@ async function logOut() {
   go("#/")
 }
 
-/** The only page shown to a user who must still set up one-time codes. */
+/** The only page shown to a person who must still enter a one-time code, or set codes up. */
 export const TOTPMissing = () => (
-  <Entrance title="One-time codes are required">
-    <p>Your role needs a code from an authenticator app with every login. Set it up to continue.</p>
-    <button class="primary" onClick={() => attempt(switchTOTPOn)}>
-      Set up codes
-    </button>
+  <Entrance title={me.value!.totp ? "Enter your one-time code" : "One-time codes are required"}>
+    {me.value!.totp ? (
+      <Form submit="Log in" run={v => call("confirmLogin", { code: v.code }).then(identify)} focus>
+        <OneTimeOrRecoveryCode />
+      </Form>
+    ) : (
+      <>
+        <p>Your role needs a code from an authenticator app with every login. Set it up to continue.</p>
+        <button class="primary" onClick={() => attempt(switchTOTPOn)}>
+          Set up codes
+        </button>
+      </>
+    )}
     <button class="quiet" onClick={() => attempt(logOut)}>
       Log out
     </button>
@@ -131,12 +144,16 @@ export function Account() {
       </Heading>
       <div class="stack narrow">
         {method == "password" ? (
+          <Card
+            title="Password"
+            lead="It works at every gateway."
+            actions={<button onClick={changePassword}>Change password</button>}
+          />
+        ) : (
+          <Card title="Password" lead="Your company's directory manages it. Change it there." />
+        )}
+        {method in methods && (
           <>
-            <Card
-              title="Password"
-              lead="It works at every gateway."
-              actions={<button onClick={changePassword}>Change password</button>}
-            />
             <Card
               title="One-time codes"
               lead={
@@ -160,8 +177,6 @@ export function Account() {
               />
             )}
           </>
-        ) : (
-          <Card title="Password" lead="Your company's directory manages it. Change it there." />
         )}
         {authority?.certificate && (
           <Card

@@ -141,7 +141,10 @@ const confirmName = (d: Device) =>
       {d.named_by == "device" ? "The device itself" : "An operator or the device's owner"} chose this name. Once it is confirmed,
       rules and the company's DNS domain can use it for this device.
     </p>,
-    { submit: "Confirm name", run: () => call("setDetails", { devices: [d.id], name: d.name }).then(() => "Confirmed the name.") },
+    {
+      submit: "Confirm name",
+      run: () => call("setDetails", { devices: [d.id], name: d.name }).then(() => "Confirmed the name."),
+    },
   )
 
 export const deviceActions = (d: Device): (MenuItem | false)[] => [

@@ -7,7 +7,7 @@ import { useRead } from "./live"
 import { deviceLink } from "./route"
 import type { PersonDetails } from "./types"
 import { Badge, Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
-import { changeGroups, disableOrEnable, sources, userActions } from "./users"
+import { changeGroups, disableOrEnable, resetTOTP, sources, userActions } from "./users"
 
 export function PersonPage({ id }: { id: string }) {
   const read = useRead(urlOf("showPerson", id), { on: ["devices", "other"], every: 5000 })
@@ -46,6 +46,7 @@ function Details({ person: p }: { person: PersonDetails }) {
             <Menu label={"Actions for " + p.name} items={userActions(user)} />
           </>
         )}
+        {!user && p.totp && <button onClick={() => resetTOTP(p, p.id)}>Switch codes off</button>}
       </Heading>
       <div class="stack">
         {p.disabled && (

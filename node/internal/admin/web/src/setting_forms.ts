@@ -207,7 +207,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "totp-roles": {
       label: "Roles that need one-time codes",
-      help: "Applies to local users.",
+      help: "Applies to local users and to people of a directory.",
       input: {
         ticks: [
           ["admin", "Administrator"],

@@ -407,6 +407,7 @@ export interface DetailChange {
 
 export interface Device {
   name: string
+  named_by: string
   id: string
   addresses: Array<string> | null
   networks?: Array<string> | null
@@ -1197,6 +1198,10 @@ export interface OIDC {
   groups: Record<string, string> | null
 }
 
+export interface OneTimeCode {
+  code: string
+}
+
 export interface Operations {
   addDevice: { args: [body: Input<NewDevice>]; out: Enrolment }
   addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
@@ -1219,6 +1224,7 @@ export interface Operations {
   changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
   changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
   checkFiles: { args: [body: Input<FileCheck>]; out: Affected }
+  confirmLogin: { args: [body: Input<OneTimeCode>]; out: unknown }
   createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
   createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
   createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
@@ -1359,6 +1365,7 @@ export interface OwnDeviceList {
   invited: string
   current?: string
   fresh_login?: boolean
+  log_in_to_add?: boolean
 }
 
 export interface Passphrase {
@@ -1393,6 +1400,7 @@ export interface PersonDetails {
   disabled: boolean
   devices: number
   user: User | null
+  totp: boolean
   owned: Array<Device> | null
   rules: Array<Rule> | null
 }

@@ -93,14 +93,14 @@ const setPassword = (u: User) =>
     },
   )
 
-const resetTOTP = (u: User) =>
+export const resetTOTP = (u: { name: string }, ref = u.name) =>
   confirm(
     `Switch off the one-time codes of ${u.name}?`,
     <p>For a lost phone. Their password alone is then enough to log in, or to set up new codes.</p>,
     {
       submit: "Switch off",
       danger: true,
-      run: () => call("changeUser", u.name, { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
+      run: () => call("changeUser", ref, { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
     },
   )
 
