@@ -4,11 +4,15 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -22,14 +26,29 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// newTestManager returns a Manager with an engine that does not run, in a mesh without members.
-func newTestManager(tb testing.TB) *Manager {
-	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
-	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
+// newTestStore returns the running store of gateway 1, which has devices with the given keys.
+func newTestStore(tb testing.TB, keys ...cluster.Key) *cluster.Store {
+	store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		tb.Fatal(err)
 	}
-	tb.Cleanup(func() { store.Close() })
+	var g errgroup.Group
+	g.Go(func() error { return store.Run(tb.Context()) })
+	tb.Cleanup(func() { _ = g.Wait(); store.Close() })
+	var devices []cluster.DesiredDevice
+	for i, k := range keys {
+		devices = append(devices, cluster.DesiredDevice{Name: fmt.Sprint("d", i), Key: k, Enabled: true})
+	}
+	pool := map[string][]byte{cluster.SettingPool: []byte("10.99.0.0/16"), "ula": []byte("fd00:99::/64")}
+	if err := errors.Join(store.SetSettings(tb.Context(), pool), store.AddDevices(tb.Context(), devices)); err != nil {
+		tb.Fatal(err)
+	}
+	return store
+}
+
+// newTestManager returns a Manager with an engine that does not run, in a mesh without members.
+func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
+	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
 	private, _ := vpntest.NewKey()
 	g, err := vpn.New(vpn.Config{
 		PrivateKey: private, Bind: vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")), TUN: vpntest.NewTUN(0),
@@ -45,6 +64,7 @@ func newTestManager(tb testing.TB) *Manager {
 		Offer:        func() (int, bool) { return 10_000, false },
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },
+		Expired:      func(cluster.Key, time.Time) bool { return false },
 		TookOver:     func([]cluster.Key) {},
 		Report:       func(core.Report) {},
 		Probes:       func(bool) peers.Probes { return peers.Probes{} },
@@ -62,9 +82,10 @@ func BenchmarkTakeOver(b *testing.B) {
 	for i := range keys {
 		_, keys[i] = vpntest.NewKey()
 	}
+	store := newTestStore(b, keys[:]...)
 	for b.Loop() {
 		b.StopTimer()
-		m, theirs := newTestManager(b), placement.NewTable(dead.ID, 1, nil)
+		m, theirs := newTestManager(b, store), placement.NewTable(dead.ID, 1, nil)
 		for i, k := range keys {
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}), 4000)
 			theirs.Confirm(placement.Session{Device: k, Endpoint: at, Handshake: time.Now(), Index: uint32(i + 1)}, 1)
@@ -81,7 +102,7 @@ func BenchmarkTakeOver(b *testing.B) {
 		b.StartTimer()
 		m.peers.Observe(down)
 		m.OnPeer(down)
-		for m.table.Count(m.self) < devices {
+		for end := time.Now().Add(10 * time.Second); m.table.Count(m.self) < devices && time.Now().Before(end); {
 			m.step(core.Tick{})
 		}
 		for _, err := range m.table.Delta(before) {
@@ -125,7 +146,7 @@ func export(to uint64, device cluster.Key, index uint32, number uint64, at netip
 
 // The packet path and the fence go on while a step takes long.
 func TestPacketPathDoesNotWaitForTheCore(t *testing.T) {
-	m := newTestManager(t)
+	m := newTestManager(t, newTestStore(t))
 	m.mesh = nil
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -166,7 +187,7 @@ func TestPingWaitsForHeartbeatsAndTheCore(t *testing.T) {
 }
 
 func TestUnsentInitiationIsNotReportedAsPassedOn(t *testing.T) {
-	m := newTestManager(t)
+	m := newTestManager(t, newTestStore(t))
 	report := peers.Report{Load: peers.Load{Version: 1, Capacity: 10}, Serving: true, Incarnation: 1}
 	m.peers.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{
 		ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true, Synced: true, Heartbeat: report.Encode(),

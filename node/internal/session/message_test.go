@@ -96,7 +96,7 @@ func TestPathReportsFit(t *testing.T) {
 func FuzzPathReport(f *testing.F) {
 	seed, _ := cbor.Marshal(pathReport{Paths: []core.Path{{Device: cluster.Key{7}, Endpoint: netip.MustParseAddrPort("192.0.2.1:1"), Boot: 1}, {}}})
 	f.Add(seed)
-	m := newTestManager(f)
+	m := newTestManager(f, newTestStore(f))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, err := mesh.Decode[pathReport](b)
 		if err != nil {

@@ -92,7 +92,7 @@ func TestSimulatorExhaustively(t *testing.T) {
 		setup := setups[next(len(setups))]
 		return []string{
 			"cluster gateways=3 addressing=" + setup[0], "device " + setup[1], "start", "wait 6s",
-			faults[next(len(faults))], gaps[next(len(gaps))], faults[next(len(faults))], "wait 8s", "rest",
+			faults[next(len(faults))], gaps[next(len(gaps))], faults[next(len(faults))], "wait 8s", "converge",
 		}
 	})
 }
@@ -228,7 +228,7 @@ func (w *scriptWriter) addOverlappingFaults() {
 		}
 		w.add("%s", w.pick("steps 1", "steps 2", "steps 4", "wait 30ms", "wait 150ms", "wait 400ms", "wait 900ms", "wait 3s", "wait 7s", "wait 20s"))
 	}
-	w.add("rest")
+	w.add("converge")
 }
 
 // addLastingFaults writes a whole script. Its devices can reach every gateway, or the virtual address.
@@ -276,5 +276,5 @@ func (w *scriptWriter) addSingleFaults() {
 	if len(w.survivors) > 0 {
 		w.add("outage %s %s", outageOf[fault], strings.Join(w.survivors, " "))
 	}
-	w.add("rest")
+	w.add("converge")
 }

@@ -31,8 +31,8 @@ import (
 //	heal G; loss 20; revoke D G
 //	reboot D; roam D; forget D; reload D   its NAT forgets the mappings; it loads its file again
 //
-//	rest                   ends all faults, and checks that the cluster comes to rest; see sim.rest
-//	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or rest
+//	converge               ends all faults, and checks that the cluster converges; see sim.converge
+//	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or converge
 //	majority 2s            within that time, the linked majority of the running gateways serves all devices, if there is such a majority
 //	expect D G PHASE       the device has that phase at the gateway
 //	because D G TEXT…      a transition of the device at the gateway has a reason that contains the text
@@ -65,8 +65,8 @@ func (s *sim) command(name string, args []string) {
 		s.runUntil(10*time.Second, func() bool { return s.acted >= end })
 	case "loss":
 		s.loss = number(args[0])
-	case "rest":
-		s.rest()
+	case "converge":
+		s.converge()
 		s.resetOutages()
 	case "majority":
 		s.awaitMajority(duration(args[0]))

@@ -216,7 +216,7 @@ func flagsOf(p Partition) (set []string) {
 	return set
 }
 
-// Bounds of the time that the cluster takes to come to rest after the last repair.
+// Bounds of the time that the cluster takes to converge after the last repair.
 const (
 	// answeredWithin is what a device needs with one plain WireGuard server: it gives up on its keys after 15 s, and repeats its
 	// initiation after 5 s. The gateways get 5 s to start and link. If the gateway that was given the initiation has had no answer,
@@ -224,11 +224,11 @@ const (
 	answeredWithin = 30 * time.Second
 	// settledWithin also covers the return of devices to the gateways that have failed, and an idle device's next keepalive.
 	settledWithin = stableAfter + keepalive + 15*time.Second
-	restTime      = 10 * time.Second
+	stableTime      = 10 * time.Second
 )
 
-// rest ends all faults, and checks that each device is soon answered, and then has exactly one owner and stays there.
-func (s *sim) rest() {
+// converge ends all faults, and checks that each device is soon answered, and then has exactly one owner and stays there.
+func (s *sim) converge() {
 	s.repair()
 	began := s.now
 	silent := func(d *simDevice) bool { return !d.revoked && !d.idle && !d.answered.After(began.Add(time.Second)) }
@@ -242,17 +242,17 @@ func (s *sim) rest() {
 	s.wait(began.Add(stableAfter + 5*time.Second).Sub(s.now))
 	for wrong := "?"; wrong != "" && s.failure == ""; {
 		if s.now.Sub(began) > limit+settledWithin {
-			s.failf("not at rest %v after the last repair: %s", limit+settledWithin, wrong)
+			s.failf("not converged %v after the last repair: %s", limit+settledWithin, wrong)
 		}
-		wrong = s.observeRest()
+		wrong = s.observeStability()
 	}
 }
 
-// observeRest lets restTime pass, and returns what was not at rest in that time.
-func (s *sim) observeRest() (wrong string) {
+// observeStability lets stableTime pass, and returns what was not stable in that time.
+func (s *sim) observeStability() (wrong string) {
 	s.resetOutages()
 	moves := s.moves
-	s.wait(restTime)
+	s.wait(stableTime)
 	for _, d := range s.devices {
 		if !d.revoked && !d.idle && d.longestOutage() > 3*pingInterval {
 			return fmt.Sprintf("%s had no answer for %v", d.name, d.longestOutage())
