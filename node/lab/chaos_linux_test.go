@@ -199,6 +199,7 @@ func (c *chaos) faults() []faultKind {
 		{"kill", c.killAlone},
 		{"kill two", func(g gw) {
 			o := c.another(g)
+			c.t.Logf("%s   and %s", clock(), o.Name)
 			c.kill(g)
 			c.kill(o)
 			c.pause()
@@ -328,7 +329,7 @@ func TestLabChaos(t *testing.T) {
 		if firstTime := len(silences[f.name]) == 0; keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
 			g = exit
 		}
-		t.Logf("%s %s: %s; connections leave at %s", clock(), f.name, g.Name, exit.Name)
+		t.Logf("%s %s: %s; connections leave at %s; their owner and successor: %s", clock(), f.name, g.Name, exit.Name, c.workerGateways())
 		its, others, behindRouters := c.undergo(f, g)
 		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/api"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -161,6 +162,15 @@ func (o *office) openConnections() (exit *labtest.Gateway) {
 	}
 	o.lab.Observe(1500 * time.Millisecond) // the successor learns of the flows
 	return o.gws[slices.IndexFunc(o.gws, func(g *labtest.Gateway) bool { return g.LAN == o.connections[0].Source })]
+}
+
+// workerGateways names the owner of the worker and its successor, for the log.
+func (o *office) workerGateways() string {
+	var d api.Device
+	if err := o.gws[0].TryJSON(&d, "device", "show", "worker"); err != nil || d.Reach == nil || len(d.Reach.Failures) == 0 {
+		return "unknown"
+	}
+	return d.Reach.Failures[0].Gateway + " and " + d.Reach.Failures[0].Successor
 }
 
 // checkConnections checks and closes the worker's connections after a fault.
