@@ -188,3 +188,42 @@ func TestBackoffEndsWithTheFailure(t *testing.T) {
 		now = now.Add(10 * time.Second)
 	}
 }
+
+// The engine has reported that a session expired, and the core takes the device over before that report arrives.
+func TestLateExpiryDoesNotUndoATakeover(t *testing.T) {
+	l, owner := newLoneCore(), gateway.ID{2}
+	l.servedBy(t, owner)
+	l.peerExits(owner)
+	l.pass(50 * time.Millisecond)
+	l.activity.Confirmed = true // the imported keys
+	l.sessionEvent(vpn.Ended)
+	if phase := l.peek(loneDevice).phase; phase != Claimed || l.table.Count(l.self) != 1 {
+		t.Errorf("the device is %v, and this gateway owns %d devices", phase, l.table.Count(l.self))
+	}
+}
+
+// The engine reports no end of a takeover that it has refused, so the core must release the row itself.
+func TestRevocationReleasesAClaim(t *testing.T) {
+	l, owner := newLoneCore(), gateway.ID{2}
+	l.servedBy(t, owner)
+	l.peerExits(owner)
+	l.pass(50 * time.Millisecond)
+	claimed := l.table.Count(l.self)
+	l.read.Device = func(cluster.Key) (*cluster.DeviceRecord, bool) { return nil, false }
+	l.input(DevicesChanged{loneDevice})
+	if left := l.table.Count(l.self); claimed != 1 || left != 0 {
+		t.Errorf("this gateway owns %d devices before the revocation, and %d after it", claimed, left)
+	}
+}
+
+func TestTransitionsListTheLatestDevices(t *testing.T) {
+	l := newLoneCore()
+	for i := range maxLatestDevices + 1 {
+		l.clock = l.clock.Add(time.Millisecond)
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: cluster.Key{byte(i), byte(i >> 8)}, Endpoint: loneEndpoint, At: l.clock})
+	}
+	all := l.Transitions()
+	if hasOldest := slices.ContainsFunc(all, func(t Transition) bool { return t.Device == cluster.Key{} }); len(all) != maxLatestDevices || hasOldest {
+		t.Errorf("%d transitions; the oldest is among them: %t", len(all), hasOldest)
+	}
+}
