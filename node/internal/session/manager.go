@@ -143,6 +143,7 @@ func (m *Manager) Table() *placement.Table { return m.table }
 // because their configurations need the Manager's methods.
 func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
+	m.refreshSettings() // an input may reach the core before settingsLoop has run
 	m.handleMessages()
 	m.table.Subscribe(func(row placement.Session) { m.step(core.RemoteRow(row)) })
 }

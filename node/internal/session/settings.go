@@ -20,12 +20,16 @@ func (m *Manager) settingsLoop(ctx context.Context) error {
 		return r.Kind == "setting" || r.Kind == "gateway" || r.Kind == "admission"
 	}, stale)
 	for {
-		if err := m.readSettings(); err != nil {
-			m.log.Error("read policy", "err", err)
-		}
+		m.refreshSettings()
 		if !loop.Wait(ctx, stale, nil) {
 			return nil
 		}
+	}
+}
+
+func (m *Manager) refreshSettings() {
+	if err := m.readSettings(); err != nil {
+		m.log.Error("read policy", "err", err)
 	}
 }
 

@@ -1,11 +1,13 @@
 package session
 
 import (
+	"crypto/ed25519"
 	"net/netip"
 	"testing"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
 	"gatemesh/node/internal/session/core"
 )
 
@@ -35,5 +37,20 @@ func TestFindBalancers(t *testing.T) {
 		if found[a] != c.want || found[b] != c.want {
 			t.Errorf("%s: %v, want %v", c.name, found, c.want)
 		}
+	}
+}
+
+// Without the admissions, for example, a gateway that starts would not know which gateways may still serve its devices.
+func TestCoreHasItsSettingsBeforeRun(t *testing.T) {
+	m := newTestManager(t, newTestStore(t))
+	_, key, _ := ed25519.GenerateKey(nil)
+	network, err := mesh.New(mesh.Config{Key: key, Listen: "127.0.0.1:0"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer network.Close()
+	m.Attach(m.engine, network)
+	if m.world().Settings.Policy == "" {
+		t.Error("the core has no settings")
 	}
 }
