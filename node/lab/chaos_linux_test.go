@@ -28,6 +28,8 @@ var (
 
 // chaos is a cluster with pinging stock clients, to which faults happen.
 type chaos struct {
+	killedPair []string // the gateways of the last fault "kill two"
+
 	t       *testing.T
 	lab     *labtest.Lab
 	rnd     *rand.Rand
@@ -200,6 +202,7 @@ func (c *chaos) faults() []faultKind {
 		{"kill two", func(g gw) {
 			o := c.another(g)
 			c.t.Logf("%s   and %s", clock(), o.Name)
+			c.killedPair = []string{g.Name, o.Name}
 			c.kill(g)
 			c.kill(o)
 			c.pause()
@@ -329,7 +332,7 @@ func TestLabChaos(t *testing.T) {
 		if firstTime := len(silences[f.name]) == 0; keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
 			g = exit
 		}
-		t.Logf("%s %s: %s; connections leave at %s; their owner and successor: %s", clock(), f.name, g.Name, exit.Name, c.workerGateways())
+		t.Logf("%s %s: %s; connections leave at %s; their pins are at %v", clock(), f.name, g.Name, exit.Name, c.pinsAt)
 		its, others, behindRouters := c.undergo(f, g)
 		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))

@@ -28,6 +28,7 @@ type office struct {
 	guests []*officeClient // may reach the server only while guestRule exists
 
 	worker      *labtest.Client // holds connections to peer open during each fault
+	pinsAt      []string        // see workerGateways
 	workerFile  string          // a path
 	peer        *labtest.ConnectionServer
 	connections []*labtest.Connection
@@ -161,22 +162,29 @@ func (o *office) openConnections() (exit *labtest.Gateway) {
 		o.connections = append(o.connections, c)
 	}
 	o.lab.Observe(1500 * time.Millisecond) // the successor learns of the flows
+	o.pinsAt = o.workerGateways()
 	return o.gws[slices.IndexFunc(o.gws, func(g *labtest.Gateway) bool { return g.LAN == o.connections[0].Source })]
 }
 
-// workerGateways names the owner of the worker and its successor, for the log.
-func (o *office) workerGateways() string {
+// workerGateways returns the names of the worker's owner and its successor, or nil if no gateway says.
+func (o *office) workerGateways() []string {
 	var d api.Device
 	if err := o.gws[0].TryJSON(&d, "device", "show", "worker"); err != nil || d.Reach == nil || len(d.Reach.Failures) == 0 {
-		return "unknown"
+		return nil
 	}
-	return d.Reach.Failures[0].Gateway + " and " + d.Reach.Failures[0].Successor
+	return []string{d.Reach.Failures[0].Gateway, d.Reach.Failures[0].Successor}
+}
+
+// losesPins reports whether a fault has killed both gateways that know the exit of the worker's connections. That is a known limit;
+// see docs/design/connections.md.
+func (o *office) losesPins(f faultKind) bool {
+	return f.name == "kill two" && o.pinsAt != nil && slices.Contains(o.killedPair, o.pinsAt[0]) && slices.Contains(o.killedPair, o.pinsAt[1])
 }
 
 // checkConnections checks and closes the worker's connections after a fault.
 func (o *office) checkConnections(f faultKind, lasted time.Duration) {
 	defer closeAll(o.connections)
-	if lasted < keepsConnections[f.name] {
+	if lasted < keepsConnections[f.name] && !o.losesPins(f) {
 		lost, _ := summarize(labtest.Check(o.connections, hangLimit))
 		o.lab.Must(len(lost) == 0, "%s for %v: 0 connections lost: %s", f.name, labtest.Round(lasted), describeLost(lost))
 		return
