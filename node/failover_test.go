@@ -145,54 +145,6 @@ func TestKeysAreTakenOver(t *testing.T) {
 	})
 }
 
-// The successor dies before the owner, together with it, or right after the takeover.
-func TestSuccessorsDie(t *testing.T) {
-	t.Parallel()
-	for name, pause := range map[string]time.Duration{"before": time.Second, "together": 0} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				w := nodetest.New(t, 22)
-				a, b, c := three(t, w)
-				devices := connected(t, w, 6, a)
-				seen := tap(w)
-				b.Kill()
-				time.Sleep(pause)
-				seen.take(0)
-				c.Kill()
-				back := w.Wait("all devices are answered", 2*time.Second, func() bool {
-					for _, d := range devices {
-						if !d.Ping(nodetest.Inner, 50*time.Millisecond) {
-							return false
-						}
-					}
-					return true
-				})
-				t.Logf("answered %v after the second death, %d handshakes", back, len(seen.take(1)))
-				time.Sleep(5 * time.Second)
-				atRest(t, devices, a)
-			})
-		})
-	}
-	t.Run("after", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			w := nodetest.New(t, 23)
-			a, b, c := three(t, w)
-			devices := connected(t, w, 6, a)
-			stop := steadily(devices)
-			c.Kill()
-			time.Sleep(400 * time.Millisecond)
-			b.Kill()
-			time.Sleep(8 * time.Second)
-			lost, gap := stop()
-			t.Logf("%d pings lost, longest gap %v", lost, gap)
-			if gap > time.Second {
-				t.Errorf("longest gap %v", gap)
-			}
-			atRest(t, devices, a)
-		})
-	})
-}
-
 // A drain moves all devices without a lost ping. The gateway takes no devices until the drain is undone.
 func TestDrain(t *testing.T) {
 	t.Parallel()

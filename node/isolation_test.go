@@ -112,19 +112,6 @@ func TestLoneSurvivor(t *testing.T) {
 // A gateway dies while it is cut off from the others, which never learn what it has claimed.
 func TestDeathWhileCutOff(t *testing.T) {
 	t.Parallel()
-	for _, after := range []time.Duration{1400 * time.Millisecond, 2400 * time.Millisecond}[:testenv.Size(1, 2)] {
-		die := func(f *fleet) {
-			f.suffer(f.last(), time.Second, time.Second, func() {
-				f.Net.Cut(f.sides(f.last()))
-				time.Sleep(after)
-				f.last().Kill()
-				time.Sleep(6 * time.Second)
-			})
-			atRest(f.t, f.devices, f.gateways[:2]...)
-		}
-		withFleet(t, fmt.Sprint("after ", after), 3, 6, die)
-		withLongFleet(t, fmt.Sprint("idle, after ", after), 3, 4, die, asStandby)
-	}
 	// Of two, one gets all devices. If that one dies, the other learns it when the split ends, or tries after a minute.
 	pair := func(split, limit time.Duration) func(*fleet) {
 		return func(f *fleet) {

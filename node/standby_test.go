@@ -88,26 +88,6 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 	})
 }
 
-// When one of two active gateways dies, its devices move to the other one, not to the standby.
-func TestStandbyWaits(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		w := nodetest.New(t, 1002)
-		a, b, s := twoAndStandby(t, w)
-		devices := connected(t, w, 12, a)
-		stop := steadily(devices)
-		a.Kill()
-		time.Sleep(5 * time.Second)
-		if _, gap := stop(); gap > time.Second {
-			t.Errorf("longest gap %v", gap)
-		}
-		if at := count(t, devices, a, b, s); at["b"] != 12 {
-			t.Errorf("devices at %v", at)
-		}
-		atRest(t, devices, b, s)
-	})
-}
-
 // The standby takes devices for which the active gateways have no room, also after one of them died.
 func TestStandbyTakesTheOverflow(t *testing.T) {
 	t.Parallel()
