@@ -7,3 +7,6 @@ func HearGossip(m *Mesh, kind serf.EventType, about *Mesh) {
 	_, boot := about.currentAddr()
 	m.onGossip(serf.MemberEvent{Type: kind, Members: []serf.Member{{Name: nodeName(about.self.id, boot)}}})
 }
+
+// ForgetHeartbeats sets the number of the last heartbeat back, as the restore of a snapshot does.
+func (m *Mesh) ForgetHeartbeats(n uint64) { m.heartbeatSeq.Add(-n) }

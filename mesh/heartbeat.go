@@ -15,6 +15,7 @@ type heartbeat struct {
 	Echo    uint64 `cbor:"3,keyasint,omitempty"` // last Seq received from the peer; 0 if none
 	Held    int64  `cbor:"4,keyasint,omitempty"` // microseconds between receiving that Seq and sending this heartbeat
 	Counter uint64 `cbor:"5,keyasint,omitempty"` // see Config.Counter
+	Earlier uint64 `cbor:"9,keyasint,omitempty"` // highest Seq that came from the peer's process on earlier links; only in the first heartbeat
 
 	// The following fields are zero unless the sender has more than ringWatched links.
 	View      uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 if a peer was just late
@@ -39,7 +40,6 @@ const maxLateness = 50 * time.Millisecond
 // runHeartbeats sends heartbeats and runs the failure detector. The goroutine never blocks on anything else, so a gap in the
 // loop means that this process was suspended, and says nothing about the peers.
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
-	var seq uint64
 	var payload []byte
 	last := time.Now()
 	due, interval, singleEnded := last, HeartbeatInterval, m.SingleGatewayEnded()
@@ -60,7 +60,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		now := time.Now()
 		switch gap := now.Sub(last) - (interval - HeartbeatInterval); { // discount the longer interval of single-gateway mode
 		case gap > StallGap:
-			m.onStall(gap, now)
+			m.onStall(gap)
 		case gap > HeartbeatInterval+maxLateness:
 			m.discountDelay(gap, now)
 		}
@@ -83,8 +83,8 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			due = now.Add(HeartbeatInterval)
 		}
 		plan, again := m.planHeartbeats(round, now)
-		if m.sendHeartbeats(plan, seq+1, payload) {
-			seq++
+		if m.sendHeartbeats(plan, m.heartbeatSeq.Load()+1, payload) {
+			m.heartbeatSeq.Add(1)
 		}
 		wait := min(m.checkPeers(now), again, due.Sub(now))
 		m.checkUnlinked(ctx, now)
@@ -151,23 +151,47 @@ func (m *Mesh) linkTo(id gateway.ID) *link {
 }
 
 // onStall closes all links after a gap in the heartbeat loop, because the peers may have declared this gateway down meanwhile.
-func (m *Mesh) onStall(gap time.Duration, now time.Time) {
+func (m *Mesh) onStall(gap time.Duration) {
+	m.mu.Lock()
+	m.queueOwnEvent(Event{Kind: Stalled, Gap: gap})
+	m.mu.Unlock()
+	m.log.Warn("process was suspended", "gap", gap)
+	m.Relink()
+}
+
+// Relink closes all links, which are then established again with new keys. So every peer gets another Synced event, or a Down
+// event. Relink does not block.
+func (m *Mesh) Relink() {
 	m.mu.Lock()
 	var links []*link
 	for _, p := range m.peers {
-		p.lastHeard, p.askedAt = now, time.Time{}
+		p.lastHeard, p.askedAt = time.Now(), time.Time{}
 		if p.link != nil {
 			links = append(links, p.link)
 		}
 	}
-	if m.cfg.Events != nil {
-		m.events = append(m.events, Event{Kind: Stalled, Gap: gap})
-		loop.Wake(m.eventsReady)
-	}
 	m.mu.Unlock()
-	m.log.Warn("process was suspended", "gap", gap)
 	for _, l := range links {
 		l.close(errStalled)
+	}
+}
+
+// queueOwnEvent queues an event about this gateway. The caller holds m.mu.
+func (m *Mesh) queueOwnEvent(e Event) {
+	if m.cfg.Events != nil {
+		m.events = append(m.events, e)
+		loop.Wake(m.eventsReady)
+	}
+}
+
+// maxSeq bounds heartbeat.Earlier, so that Seq never wraps around.
+const maxSeq = 1 << 62
+
+// checkEarlier reports Restored if a peer has received a heartbeat that this process has not sent yet. The caller holds m.mu.
+func (m *Mesh) checkEarlier(seq uint64) {
+	if seq > m.heartbeatSeq.Load()+1 && seq < maxSeq {
+		m.heartbeatSeq.Store(seq + 1) // so that the other peers cause no further event
+		m.queueOwnEvent(Event{Kind: Restored})
 	}
 }
 
@@ -339,6 +363,8 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	}
 	p.lastHeard, p.heartbeatAt, p.heartbeat, p.counter = now, now, b.Payload, b.Counter
 	p.presumed, p.spared, l.heard = false, time.Time{}, true
+	p.heartbeatSeq = max(p.heartbeatSeq, b.Seq)
+	m.checkEarlier(b.Earlier)
 	m.onWatchFields(p, b, now)
 	if measured {
 		p.rtt = smooth(p.rtt, rtt)

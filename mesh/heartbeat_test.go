@@ -176,3 +176,25 @@ func TestOrderOfEvents(t *testing.T) {
 		}
 	})
 }
+
+// A gateway learns from its peers that it has sent more heartbeats than it remembers. A new link alone is no sign of that.
+func TestRestored(t *testing.T) {
+	for forgotten, want := range map[uint64]int{0: 0, 15: 1} {
+		bubble(t, func(t *testing.T) {
+			g := startCluster(t, meshtest.NewNetwork(1), 3, func(*mesh.Config) {})
+			within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
+			time.Sleep(5 * time.Second)
+			at := time.Now()
+			g[1].mesh.ForgetHeartbeats(forgotten)
+			g[1].mesh.Relink()
+			time.Sleep(5 * time.Second)
+			if got := g[1].count(mesh.Restored, nil, at); got != want || g[0].count(mesh.Restored, nil, at) != 0 {
+				t.Errorf("%d heartbeats were forgotten: %d events, want %d", forgotten, got, want)
+			}
+			if down, synced := g[0].count(mesh.Down, nil, at), g[1].count(mesh.Synced, nil, at); down != 0 || synced != 2 {
+				t.Errorf("%d Down events at a peer, and %d Synced events", down, synced)
+			}
+			closeAll(g...)
+		})
+	}
+}

@@ -71,15 +71,16 @@ type link struct {
 	sentUnwatched bool   // of the last heartbeat; used only by runHeartbeats
 	sentCounter   uint64 // likewise
 
-	mu        sync.Mutex // guards the fields below
-	closed    bool
-	cause     error
-	calls     map[uint64]chan answer
-	lastCall  uint64
-	sent      [32]sentHeartbeat // recently sent heartbeats, indexed by Seq, to measure round trips
-	peerSeq   uint64            // Seq of the last heartbeat received; 0 once echoed
-	peerSeqAt time.Time
-	sync      *syncConn // the bulk connection; nil if there is none
+	mu         sync.Mutex // guards the fields below
+	closed     bool
+	cause      error
+	calls      map[uint64]chan answer
+	lastCall   uint64
+	sent       [32]sentHeartbeat // recently sent heartbeats, indexed by Seq, to measure round trips
+	peerSeq    uint64            // Seq of the last heartbeat received; 0 once echoed
+	peerSeqAt  time.Time
+	earlierSeq uint64    // for heartbeat.Earlier; 0 once sent
+	sync       *syncConn // the bulk connection; nil if there is none
 }
 
 type sentHeartbeat struct {
@@ -224,6 +225,7 @@ func (l *link) stampHeartbeat(b heartbeat) []byte {
 		b.Echo, b.Held = l.peerSeq, now.Sub(l.peerSeqAt).Microseconds()
 		l.peerSeq = 0
 	}
+	b.Earlier, l.earlierSeq = l.earlierSeq, 0
 	l.sent[b.Seq%uint64(len(l.sent))] = sentHeartbeat{b.Seq, now}
 	l.mu.Unlock()
 	return encode(kindHeartbeat, b)

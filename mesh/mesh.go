@@ -57,6 +57,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -218,16 +219,17 @@ type Mesh struct {
 	keyring       *memberlist.Keyring      // serf's encryption keys
 	singleMode    *singleMode
 
-	connects    chan []netip.AddrPort // addresses to dial now
-	sightings   chan netip.AddrPort   // addresses to dial once
-	dialDue     chan struct{}         // buffered 1: some peer may be due for a dial
-	gossipJoins chan netip.AddrPort   // addresses for serf's Join
-	merged      chan struct{}         // buffered 1: data from a peer was merged
-	eventsReady chan struct{}         // buffered 1: events are queued
-	witnessed   chan struct{}         // buffered 1: a witness answered, or a link of this gateway or a peer changed
-	beatNow     chan struct{}         // buffered 1: send a heartbeat early
-	tagsChanged chan struct{}         // buffered 1: see SetTags
-	addrChanged chan struct{}         // buffered 1: restart serf with the new address
+	connects     chan []netip.AddrPort // addresses to dial now
+	sightings    chan netip.AddrPort   // addresses to dial once
+	dialDue      chan struct{}         // buffered 1: some peer may be due for a dial
+	gossipJoins  chan netip.AddrPort   // addresses for serf's Join
+	merged       chan struct{}         // buffered 1: data from a peer was merged
+	eventsReady  chan struct{}         // buffered 1: events are queued
+	witnessed    chan struct{}         // buffered 1: a witness answered, or a link of this gateway or a peer changed
+	heartbeatSeq atomic.Uint64         // Seq of the last heartbeat
+	beatNow      chan struct{}         // buffered 1: send a heartbeat early
+	tagsChanged  chan struct{}         // buffered 1: see SetTags
+	addrChanged  chan struct{}         // buffered 1: restart serf with the new address
 
 	spawn func(func())  // starts a goroutine that Run waits for; set by Run
 	done  chan struct{} // closed when Run has returned

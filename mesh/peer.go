@@ -79,6 +79,9 @@ const (
 	// RefusedByPeer means that a member refuses this gateway, because this gateway was evicted or is suspended until it is
 	// admitted again.
 	RefusedByPeer EventKind = 7
+	// Restored means that a member has received heartbeats that this process has not sent yet. So this process was restored from
+	// a snapshot of its memory.
+	Restored EventKind = 10
 
 	// Only Config.Observe receives the following kinds.
 	Changed   EventKind = 8 // a field of the member may have changed
@@ -102,6 +105,8 @@ func (k EventKind) String() string {
 		return "stalled"
 	case RefusedByPeer:
 		return "refused by peer"
+	case Restored:
+		return "restored"
 	case Changed:
 		return "changed"
 	case Forgotten:
@@ -113,7 +118,7 @@ func (k EventKind) String() string {
 // Event reports a change of a member, or of this gateway.
 type Event struct {
 	Kind     EventKind
-	Member   Member        // zero for Stalled; only ID and Key for RefusedByPeer
+	Member   Member        // zero for Stalled and Restored; only ID and Key for RefusedByPeer
 	Returned bool          // for Synced: the member has been down since its previous Synced event
 	Gap      time.Duration // for Stalled: how long this process did not run
 	Evicted  bool          // for RefusedByPeer: evicted permanently
@@ -221,11 +226,12 @@ type peer struct {
 	since      time.Time         // when lastStatus changed
 	lastStatus Status            // the last result of the status method
 
-	lastHeard   time.Time // last heartbeat on a link
-	rtt         time.Duration
-	heartbeat   []byte
-	heartbeatAt time.Time
-	counter     uint64
+	lastHeard    time.Time // last heartbeat on a link
+	rtt          time.Duration
+	heartbeat    []byte
+	heartbeatAt  time.Time
+	heartbeatSeq uint64 // highest Seq from the process with the number in boot
+	counter      uint64
 	peerWatch
 
 	askedAt time.Time           // when witnesses were asked; zero if they were not
@@ -363,6 +369,10 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if p.up && p.boot != l.hello.Boot { // the process that was linked is gone
 		m.setGone(p, Down)
 	}
+	if p.boot != l.hello.Boot {
+		p.heartbeatSeq = 0
+	}
+	l.earlierSeq = p.heartbeatSeq // the link does not run yet
 	p.key, p.name, p.version, p.boot = l.key, l.hello.Name, l.hello.Version, l.hello.Boot
 	p.gossipBoot = l.hello.gossip()
 	p.addr, p.listenAddr = l.hello.Addr, netip.AddrPort{}

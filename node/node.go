@@ -37,6 +37,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/snapshot"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
@@ -415,6 +416,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return n.changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
+	if n.cfg.Network == nil { // a gateway on an in-memory network has no host
+		g.Go(func() error { snapshot.Watch(ctx, n.sessions.OnRestore); return nil })
+	}
 	g.Go(func() error { return n.expiry.Run(ctx, engine.Refresh) })
 	g.Go(func() error { return n.alarms.Run(ctx) })
 	g.Go(func() error { return n.stats.Run(ctx) })

@@ -62,30 +62,30 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
 	copyTo := func(to *Gateway, want int) {
 		t.Helper()
-		if err := o.ExportFlows(to.incarnation, 300, to.ImportFlows); err != nil {
+		if err := o.ExportFlows(to.Incarnation(), 300, to.ImportFlows); err != nil {
 			t.Fatal(err)
 		}
 		p := &peer{staticKey: o.device.staticKey}
 		to.importedFlows.giveTo(p, to.now())
-		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.incarnation) {
-			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.incarnation))
+		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.Incarnation()) {
+			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.Incarnation()))
 		}
 	}
 	o.ping(0, 50)
 	copyTo(a, 0)
 	for _, to := range []*Gateway{a, b} {
-		if _, err := o.Export(k, to.incarnation, false); err != nil {
+		if _, err := o.Export(k, to.Incarnation(), false); err != nil {
 			t.Fatal(err)
 		}
 		copyTo(to, 50)
 	}
-	if o.ping(0, 50); o.FlowsDue(b.incarnation) {
+	if o.ping(0, 50); o.FlowsDue(b.Incarnation()) {
 		t.Error("flows are due that have not changed")
 	}
 	o.ping(50, 50)
 	copyTo(a, 50)
 	lost := errors.New("lost")
-	if err := o.ExportFlows(b.incarnation, 300, func([]byte) error { return lost }); !errors.Is(err, lost) {
+	if err := o.ExportFlows(b.Incarnation(), 300, func([]byte) error { return lost }); !errors.Is(err, lost) {
 		t.Errorf("%v", err)
 	}
 	copyTo(b, 100)

@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -42,7 +41,7 @@ type Gateway struct {
 	port    uint16
 	batch   int // the bind's batch size
 
-	incarnation        uint64
+	incarnation        atomic.Uint64
 	allowed            allowedIPs
 	routes             routes
 	trunks             trunkTable
@@ -138,11 +137,9 @@ func New(cfg Config) (*Gateway, error) {
 	}
 	g.routes.init()
 	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
-	var random [8]byte
-	rand.Read(random[:])
 	g.dev.Store(&cfg.TUN)
 	g.cfg.TUN = nil
-	g.incarnation = le.Uint64(random[:])
+	g.renewIncarnation()
 	g.life.closed = make(chan struct{})
 	g.life.closeIO = g.ioCloser()
 	if err := g.open(); err != nil {

@@ -165,6 +165,14 @@ func (s *sealer) advance(to CounterRange, from uint64) bool {
 	return true
 }
 
+// exhaust marks all counters as used, those for exports included.
+func (s *sealer) exhaust() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.next.Store(s.limit.Load())
+	s.subrangesGiven = maxSubranges
+}
+
 // setStopped stops or resumes sealing. Resuming cannot reuse a counter of the successor: this gateway stays below s.limit, and
 // exported ranges start at s.limit or higher.
 func (s *sealer) setStopped(stopped bool) {

@@ -34,9 +34,9 @@ type keyExport struct {
 	reported atomic.Bool // the successor knows the current minimum counter
 }
 
-// Incarnation is a random number that identifies this Gateway until the process ends. An export is made for one
-// incarnation, and others refuse it.
-func (g *Gateway) Incarnation() uint64 { return g.incarnation }
+// Incarnation is a random number that identifies this Gateway until the process ends or RetireKeys is called. An export is
+// made for one incarnation, and others refuse it.
+func (g *Gateway) Incarnation() uint64 { return g.incarnation.Load() }
 
 // Export returns the state that another gateway, the successor, needs to continue a device's confirmed session without a
 // handshake. The second argument is the successor's incarnation.
@@ -93,7 +93,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 	if final && (p.handshakePending(now) || current.unreported.Load()) { // a Confirmed event after the export would undo the transfer
 		return s, ErrBusy
 	}
-	s = exportedSession{to: to, from: g.incarnation, device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
+	s = exportedSession{to: to, from: g.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
 	if ep := p.endpoint.Load(); ep != nil {
 		s.address = ep.addr
 	}
@@ -164,7 +164,7 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 	if err != nil {
 		return nil, err
 	}
-	if s.to != g.incarnation {
+	if s.to != g.Incarnation() {
 		s.erase()
 		return nil, errIncarnation
 	}

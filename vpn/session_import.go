@@ -58,7 +58,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) boo
 	now := g.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || h.identity.retired.Load() {
+	if p.dead.Load() || h.identity.retired.Load() || h.to != g.Incarnation() {
 		return false
 	}
 	g.applyDevice(p, d)

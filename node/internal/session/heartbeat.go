@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/snapshot"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
 )
@@ -16,6 +17,9 @@ import (
 // Heartbeat returns the payload of a heartbeat and renews the send lease (see [core.Fence]). The mesh calls it for every heartbeat. In
 // single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
+	if m.heartbeat.wall.Step(m.cfg.Now(), time.Now()) > core.MinClockStep {
+		m.OnRestore(snapshot.WallClock)
+	}
 	fenced := m.renewLease()
 	loop.Wake(m.beat)
 	capacity, standby := m.cfg.Offer()
@@ -46,6 +50,7 @@ type heartbeatState struct {
 	pending, overflow atomic.Int64 // see core.Core.ForHeartbeat
 	steered           sync.Map     // gateway.ID to *atomic.Uint64; see Manager.SteeredBy
 	sent              sentReport
+	wall              snapshot.Clock // used only by Manager.Heartbeat
 }
 
 func (h *heartbeatState) publish(pending int, overflow placement.Overflow) {
@@ -159,13 +164,7 @@ type sendGate struct {
 
 // renewLease records a heartbeat in the fence, and reports whether the fence is closed.
 func (m *Manager) renewLease() (fenced bool) {
-	var alive []gateway.ID
-	for g := range m.peers.View().All() {
-		if g.Alive() {
-			alive = append(alive, g.ID)
-		}
-	}
-	l := &m.gate
+	l, alive := &m.gate, m.livePeers()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
@@ -182,6 +181,32 @@ func (m *Manager) renewLease() (fenced bool) {
 	}
 	m.applyGate()
 	return l.lease.IsZero()
+}
+
+func (m *Manager) livePeers() (alive []gateway.ID) {
+	for g := range m.peers.View().All() {
+		if g.Alive() {
+			alive = append(alive, g.ID)
+		}
+	}
+	return alive
+}
+
+// OnRestore reacts to a sign that this process was restored from a snapshot of its memory, or that its host was suspended. The
+// process may then have used its counters already, and other gateways may have taken its devices. So all keys are replaced, and
+// nothing is sent to a device until the peers have synced. OnRestore does not wait for the core.
+func (m *Manager) OnRestore(sign snapshot.Sign) {
+	m.engine.RetireKeys()
+	m.log.Warn("replacing all session keys, in case this machine was restored from a snapshot", "sign", string(sign))
+	if alive := m.livePeers(); len(alive) > 0 {
+		m.gate.mu.Lock()
+		m.gate.fence.Interrupt(time.Now(), alive)
+		m.gate.lease = time.Time{}
+		m.applyGate()
+		m.gate.mu.Unlock()
+	}
+	m.mesh.Relink()
+	loop.Wake(m.keysRetired)
 }
 
 // setPartition applies the core's conclusion about the other gateways.

@@ -27,6 +27,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/snapshot"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
@@ -94,10 +95,10 @@ type Manager struct {
 	probing       atomic.Bool // Config.Probe is running
 
 	// The ways in which goroutines that must not wait reach the loops.
-	beat, changed, synced, rowWritten, newSuccessors, jobsReady chan struct{}
-	misrouted                                                   chan core.Input
-	changedDevices                                              *loop.Pending[cluster.Key]
-	toAsk                                                       *loop.Pending[gateway.ID]
+	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired chan struct{}
+	misrouted                                                                chan core.Input
+	changedDevices                                                           *loop.Pending[cluster.Key]
+	toAsk                                                                    *loop.Pending[gateway.ID]
 
 	mu      sync.Mutex // guards the fields below, and orders the effects
 	core    *core.Core
@@ -113,7 +114,7 @@ func New(cfg Config) *Manager {
 	m := &Manager{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, log: cfg.Log,
 		table: placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(),
+		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(), keysRetired: wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
 		changedDevices: loop.NewPending[cluster.Key](),
 		toAsk:          loop.NewPending[gateway.ID](),
@@ -182,6 +183,8 @@ func (m *Manager) coreLoop(ctx context.Context, g *errgroup.Group) error {
 			m.step(core.Heartbeat{})
 		case <-m.changed:
 			m.step(core.Changed{})
+		case <-m.keysRetired:
+			m.step(core.KeysRetired{})
 		case <-m.changedDevices.C:
 			for keys := range slices.Chunk(m.changedDevices.Take(), deviceBatch) {
 				m.step(core.DevicesChanged(keys))
@@ -332,6 +335,10 @@ func (m *Manager) DevicesChanged(devices []cluster.Key) { m.changedDevices.Add(d
 
 // OnPeer reacts to a mesh event, which the view already includes.
 func (m *Manager) OnPeer(e mesh.Event) {
+	if e.Kind == mesh.Restored {
+		m.OnRestore(snapshot.Peer)
+		return
+	}
 	id := e.Member.ID
 	peer := m.peers.Of(id)
 	if !peer.Alive() { // Fitness must reflect a failure before the election does

@@ -3,6 +3,7 @@ package core
 import (
 	"time"
 
+	"gatemesh/mesh"
 	"gatemesh/vpn"
 )
 
@@ -12,10 +13,12 @@ import (
 const (
 	// FenceLease is how long a gateway may send to devices after a heartbeat. Other gateways take over after a longer silence.
 	// It was measured: with one second, every near miss cost a device 15 s.
-	FenceLease  = 500 * time.Millisecond
-	fencePause  = 150 * time.Millisecond // after a lapsed lease, time to read queued datagrams and rows before sending again
-	fenceGap    = time.Second            // after a longer gap the mesh closes its links, so the peers must sync first
-	fenceResync = 3 * time.Second        // maximum wait for that sync; the mesh reconnects within this time
+	FenceLease = 500 * time.Millisecond
+	// MinClockStep is the smallest forward step of the wall clock that may hide a gap of more than FenceLease between heartbeats.
+	MinClockStep = FenceLease - mesh.HeartbeatInterval
+	fencePause   = 150 * time.Millisecond // after a lapsed lease, time to read queued datagrams and rows before sending again
+	fenceGap     = time.Second            // after a longer gap the mesh closes its links, so the peers must sync first
+	fenceResync  = 3 * time.Second        // maximum wait for that sync; the mesh reconnects within this time
 )
 
 // Steering.

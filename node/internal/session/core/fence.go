@@ -27,18 +27,12 @@ type Fence struct {
 // Heartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending datagrams, or
 // the zero time if none may be sent.
 func (f *Fence) Heartbeat(now time.Time, alive []gateway.ID) (until time.Time) {
-	// While a host is suspended, the monotonic clock stops and the wall clock does not. Setting the wall clock forward therefore
-	// also causes a pause.
-	gap := max(now.Sub(f.last), now.Round(0).Sub(f.last.Round(0)))
-	if gap > FenceLease && len(alive) > 0 && !f.last.IsZero() {
+	switch gap := now.Sub(f.last); {
+	case f.last.IsZero() || len(alive) == 0:
+	case gap > fenceGap:
+		f.Interrupt(now, alive)
+	case gap > FenceLease:
 		f.pause = now.Add(fencePause)
-		if gap > fenceGap {
-			f.resync = now.Add(fenceResync)
-			f.waiting = make(map[gateway.ID]struct{}, len(alive))
-			for _, id := range alive {
-				f.waiting[id] = struct{}{}
-			}
-		}
 	}
 	f.last = now
 	if now.Before(f.pause) || (len(f.waiting) > 0 && now.Before(f.resync)) {
@@ -46,6 +40,19 @@ func (f *Fence) Heartbeat(now time.Time, alive []gateway.ID) (until time.Time) {
 	}
 	f.waiting = nil
 	return now.Add(FenceLease)
+}
+
+// Interrupt closes the fence as a long gap does, until the live peers have synced. It is for a gap that the monotonic clock does not
+// show, because the host was suspended or restored from a snapshot. The caller must make the peers sync.
+func (f *Fence) Interrupt(now time.Time, alive []gateway.ID) {
+	if len(alive) == 0 {
+		return
+	}
+	f.pause, f.resync = now.Add(fencePause), now.Add(fenceResync)
+	f.waiting = make(map[gateway.ID]struct{}, len(alive))
+	for _, id := range alive {
+		f.waiting[id] = struct{}{}
+	}
 }
 
 // PeerSynced ends the wait for a peer that has synced or is gone.

@@ -30,7 +30,7 @@ func modeOf(why Reason) HandshakeMode {
 		return InitiateNow
 	case Unserved, Restarted, NewAddress:
 		return InitiateOnce
-	case WentSilent, ForeignClaim, TestsReceiving:
+	case WentSilent, ForeignClaim, TestsReceiving, Restored:
 		return Rehandshake
 	case Rechecks:
 		return Recheck
@@ -239,6 +239,19 @@ func (c *Core) recoverDevices() {
 		if c.table.ClaimWithdrawn(row) {
 			c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
 		}
+	}
+}
+
+// replaceKeys starts a handshake with each device to which this gateway sends, the most recently heard first.
+func (c *Core) replaceKeys() {
+	var devices []*device
+	silent := map[*device]time.Duration{}
+	for d, silence := range c.silences {
+		devices, silent[d] = append(devices, d), silence
+	}
+	slices.SortStableFunc(devices, func(a, b *device) int { return cmp.Compare(silent[a], silent[b]) })
+	for _, d := range devices {
+		c.handshake(d, Restored, vpn.Route{})
 	}
 }
 

@@ -61,6 +61,7 @@ const (
 	Restarted
 	NewAddress
 	LastAddress
+	Restored
 )
 
 // reasons explains each Reason to an administrator. "SELF" stands for the gateway that recorded a transition, and
@@ -112,6 +113,7 @@ var reasons = [...]string{
 	Restarted:      "new handshake: the device was connected before SELF started",
 	NewAddress:     "new handshake: the device's host name has a new address",
 	LastAddress:    "new handshake: the device did not answer at the new address of its host name",
+	Restored:       "new handshake: the clock of SELF jumped forward, or SELF was restored from a snapshot",
 }
 
 // String returns an explanation in which "SELF" stands for this gateway, and "GATEWAY" for [Transition.Other].

@@ -22,6 +22,8 @@ type (
 	Heartbeat struct{}
 	// Changed says that the [World] has changed, other than by a [PeerEvent].
 	Changed struct{}
+	// KeysRetired says that the engine has stopped sending under all its keys; see [vpn.Gateway.RetireKeys].
+	KeysRetired struct{}
 	// DevicesChanged lists devices whose records in the store have changed.
 	DevicesChanged []cluster.Key
 	// Started passes the routes that the devices had before this gateway started. The Core contacts the devices there.
@@ -33,6 +35,7 @@ type (
 func (Tick) step(c *Core)              { c.tick() }
 func (Heartbeat) step(c *Core)         { c.observe(); c.updateLoads(); c.review() }
 func (Changed) step(c *Core)           { c.observe(); c.review() }
+func (KeysRetired) step(c *Core)       { c.replaceKeys() }
 func (in DevicesChanged) step(c *Core) { c.onDevicesChanged(in) }
 func (in Started) step(c *Core)        { c.startReconnection(in.Routes) }
 

@@ -224,7 +224,7 @@ const (
 	answeredWithin = 30 * time.Second
 	// settledWithin also covers the return of devices to the gateways that have failed, and an idle device's next keepalive.
 	settledWithin = stableAfter + keepalive + 15*time.Second
-	stableTime      = 10 * time.Second
+	stableTime    = 10 * time.Second
 )
 
 // converge ends all faults, and checks that each device is soon answered, and then has exactly one owner and stays there.

@@ -1,0 +1,80 @@
+package node_test
+
+import (
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// sendingKey identifies the key of a transport message.
+type sendingKey struct {
+	to    netip.Addr
+	index uint32
+}
+
+// sendingKeys returns the keys of the transport messages that a gateway has sent to devices and to other gateways.
+func sendingKeys(g *nodetest.Gateway, all []vpntest.Datagram) map[sendingKey]bool {
+	keys := map[sendingKey]bool{}
+	for _, d := range all {
+		if d.From.Addr() == g.Addr && d.Type() == 4 {
+			keys[sendingKey{d.To.Addr(), binary.LittleEndian.Uint32(d.Payload[4:])}] = true
+		}
+	}
+	return keys
+}
+
+// A forward step of the wall clock may mean that the machine was restored from a snapshot, so the gateway never again sends under a
+// key that it had then. If the clock was only corrected, that costs the devices less than a second, and no failover.
+func TestClockStepReplacesAllKeys(t *testing.T) {
+	t.Parallel()
+	for name, gateways := range map[string]int{"alone": 1, "in a cluster": 3} {
+		withFleet(t, name, gateways, 6, func(f *fleet) {
+			g, seen := f.gateways[0], tap(f.World)
+			time.Sleep(12 * time.Second)
+			f.allReplyAfter(0)
+			before := sendingKeys(g, seen.take(0))
+
+			stop := steadily(f.devices)
+			g.Skew(time.Minute)
+			f.Wait("a sign", 3100*time.Millisecond, func() bool { return f.Logged("replacing all session keys") == 1 })
+			seen.take(0)
+			time.Sleep(3 * time.Second)
+			if _, gap := stop(); gap > time.Second {
+				f.t.Errorf("a device was silent for %v", gap)
+			}
+			after := sendingKeys(g, seen.take(0))
+			for k := range after {
+				if before[k] {
+					f.t.Errorf("%v still gets messages under an old key", k.to)
+				}
+			}
+			if len(before) < 2 || len(after) < 2 || f.Logged("gateway down") > 0 {
+				f.t.Errorf("%d keys before, %d after, and %d gateways went down", len(before), len(after), f.Logged("gateway down"))
+			}
+			if gateways == 1 {
+				return
+			}
+			f.gateways[1].Kill()
+			f.gateways[2].Kill()
+			time.Sleep(2 * time.Second)
+			if n := f.Logged(`"with keys"=0`); n > 0 {
+				f.t.Error("the gateway has not got new standby copies")
+			}
+			f.allReplyAfter(0)
+		})
+	}
+	withFleet(t, "idle devices get a handshake", 1, 3, func(f *fleet) {
+		seen := tap(f.World)
+		f.last().Skew(time.Minute)
+		time.Sleep(3100 * time.Millisecond)
+		got := initiationsTo(seen)
+		if slices.ContainsFunc(f.devices, func(d *nodetest.Device) bool { return got[d.Addr] != 1 }) {
+			f.t.Errorf("initiations: %v", got)
+		}
+	})
+}
