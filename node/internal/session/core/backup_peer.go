@@ -46,6 +46,10 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 		c.notePresence(d, presence{})
 	case row.Owner == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
 		c.notePresence(d, presence{moved: true})
+	case changed && d.unanswered && d.phase.sends(): // the initiations go to a mapping that the NAT has forgotten
+		if to, ok := c.backupRoute(d); ok {
+			c.handshake(d, AtBackupPeer, to)
+		}
 	case silent:
 		c.suspectReload(d, row)
 	}
@@ -106,7 +110,7 @@ const maxGuesses = 4
 
 // guessBackupPeers identifies the senders of keepalives with an unknown index. They come from devices that moved while this gateway
 // restarted. It starts a handshake with each device that could have sent a keepalive: a device that has no NAT mapping here, and
-// whose owner sees it at the keepalive's IP address. A wrong guess is harmless, because only the right device can respond.
+// that another gateway sees at the keepalive's IP address. A wrong guess is harmless, because only the right device can respond.
 func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
 	for _, at := range from {
@@ -116,6 +120,12 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 	for row := range c.table.Owned() {
 		if byHost[row.Endpoint.Addr()] != nil {
 			rows = append(rows, row)
+		}
+	}
+	for _, d := range c.all { // the session may not have followed the device
+		i := slices.IndexFunc(d.paths.open, func(p path) bool { return byHost[p.addr().Addr()] != nil })
+		if i >= 0 && byHost[c.rowOf(d.key).Endpoint.Addr()] == nil {
+			rows = append(rows, placement.Session{Device: d.key, Endpoint: d.paths.open[i].addr()})
 		}
 	}
 	slices.SortFunc(rows, func(a, b placement.Session) int { return compareKeys(a.Device, b.Device) })

@@ -219,6 +219,9 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 			c.handshake(d, why, route)
 			continue
 		}
+		if d.phase == Passive { // its own keys may be newer than the copy, and then no message would confirm the claim
+			c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
+		}
 		c.confirmPending(d)
 		c.endClaim(d)
 		d.unconfirmed, d.proxied = true, route.Proxy != vpn.PartnerID{}

@@ -82,6 +82,8 @@ func (c *Core) applyRow(d *device) {
 	row, known := c.table.Latest(d.key)
 	foreign := known && row.Owner != c.self && !row.Released
 	switch {
+	case d.phase == Initiating && row.Owner == c.self && !row.Released: // the claim that this gateway was taking over is gone
+		c.reclaim(d, GivenBack, gateway.ID{})
 	case d.phase == None, !foreign && d.phase.tries():
 	case !foreign: // the other gateway's row is released or gone
 		if d.phase.leaves() {

@@ -8,6 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/clientkind"
 	"gatemesh/vpn"
 )
 
@@ -119,18 +120,26 @@ func (c *Core) routeThrough(k cluster.Key, r vpn.Route) {
 // initiations can be open at the same time.
 const maxSpareChannels = 3
 
-// expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation from an announced address. The
-// routers may have moved the device's flow, so that the initiations arrive and the responses get lost. Each initiation would then
-// also postpone the device's own handshake.
+// expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation, if the response may go to any
+// gateway: routers may have moved the device's flow to an announced address, or the client may have pinned a gateway at a change of
+// network. The initiations would then arrive and the responses get lost, and each initiation would postpone the device's own handshake.
 func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 	row := rowBy(d.key, vpn.Route{Addr: e.Endpoint, Local: e.Local})
-	if !c.sharesAddress(row) {
+	shared := c.sharesAddress(row)
+	if !shared && clientkind.Of(c.fileOf(d.key).Kind).Roaming != clientkind.PinsEachChange {
 		return
 	}
 	others := LinkedSuccessors(c.world.Peers)
 	c.rnd.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	for _, s := range others[:min(len(others), maxSpareChannels)] {
-		c.openRoute(d.key, through(s.Node, row), 0)
+		r := through(s.Node, row)
+		if at, open := d.paths.address(s.Node); !shared {
+			r.Local = netip.Addr{}
+			if open && at.Addr() == r.Addr.Addr() { // otherwise the mapping is older than the change of network
+				r.Addr = at
+			}
+		}
+		c.openRoute(d.key, r, 0)
 	}
 }
 

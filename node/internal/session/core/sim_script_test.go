@@ -248,7 +248,9 @@ func (s *sim) disturbDevice(fault string, d *simDevice, args []string) {
 	case "reboot":
 		d.boot()
 	case "roam":
-		d.changeNetwork()
+		if d.record.Endpoint != d.listenAddr().String() { // no server could find a device that has left its fixed address
+			d.changeNetwork()
+		}
 	case "forget":
 		d.mappings = nil
 	case "reload":
