@@ -25,7 +25,7 @@ const (
 var (
 	errReplaced        = errors.New("replaced by a preferred link")
 	errPeerGone        = errors.New("peer is down")
-	errStalled         = errors.New("this process was suspended")
+	errStalled         = errors.New("this process was suspended, or may have been restored")
 	errGoodbyeSent     = errors.New("this gateway disconnected")
 	errGoodbyeReceived = errors.New("peer disconnected")
 	errBlocked         = errors.New("peer is blocked")

@@ -59,10 +59,10 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 			if gateways == 1 {
 				return
 			}
+			atRest(f.t, f.devices, f.gateways...)
 			f.gateways[1].Kill()
-			f.gateways[2].Kill()
-			time.Sleep(2 * time.Second)
-			if n := f.Logged(`"with keys"=0`); n > 0 {
+			time.Sleep(500 * time.Millisecond)
+			if f.Logged(`msg="took over"`) != f.Logged(`"by handshake"=0`) {
 				f.t.Error("the gateway has not got new standby copies")
 			}
 			f.allReplyAfter(0)

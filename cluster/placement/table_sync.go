@@ -319,6 +319,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 				continue // our own rows, sent back
 			}
 			if p.at.incarnation > t.self.incarnation {
+				t.log.Warn("clock is behind that of an earlier run of this gateway", "incarnation", p.at.incarnation+1)
 				t.raiseIncarnation(p.at.incarnation + 1)
 				renamed = true
 			}
@@ -365,11 +366,19 @@ func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 	return false
 }
 
+// Renew rewrites this gateway's rows under a higher incarnation, which is at least the given one. It is for a process that may have
+// been restored from a snapshot: peers would ignore its next rows, whose numbers it has used before.
+func (t *Table) Renew(incarnation uint64) {
+	t.mu.Lock()
+	t.raiseIncarnation(max(incarnation, t.self.incarnation+1))
+	t.mu.Unlock()
+	loop.Wake(t.changed)
+}
+
 // raiseIncarnation rewrites this gateway's rows under a higher incarnation. Peers treat the run with the highest incarnation as a
 // gateway's latest run. An earlier run can have a higher incarnation than the current run if the clock was set back and the store
-// was lost. raiseIncarnation is called when a peer turns out to have rows of such a run.
+// was lost. Merge calls raiseIncarnation when a peer turns out to have rows of such a run. t.mu is held.
 func (t *Table) raiseIncarnation(incarnation uint64) {
-	t.log.Warn("clock is behind that of an earlier run of this gateway", "incarnation", incarnation)
 	old := t.writers[t.self]
 	t.self.incarnation = incarnation
 	c := t.writerOf(t.self)

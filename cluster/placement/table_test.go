@@ -215,6 +215,21 @@ func TestEarlierRunAhead(t *testing.T) {
 }
 
 // TestExpired: expired rows do not come back from gateways that still have them.
+// A gateway that was restored from a snapshot numbers its rows as it has done before.
+func TestRenewAfterRestore(t *testing.T) {
+	lost, restored, peer := table(1, 5), table(1, 5), table(2, 1)
+	for device := range 3 {
+		lost.Confirm(session(device, 0), 10)
+	}
+	meet(t, lost, peer)
+	restored.Renew(0)
+	restored.Confirm(session(7, 0), 20)
+	meet(t, restored, peer)
+	if _, owned := peer.Owner(session(7, 0).Device); !owned || answers(peer, 8, 3) != answers(restored, 8, 3) {
+		t.Errorf("the peer has\n%s\nand the restored gateway has\n%s", answers(peer, 8, 3), answers(restored, 8, 3))
+	}
+}
+
 func TestExpired(t *testing.T) {
 	a, b, c := table(0, 1), table(1, 1), table(2, 1)
 	for i := range 4 {

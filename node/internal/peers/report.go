@@ -34,7 +34,7 @@ type Report struct {
 
 	// The following fields are used for the cluster overview.
 	Host uint64 `cbor:"16,keyasint,omitempty"` // the same for all gateways on one machine
-	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
+	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices; compare only within one Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
 }
 

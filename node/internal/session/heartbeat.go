@@ -196,8 +196,6 @@ func (m *Manager) livePeers() (alive []gateway.ID) {
 // process may then have used its counters already, and other gateways may have taken its devices. So all keys are replaced, and
 // nothing is sent to a device until the peers have synced. OnRestore does not wait for the core.
 func (m *Manager) OnRestore(sign snapshot.Sign) {
-	m.engine.RetireKeys()
-	m.log.Warn("replacing all session keys, in case this machine was restored from a snapshot", "sign", string(sign))
 	if alive := m.livePeers(); len(alive) > 0 {
 		m.gate.mu.Lock()
 		m.gate.fence.Interrupt(time.Now(), alive)
@@ -205,8 +203,11 @@ func (m *Manager) OnRestore(sign snapshot.Sign) {
 		m.applyGate()
 		m.gate.mu.Unlock()
 	}
+	m.engine.RetireKeys()
+	m.table.Renew(m.store.Stamp())
 	m.mesh.Relink()
 	loop.Wake(m.keysRetired)
+	m.log.Warn("replacing all session keys, in case this machine was restored from a snapshot", "sign", string(sign))
 }
 
 // setPartition applies the core's conclusion about the other gateways.

@@ -1,7 +1,9 @@
 package session
 
 import (
+	"bytes"
 	"context"
+	"crypto/ed25519"
 	"crypto/rand"
 	"encoding/binary"
 	"errors"
@@ -71,6 +73,33 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 	})
 	m.engine, m.mesh = g, new(mesh.Mesh)
 	return m
+}
+
+// newAttachedManager returns a Manager with a real mesh, which does not run either.
+func newAttachedManager(t *testing.T) *Manager {
+	_, key, _ := ed25519.GenerateKey(nil)
+	network, err := mesh.New(mesh.Config{Key: key, Listen: "127.0.0.1:0"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { network.Close() })
+	m := newTestManager(t, newTestStore(t))
+	m.Attach(m.engine, network)
+	return m
+}
+
+// When a peer shows that this gateway was restored, the gateway starts over with its keys and rows, and waits for its peers.
+func TestRestoredGatewayWaitsForItsPeers(t *testing.T) {
+	m := newAttachedManager(t)
+	m.peers.Observe(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true}})
+	keys, rows, fencedBefore := m.engine.Incarnation(), m.table.Digest(), m.renewLease()
+	m.OnPeer(mesh.Event{Kind: mesh.Restored})
+	if fenced := m.gate.lease.IsZero() && m.renewLease(); fencedBefore || !fenced {
+		t.Errorf("fenced before: %t, afterwards: %t", fencedBefore, fenced)
+	}
+	if m.engine.Incarnation() == keys || bytes.Equal(m.table.Digest(), rows) {
+		t.Error("the engine or the session table has kept its incarnation")
+	}
 }
 
 // BenchmarkTakeOver is the death of a gateway with 10,000 devices, as its one successor sees it: the plan, the claims, their

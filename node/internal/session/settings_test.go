@@ -1,13 +1,11 @@
 package session
 
 import (
-	"crypto/ed25519"
 	"net/netip"
 	"testing"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 	"gatemesh/node/internal/session/core"
 )
 
@@ -42,14 +40,7 @@ func TestFindBalancers(t *testing.T) {
 
 // Without the admissions, for example, a gateway that starts would not know which gateways may still serve its devices.
 func TestCoreHasItsSettingsBeforeRun(t *testing.T) {
-	m := newTestManager(t, newTestStore(t))
-	_, key, _ := ed25519.GenerateKey(nil)
-	network, err := mesh.New(mesh.Config{Key: key, Listen: "127.0.0.1:0"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer network.Close()
-	m.Attach(m.engine, network)
+	m := newAttachedManager(t)
 	if m.world().Settings.Policy == "" {
 		t.Error("the core has no settings")
 	}

@@ -30,10 +30,11 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	d, booted := c.device(e.Device), e.NewKeys && !e.Rekey
 	c.partition.heardBackupPeer(booted, c.now)
 	row, owned := c.table.Owner(d.key)
+	direct, usable := vpn.Route{}, false
 	if changed || booted { // resend our handshake response: it may have gone to the wrong port, or come too early
-		if to, ok := c.backupRoute(d); ok {
-			c.emit(RepeatResponse{d.key, to})
-			c.emit(TryDirect{d.key, to, vpn.DirectTrial})
+		if direct, usable = c.backupRoute(d); usable {
+			c.emit(RepeatResponse{d.key, direct})
+			c.emit(TryDirect{d.key, direct, vpn.DirectTrial})
 		}
 	} else if row.Roaming == placement.Missed {
 		c.confirmMiss(d, row)
@@ -46,10 +47,8 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 		c.notePresence(d, presence{})
 	case row.Owner == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
 		c.notePresence(d, presence{moved: true})
-	case changed && d.unanswered && d.phase.sends(): // the initiations go to a mapping that the NAT has forgotten
-		if to, ok := c.backupRoute(d); ok {
-			c.handshake(d, AtBackupPeer, to)
-		}
+	case changed && d.unanswered && d.phase.sends() && usable: // the initiations go to a mapping that the NAT has forgotten
+		c.handshake(d, AtBackupPeer, direct)
 	case silent:
 		c.suspectReload(d, row)
 	}

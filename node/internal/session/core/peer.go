@@ -123,7 +123,7 @@ func candidateOf(g peers.Gateway) placement.Candidate {
 	return placement.Candidate{Node: g.ID, Capacity: g.Report.Capacity, Standby: g.Report.Standby, Full: g.Report.Full}
 }
 
-// Successor identifies one engine run of a gateway that can take over sessions.
+// Successor identifies one incarnation of the engine of a gateway that can take over sessions.
 type Successor struct {
 	placement.Candidate
 	Incarnation uint64
