@@ -126,7 +126,7 @@ const maxSpareChannels = 3
 func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 	row := rowBy(d.key, vpn.Route{Addr: e.Endpoint, Local: e.Local})
 	shared := c.sharesAddress(row)
-	if !shared && clientkind.Of(c.fileOf(d.key).Kind).Roaming != clientkind.PinsEachChange {
+	if !shared && !c.mayPinGateway(row) {
 		return
 	}
 	others := LinkedSuccessors(c.world.Peers)
@@ -141,6 +141,13 @@ func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 		}
 		c.openRoute(d.key, r, 0)
 	}
+}
+
+// mayPinGateway reports whether the row's device may have pinned a gateway's own address at a change of network.
+func (c *Core) mayPinGateway(row placement.Session) bool {
+	f := c.fileOf(row.Device)
+	pins := clientkind.Of(f.Kind).Roaming == clientkind.PinsEachChange
+	return pins && !c.isBalanced(row) && !c.isVirtual(row.Local) && !c.isVirtual(endpointIn(f))
 }
 
 // channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.
