@@ -324,9 +324,8 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		shown := t.Shown(deviceRef(k))
-		c := claimOf(shown, a)
-		if k == keeper || c == nil || shown.Generation() != e.Generation() || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
+		c := claimOf(e, a)
+		if k == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
 		if err := t.ListConflict(crdt.PlacedCell{Ref: deviceRef(k), Cell: *c}); err != nil { // the device needs a new configuration
@@ -356,9 +355,8 @@ func (t *tx) assignMissing(device []byte) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	shown := t.Shown(r)
 	for _, field := range families {
-		if shown.Generation() != e.Generation() || !misses(shown, field) {
+		if !misses(e, field) {
 			continue
 		}
 		return true, t.assignNew(Key(device), field)
@@ -417,7 +415,7 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 		return nil, err
 	}
 	for _, k := range decodeKeys(b) {
-		e, err := crdt.ReadShown(r, deviceRef(k))
+		e, err := crdt.ReadEntity(r, deviceRef(k))
 		if err != nil {
 			return nil, err
 		}

@@ -214,7 +214,7 @@ func (t *tx) audit(by Actor) error {
 		return err
 	}
 	for _, r := range t.Changed() {
-		rec := auditRecordOf(r, t.Before(r), t.Shown(r))
+		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
 		if rec.Action == "" || (level == AuditSecurity && rec.Level != AuditSecurity) {
 			continue
 		}

@@ -103,9 +103,8 @@ func TestAuditRefused(t *testing.T) {
 	verified(t, s, 0)
 }
 
-// TestAuditTellsWhatIsShown: resolving a conflict is logged, detecting one is not, and held cells are not logged as
-// changes before they are shown.
-func TestAuditTellsWhatIsShown(t *testing.T) {
+// Resolving a conflict is logged, and detecting a conflict is not.
+func TestAuditOfConflicts(t *testing.T) {
 	a, b, _, key := split(t)
 	check(t, a.RenameDevice(by("anna"), key, "left"))
 	check(t, b.RenameDevice(by("bob"), key, "right"))
@@ -121,16 +120,6 @@ all bob change: device right KEY; name "phone" "right"
 	told := strings.NewReplacer(KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
 	if told != want {
 		t.Errorf("got\n%swant\n%s", told, want)
-	}
-
-	fast, c, _, _, key := twoYears(t)
-	check(t, fast.RenameDevice(t.Context(), key, "far"))
-	check(t, fast.EnableDevice(t.Context(), key, false))
-	converge(t, fast, c)
-	check(t, c.RenameDevice(by("anna"), key, "near"))
-	want = fmt.Sprintf("all anna change: device near %s; name %q %q\n", KeyString(key), "phone", "near")
-	if got := story(records(t, c)); got != want {
-		t.Errorf("got\n%swant\n%s", got, want)
 	}
 }
 

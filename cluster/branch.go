@@ -408,7 +408,7 @@ func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
 	for _, c := range changes {
 		switch r, kind := c.Ref, c.Ref.Kind(); {
 		case isDevice(r):
-			stale = x.note(Key(r.ID()), c.Shown) || stale
+			stale = x.note(Key(r.ID()), c.Entity) || stale
 		case len(x.claims) == 0:
 		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
 			stale = true

@@ -226,7 +226,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 				return err
 			}
 			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaAdmissionsVersion}
-			if k[0] == crdt.AtHead || k[0] == crdt.AtHeld || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			if k[0] == crdt.AtHead || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {
@@ -293,10 +293,6 @@ func sound(t testing.TB, s *Store) {
 		if r.Kind() == crdt.KindConflict && e.Alive() {
 			conflicts++
 		}
-		check(t, s.View(func(txn snapshot) (err error) {
-			e, err = crdt.ReadShown(txn, r)
-			return err
-		}))
 		if !isDevice(r) || !e.Alive() {
 			continue
 		}

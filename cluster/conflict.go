@@ -30,7 +30,6 @@ const (
 	Deleted     Reason = "deleted"     // another gateway deleted the device without having seen this write
 	Readdressed Reason = "readdressed" // an older device keeps the address; this one got a new one
 	SameName    Reason = "same name"   // several devices have one name
-	Future      Reason = "future"      // stamped far ahead of the local clock, so not shown yet
 )
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote without
@@ -42,7 +41,7 @@ type Conflict struct {
 	Name   string       // name of the device or gateway, or "" if it has none
 	Field  string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
 	Stands ConflictSide // the write in effect
-	Other  ConflictSide // the lost or held write
+	Other  ConflictSide // the lost write
 	IDs    []string     // for SameName, the device keys
 	order  crdt.Stamp
 }
@@ -90,7 +89,7 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 		if !ok {
 			return nil
 		}
-		at, err := crdt.ReadShown(r, l.Ref)
+		at, err := crdt.ReadEntity(r, l.Ref)
 		if err != nil {
 			return err
 		}
@@ -103,10 +102,6 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 		return nil, err
 	}
 	names, err := sameNames(txn, prefix)
-	if err != nil {
-		return nil, err
-	}
-	err = crdt.EachHeld(txn, func(r ref, e, shown *entity) { all = append(all, futureConflict(r, e, shown)) })
 	return append(all, names...), err
 }
 
@@ -170,7 +165,7 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		name := string(it.Item().Key()[1:])
 		c := Conflict{ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName}
 		for _, k := range decodeKeys(b) {
-			e, err := crdt.ReadShown(txn, deviceRef(k))
+			e, err := crdt.ReadEntity(txn, deviceRef(k))
 			if err != nil {
 				return nil, err
 			}
@@ -182,25 +177,6 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		all = append(all, c)
 	}
 	return all, nil
-}
-
-// futureConflict describes an entity that has held cells.
-func futureConflict(r ref, e, shown *entity) Conflict {
-	c := Conflict{ID: derivedID(Future, string(r)), Reason: Future, Ref: publicRef(r), Name: titleOf(r, shown)}
-	for i := range e.Cells {
-		o := &e.Cells[i]
-		if s := shown.Get(o.Field); (s != nil && s.Compare(o) == 0) || o.Stamp.Compare(c.order) < 0 {
-			continue
-		}
-		c.order, c.Field, c.Other, c.Stands = o.Stamp, labelOf(r, o.Field), sideOf(r, o), ConflictSide{}
-		if s := shown.Get(o.Field); s != nil {
-			c.Stands = sideOf(r, s)
-		}
-		if c.Name == "" {
-			c.Name = titleOf(r, e)
-		}
-	}
-	return c
 }
 
 // FindConflict returns the conflict whose ID begins with id, at least 6 digits. It returns an error that wraps
@@ -243,11 +219,8 @@ func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Con
 		return c, err
 	}
 	return c, s.update(ctx, func(t *tx) error {
-		switch c.Reason {
-		case SameName:
+		if c.Reason == SameName {
 			return &ChoiceError{c, "neither side can be chosen", "rename one of the devices by its key: " + strings.Join(c.IDs, ", ")}
-		case Future:
-			return t.resolveFuture(c, other)
 		}
 		return t.resolveLostWrite(c, other)
 	})
@@ -270,7 +243,7 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	if _, err := t.Entity(l.Ref); err != nil {
 		return err
 	}
-	current := t.Shown(l.Ref).Get(l.Cell.Field)
+	current := t.Stored(l.Ref).Get(l.Cell.Field)
 	switch {
 	case c.Reason == Deleted && other && l.Ref.Kind() == KindNetwork:
 		return &ChoiceError{c, "the network was removed", "add the network again, or keep the current state"}
@@ -311,41 +284,4 @@ func (t *tx) rewriteLost(l *crdt.LostWrite) error {
 		}
 	}
 	return t.Write(l.Ref, cell{Field: l.Cell.Field, Value: l.Cell.Value, Supersedes: l.Cell.History()})
-}
-
-// resolveFuture resolves a Future conflict by writing values again with a current stamp. It writes the visible values or, if the
-// parameter other is true, the values that are held back.
-func (t *tx) resolveFuture(c Conflict, other bool) error {
-	r := settingRef(c.Ref.ID)
-	if c.Ref.Kind == kindDevice {
-		key, err := ParseKey(c.Ref.ID)
-		if err != nil {
-			return err
-		}
-		r = deviceRef(key)
-	}
-	e, err := t.Entity(r)
-	if err != nil {
-		return err
-	}
-	take := t.Shown(r).Clone()
-	if !t.HasHeld(r) {
-		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
-	}
-	if other {
-		take = e.Clone()
-	}
-	if take.Get(fieldValue) == nil && r.Kind() == kindSetting {
-		return &ChoiceError{c, "the setting had no value before", "set the value yourself, or resolve the conflict in favour of the side that has a value"}
-	}
-	if generation := e.Generation(); generation > 0 { // a new generation, whichever side is taken
-		next := crdt.NextGeneration(generation, t.Time)
-		if !take.Alive() {
-			next++
-		}
-		if err := t.Write(r, cell{Generation: next}); err != nil || !take.Alive() {
-			return err
-		}
-	}
-	return t.CopyFields(r, take.Cells)
 }

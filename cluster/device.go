@@ -52,7 +52,7 @@ type Device struct {
 const kindDevice = "device" // the ID is the public key
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(Key{}), HoldBack: true}, idText: keyID, audit: auditDevice, index: (*tx).reindex,
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(Key{}), OwnStamps: true}, idText: keyID, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
 		{name: fieldName, flags: public | conflicts | keptOnRekey},
@@ -170,7 +170,7 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	var keeper Key
 	var oldest crdt.Stamp
 	for i, k := range decodeKeys(b) {
-		e, err := crdt.ReadShown(r, deviceRef(k))
+		e, err := crdt.ReadEntity(r, deviceRef(k))
 		if err != nil {
 			return Key{}, err
 		}
@@ -474,7 +474,7 @@ func missesAddress(e *entity) bool {
 // reindex updates the index entries and the number of devices after a device changed.
 func (t *tx) reindex(r ref) error {
 	key := Key(r.ID())
-	was, is := t.Before(r), t.Shown(r)
+	was, is := t.Before(r), t.Stored(r)
 	if was.Alive() != is.Alive() {
 		n, err := crdt.ReadNumber(t, metaDevices)
 		if err != nil {

@@ -24,7 +24,7 @@ func soundTable(t testing.TB, s *Store) {
 	}
 	check(t, s.View(func(txn snapshot) error {
 		for _, got := range all {
-			e := must(crdt.ReadShown(txn, deviceRef(got.Key)))
+			e := must(crdt.ReadEntity(txn, deviceRef(got.Key)))
 			want := must(deviceOf(txn, got.Key, e))
 			if !e.Alive() || got != must(s.DeviceRecord(got.Key)) || fmt.Sprint(got.Device) != fmt.Sprint(want) || !reflect.DeepEqual(*got.File, fileOf(e)) {
 				t.Errorf("the table has %v with %v, the database %v with %v", got.Device, got.File, want, fileOf(e))
@@ -105,8 +105,8 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 		return (&entity{Cells: []cell{cell{Generation: generation, Seq: 1}.Encoded()}}).Encode()
 	}
 	writes := crdt.Overlay{
-		string(crdt.HeldKey(deviceRef(removed))): stored(2), string(timestampKey(removed)): nil,
-		string(crdt.HeldKey(deviceRef(newer))): stored(1), string(timestampKey(newer)): taiOf(9).encode(),
+		string(crdt.EntityKey(deviceRef(removed))): stored(2), string(timestampKey(removed)): nil,
+		string(crdt.EntityKey(deviceRef(newer))): stored(1), string(timestampKey(newer)): taiOf(9).encode(),
 	}
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
@@ -121,7 +121,7 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 }
 
 // A reset of a device's clock takes effect even if it comes from a gateway whose date is far ahead.
-func TestClockResetIsNotHeldBack(t *testing.T) {
+func TestClockResetFromAFastClock(t *testing.T) {
 	fast, a, _, _, key := twoYears(t)
 	check(t, fast.ChangeDevices(t.Context(), []Key{key}, DeviceChange{ResetClock: true}))
 	pull(t, storeState{a}, storeState{fast})

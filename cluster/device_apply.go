@@ -193,7 +193,7 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 		if err != nil {
 			return err
 		}
-		is := t.Shown(deviceRef(e.Old.Key))
+		is := t.Stored(deviceRef(e.Old.Key))
 		if string(is.Value(fieldName)) != e.Old.Name || enabled(is) != e.Old.Enabled {
 			return fmt.Errorf("%w: %q", ErrDevicesChanged, e.Old.Name)
 		}
@@ -275,7 +275,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 		return err
 	}
 	switch {
-	case t.Held[deviceRef(w.Key)] == nil && enabled(e) == w.Enabled:
+	case enabled(e) == w.Enabled:
 		return nil
 	case w.Enabled:
 		return t.enable(w.Key, e)

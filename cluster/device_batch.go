@@ -62,7 +62,7 @@ func (t *tx) takeDevice(key Key) (r RemovedDevice, err error) {
 	if _, err := t.aliveDevice(key); err != nil {
 		return r, err
 	}
-	e := t.Shown(deviceRef(key))
+	e := t.Stored(deviceRef(key))
 	if r.Device, err = deviceOf(t, key, e); err != nil {
 		return r, err
 	}

@@ -93,8 +93,8 @@ func (t *tx) saveContact(k Key, c Contact, committed *deviceTable, now time.Time
 	committed.mu.RLock()
 	exists, known := committed.byKey[k] != nil, committed.received[k]
 	committed.mu.RUnlock()
-	if r := deviceRef(k); t.Uncommitted(crdt.EntityKey(r)) || t.Uncommitted(crdt.HeldKey(r)) || t.Uncommitted(timestampKey(k)) {
-		e, err1 := crdt.ReadShown(t, r)
+	if r := deviceRef(k); t.Uncommitted(crdt.EntityKey(r)) || t.Uncommitted(timestampKey(k)) {
+		e, err1 := crdt.ReadEntity(t, r)
 		b, err2 := t.Get(timestampKey(k))
 		if err := cmp.Or(err1, err2); err != nil {
 			return err

@@ -56,13 +56,12 @@ type deviceTable struct {
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
 	x.byKey, x.received, x.lastSeen = map[Key]*DeviceRecord{}, map[Key]Received{}, map[Key]int64{}
-	note := func(r ref, stored, shown *entity) {
-		changes := []crdt.ChangedEntity{{Ref: r, Shown: shown, Stored: stored}}
+	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
+		changes := []crdt.ChangedEntity{{Ref: r, Entity: e}}
 		s.updateDevices(nil, changes)
 		s.branches.follow(changes)
-	}
-	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error { note(r, e, e); return nil })
-	err = cmp.Or(err, crdt.EachHeld(txn, note))
+		return nil
+	})
 	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
 
@@ -80,9 +79,9 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	records, mtu := map[Key]*DeviceRecord{}, x.defaultMTU
 	for _, c := range changes {
 		if isDevice(c.Ref) {
-			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Shown, c.Stored)
+			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Entity)
 		} else if c.Ref == settingRef(SettingDeviceMTU) {
-			mtu, _ = strconv.Atoi(string(c.Shown.Value(fieldValue)))
+			mtu, _ = strconv.Atoi(string(c.Entity.Value(fieldValue)))
 		}
 	}
 	x.mu.Lock()
@@ -122,12 +121,12 @@ func (x *deviceTable) noteTimestamp(at string, value []byte) {
 }
 
 // newRecord decodes a committed device. It returns nil for one that is deleted.
-func (s *Store) newRecord(key Key, e, stored *entity) *DeviceRecord {
+func (s *Store) newRecord(key Key, e *entity) *DeviceRecord {
 	if !e.Alive() {
 		return nil
 	}
 	d := &DeviceRecord{Device: claimedDevice(key, e), File: s.devices.sharedFile(e)}
-	if c := stored.Get(fieldClockReset); c != nil { // a reset counts even while it is held back
+	if c := e.Get(fieldClockReset); c != nil {
 		d.clockReset = c.Rank
 	}
 	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(key, a) })

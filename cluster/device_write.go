@@ -164,7 +164,7 @@ func (t *tx) checkKeyFree(key Key) error {
 	if _, err := t.Entity(deviceRef(key)); err != nil {
 		return err
 	}
-	if t.Shown(deviceRef(key)).Alive() {
+	if t.Stored(deviceRef(key)).Alive() {
 		return &ExistsError{Field: "key", Value: KeyString(key), ID: KeyString(key)}
 	}
 	return nil
@@ -229,10 +229,10 @@ func (t *tx) aliveDevice(key Key) (*entity, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !t.Shown(deviceRef(key)).Alive() {
+	if !t.Stored(deviceRef(key)).Alive() {
 		return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 	}
-	return e, t.RestoreShown(deviceRef(key))
+	return e, nil
 }
 
 // RemoveDevice deletes a device. It returns an error that wraps ErrNotFound.
@@ -293,7 +293,7 @@ func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
 	if err := t.checkKeyFree(key); err != nil {
 		return Device{}, err
 	}
-	e := t.Shown(deviceRef(old))
+	e := t.Stored(deviceRef(old))
 	was, err := deviceOf(t, old, e)
 	if err != nil {
 		return Device{}, err
@@ -415,7 +415,7 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 	texts := map[string]string{}
 	maps.Copy(texts, c.Details)
 	if len(c.Tag)+len(c.Untag) > 0 {
-		tags, err := c.TagsOf(detailsOf(t.Shown(deviceRef(key))))
+		tags, err := c.TagsOf(detailsOf(t.Stored(deviceRef(key))))
 		if err != nil {
 			return err
 		}

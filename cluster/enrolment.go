@@ -259,7 +259,7 @@ func nameLosers(r reader, name string) (losers []Key, err error) {
 	}
 	var enrolled []Device
 	for _, k := range keys {
-		e, err := crdt.ReadShown(r, deviceRef(k))
+		e, err := crdt.ReadEntity(r, deviceRef(k))
 		if err != nil {
 			return nil, err
 		}

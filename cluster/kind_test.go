@@ -21,7 +21,7 @@ func shownOf(r ref, field, value string) string {
 	overwritten, _ := conflictOf(&lost, "", bare)
 	deleted, _ := conflictOf(&lost, "", &entity{Cells: []cell{{Generation: 2}}})
 	return fmt.Sprint(auditRecordOf(r, none, e), auditRecordOf(r, bare, e), auditRecordOf(r, e, none),
-		overwritten, deleted, futureConflict(r, e, bare), futureConflict(r, bare, e), titleOf(r, e))
+		overwritten, deleted, titleOf(r, e))
 }
 
 // Only a field that is declared public shows its value, whatever the kind, and whatever the field means in another kind.

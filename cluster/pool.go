@@ -125,7 +125,7 @@ func checkPool(s string) error {
 // Pool returns the pool with every prefix that it has ever had, or an error that wraps ErrNoPool.
 func (s *Store) Pool() (p Pool, err error) {
 	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadShown(txn, settingRef(SettingPool))
+		e, err := crdt.ReadEntity(txn, settingRef(SettingPool))
 		if err == nil {
 			p, err = poolOf(txn, e)
 		}
@@ -187,7 +187,7 @@ func nameAt(r reader, a netip.Addr) (string, error) {
 	if key == (Key{}) {
 		return "", ErrNotFound
 	}
-	e, err := crdt.ReadShown(r, deviceRef(key))
+	e, err := crdt.ReadEntity(r, deviceRef(key))
 	if err != nil {
 		return "", err
 	}
@@ -199,7 +199,7 @@ func (t *tx) pool() (Pool, error) {
 	if _, err := t.Entity(settingRef(SettingPool)); err != nil {
 		return Pool{}, err
 	}
-	return poolOf(t, t.Shown(settingRef(SettingPool)))
+	return poolOf(t, t.Stored(settingRef(SettingPool)))
 }
 
 // poolOf decodes e, the setting "pool". It skips malformed prefixes: they may come from a newer version.

@@ -417,7 +417,7 @@ func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
 	for _, c := range changes {
 		if !isDevice(c.Ref) && c.Ref.Kind() == KindRule {
-			x.note(c.Ref.ID(), c.Shown)
+			x.note(c.Ref.ID(), c.Entity)
 			stale = true
 		}
 	}

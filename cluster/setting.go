@@ -20,7 +20,7 @@ const (
 )
 
 var _ = declare(kind{
-	name: kindSetting, Kind: crdt.Kind{HoldBack: true}, idText: nameID, flagsOf: settingFlags, audit: auditSetting,
+	name: kindSetting, Kind: crdt.Kind{OwnStamps: true}, idText: nameID, flagsOf: settingFlags, audit: auditSetting,
 	fields: []field{{name: fieldValue, flags: conflicts}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
 })
 
@@ -331,7 +331,7 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 	if len(name) > crdt.MaxID {
 		return nil, false, nil
 	}
-	e, err := crdt.ReadShown(r, settingRef(name))
+	e, err := crdt.ReadEntity(r, settingRef(name))
 	if err != nil {
 		return nil, false, err
 	}
@@ -435,7 +435,7 @@ func decodeDirectory(value []byte) (d Directory, known []uint64) {
 // Directory returns the value of SettingLDAP or SettingOIDC.
 func (s *Store) Directory(setting string) (d Directory, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
-		e, err := crdt.ReadShown(txn, settingRef(setting))
+		e, err := crdt.ReadEntity(txn, settingRef(setting))
 		if err != nil {
 			return err
 		}

@@ -190,26 +190,8 @@ func (w *world) equal() {
 	for _, s := range stores {
 		sound(reporter{}, s)
 	}
-	if w.holds() { // a replica that never had a field's earlier cell shows the field as not set
-		w.sameCells()
-		return
-	}
 	same(reporter{}, stores...)
 	w.addresses(left[0])
-}
-
-// sameCells checks that all have the same cells, whatever readers get.
-func (w *world) sameCells() {
-	left := w.living()
-	for _, g := range left[1:] {
-		for _, pair := range [][2]*testGateway{{g, left[0]}, {left[0], g}} {
-			for r, d := range pair[0].cells {
-				if !bytes.Equal(d.raw, pair[1].disk[string(crdt.EntityKey(r))]) {
-					w.fail("after quiet, %q differs between gateways %d and %d", r, g.i, left[0].i)
-				}
-			}
-		}
-	}
 }
 
 // addresses checks that no two devices share an address, and that each has one of each family.

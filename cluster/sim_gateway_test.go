@@ -146,7 +146,6 @@ func (g *testGateway) settle() {
 				s.addressConflicts[a] = time.Now().Add(time.Hour) // the history decides when a delay ends, not the machine's clock
 			}
 		}
-		hooks(s).SetNextRelease(time.Now().Add(time.Hour))
 		return nil
 	}
 	for {

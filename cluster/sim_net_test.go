@@ -2,11 +2,8 @@ package cluster
 
 import (
 	"bytes"
-	"context"
 	"fmt"
 	"time"
-
-	"gatemesh/cluster/crdt"
 )
 
 func (w *world) linked(a, b *testGateway) bool {
@@ -118,16 +115,12 @@ func (w *world) quiet() {
 		}
 	}
 	for n := range 16 {
-		switch {
-		case !w.round():
-			if n >= 8 && w.setBack > 1 {
-				w.repair()
-			}
-		case w.over && w.holds():
-			w.releaseHeld()
-		default:
+		if w.round() {
 			w.equal()
 			return
+		}
+		if n >= 8 && w.setBack > 1 {
+			w.repair()
 		}
 	}
 	w.fail("the replicas do not become equal")
@@ -161,31 +154,6 @@ func (w *world) page(from, to *testGateway) {
 		w.check(err)
 	}
 	to.look()
-}
-
-// holds reports whether a replica has held cells.
-func (w *world) holds() bool {
-	for _, g := range w.living() {
-		for k := range g.disk {
-			if k[0] == crdt.AtHeld {
-				return true
-			}
-		}
-	}
-	return false
-}
-
-// releaseHeld advances the clock until no cells are held.
-func (w *world) releaseHeld() {
-	w.note("their time comes")
-	w.wait(farthest)
-	for _, g := range w.living() {
-		w.check(g.store.submit(context.Background(), func(*tx) error {
-			hooks(g.store).SetNextRelease(time.Time{})
-			return nil
-		}))
-		g.look()
-	}
 }
 
 // round lets all pull from all once, and reports whether nothing is left to do.

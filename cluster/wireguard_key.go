@@ -103,7 +103,7 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 // keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the cluster key
 // in the new file. The device is assumed to use its old file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(device, next Key) error {
-	e := t.Shown(deviceRef(device))
+	e := t.Stored(deviceRef(device))
 	inUse := fileOf(e).KeyInUse
 	if e.Get(fieldKeyInUse) != nil || inUse == next {
 		return nil

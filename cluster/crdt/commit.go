@@ -116,8 +116,8 @@ func (s *Store) maintain(ctx context.Context) error {
 		}
 	}
 	now := time.Now()
-	if err := errors.Join(s.releaseHeld(now), s.trimConflicts()); err != nil {
-		return fmt.Errorf("release held cells and trim conflicts: %w", err)
+	if err := s.trimConflicts(); err != nil {
+		return fmt.Errorf("trim conflicts: %w", err)
 	}
 	if err := s.schema.Maintain(ctx, now); err != nil {
 		return err
@@ -134,7 +134,7 @@ func (s *Store) perform(r *request, t *Tx) error {
 	if r.run == nil {
 		return nil
 	}
-	t.futureLimit, t.stampLimit = futureLimit(s.clock.steady.now()), futureLimit(s.clock.now())
+	t.stampLimit = stampLimit(s.clock.now())
 	t.Time = s.clock.nextWithin(t.stampLimit)
 	if err := r.run(t); err != nil {
 		return err
@@ -252,11 +252,10 @@ type group struct {
 	push    bool            // some changes must be pushed to other gateways
 }
 
-// ChangedEntity is an entity as readers see it after a transaction.
+// ChangedEntity is an entity as it is after a transaction.
 type ChangedEntity struct {
 	Ref    Ref
-	Shown  *Entity
-	Stored *Entity // like Shown, but includes the cells that are held back
+	Entity *Entity
 }
 
 func newGroup() *group { return &group{writes: Overlay{}} }
@@ -328,7 +327,7 @@ func (p *pipeline) apply(r *request) {
 	}
 	g.push = g.push || (r.local && len(t.refs) > 0) || t.seq > 0 // a merge may add conflicts
 	for at := range t.refs {
-		g.changes = append(g.changes, ChangedEntity{at, t.Shown(at), t.entities[at]})
+		g.changes = append(g.changes, ChangedEntity{at, t.entities[at]})
 	}
 }
 

@@ -129,7 +129,7 @@ func DecodeConflict(e *Entity) (l LostWrite, ok bool) {
 
 // countConflicts updates the number of listed conflicts.
 func (t *Tx) countConflicts(r Ref) error {
-	if r.Kind() != KindConflict || t.shownBefore[r].Alive() == t.entities[r].Alive() {
+	if r.Kind() != KindConflict || t.before[r].Alive() == t.entities[r].Alive() {
 		return nil
 	}
 	n, err := ReadNumber(t, MetaConflicts)

@@ -35,7 +35,7 @@ func check(t testing.TB, err error) {
 
 func testSchema() Schema {
 	return Schema{
-		Kinds:           Kinds{"setting": {HoldBack: true, Flags: func(string) Flags { return ListConflicts }}},
+		Kinds:           Kinds{"setting": {OwnStamps: true, Flags: func(string) Flags { return ListConflicts }}},
 		MayWrite:        func(string) error { return nil },
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
@@ -82,7 +82,7 @@ func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error
 // Setting returns what SetSettings has written.
 func (s *Store) Setting(name string) (value []byte, ok bool, err error) {
 	err = s.View(func(txn Snapshot) error {
-		e, err := ReadShown(txn, settingRef(name))
+		e, err := ReadEntity(txn, settingRef(name))
 		if err == nil {
 			value, ok = e.Value("value"), e.Get("value") != nil
 		}

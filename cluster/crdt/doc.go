@@ -18,7 +18,7 @@
 // Read the files in this order. The first eight are the core:
 //
 //	cell.go          cells, entities, and the merge rule, [Entity.Merge]
-//	hlc.go           the hybrid logical clock that stamps cells; cells stamped far in the future
+//	hlc.go           the hybrid logical clock that stamps cells
 //	store.go         the store, and the schema that the caller declares
 //	layout.go        keys in Badger, and reading them
 //	tx.go            a transaction: a local write becomes a cell, and every cell is applied

@@ -92,10 +92,10 @@ func (e *Entity) IsTombstone() bool {
 	return len(e.Cells) > 0 && !slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 })
 }
 
-// reindexTombstone updates the tombstone index. It must run before storeHeld, which may clear t.Held[r].
+// reindexTombstone updates the tombstone index.
 func (t *Tx) reindexTombstone(r Ref) error {
 	is := t.entities[r].IsTombstone()
-	if !is && t.Held[r] == nil && !t.shownBefore[r].IsTombstone() {
+	if !is && !t.before[r].IsTombstone() {
 		return nil
 	}
 	was, err := t.Get(TombstoneKey(r))
@@ -214,11 +214,6 @@ func (t *Tx) purge(gone []Ref) error {
 func (t *Tx) drop(r Ref, e *Entity, i int) error {
 	c := e.Cells[i]
 	e.Cells = slices.Delete(e.Cells, i, i+1)
-	if h := t.Held[r]; h != nil {
-		if i, ok := h.find(c.Field); ok && h.Cells[i].Compare(&c) == 0 {
-			h.Cells = slices.Delete(h.Cells, i, i+1)
-		}
-	}
 	t.refs[r] = struct{}{}
 	return t.account(r, &c, -1)
 }

@@ -126,9 +126,7 @@ func (s *Store) Now() time.Time {
 func (s *Store) DurableNow() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
 
 // steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a correction,
-// steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens,
-// and to decide which received cells are held back. A clock that is behind would take current cells for future ones, and so could
-// hold back the removal of a device.
+// steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens.
 type steadyClock struct {
 	wall   func() time.Time
 	opened time.Time // monotonic time at which the store was opened
@@ -154,175 +152,11 @@ func (c *steadyClock) now() time.Time {
 // SteadyNow returns the time of the wall clock as if it had not been set back since Open.
 func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
-// A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date (a wrong time zone is off by
-// less). The cell is stored, hashed and forwarded as usual, because convergence must not depend on clocks. But it is held back from
-// readers until the clock catches up. Readers get the "shown copy", a local copy of the entity without the held cell. The field shows
-// the value that the held cell replaced, or is unset if this replica never had that value.
-//
-// A local edit must win over a held cell, but must not get a future stamp itself. It therefore takes a greater rank, and later
-// edits keep that rank. If the entity's generation cell is held, the shown copy is first rewritten in a new generation.
+// A cell stamped more than maxClockLead ahead of the wall clock shows that one of two gateways has a wrong date (a wrong time zone
+// is off by less). The cell takes effect like any other: the wrong date may be the reader's, and the cell may revoke access. A local
+// edit must win over such a cell. In a kind with [Kind.OwnStamps] the edit does so by a greater rank instead of a later stamp, and
+// later edits keep that rank.
 const maxClockLead = 24 * time.Hour
 
-// futureLimit returns the hybrid time above which cells are held back.
-func futureLimit(now time.Time) uint64 { return WallTime(now.Add(maxClockLead)) }
-
-func HeldKey(r Ref) []byte { return KeyAt(AtHeld, r) }
-
-// hasFuture reports whether an entity has cells from the future.
-func (e *Entity) hasFuture(limit uint64) bool {
-	for i := range e.Cells {
-		if e.Cells[i].Stamp.Time > limit {
-			return true
-		}
-	}
-	return false
-}
-
-// release merges into the shown copy those cells of e whose stamps no longer exceed limit. It reports whether the shown copy
-// changed.
-func (e *Entity) release(shown *Entity, limit uint64) (changed bool) {
-	for _, c := range e.Cells {
-		if c.Stamp.Time <= limit {
-			taken, _ := shown.Merge(c)
-			changed = changed || taken
-		}
-	}
-	return changed
-}
-
-// ReadShown returns an entity without held cells.
-func ReadShown(r Reader, at Ref) (*Entity, error) {
-	b, err := r.Get(HeldKey(at))
-	if err != nil {
-		return nil, err
-	}
-	if b != nil {
-		return DecodeEntity(b)
-	}
-	return ReadEntity(r, at)
-}
-
-// Shown returns an entity without held cells, as this transaction will leave it. The transaction must have read it
-// before.
-func (t *Tx) Shown(r Ref) *Entity {
-	if h := t.Held[r]; h != nil {
-		return h
-	}
-	return t.entities[r]
-}
-
-// holdBack updates the shown copy after cell c was applied. The parameter "was" is the entity's previous state, and is needed
-// only if c has a future stamp.
-func (t *Tx) holdBack(r Ref, was *Entity, c Cell, taken bool) {
-	far := c.Stamp.Time > t.futureLimit
-	switch h := t.Held[r]; {
-	case h == nil && far && taken:
-		t.Held[r] = was
-	case h != nil && !far:
-		if shown, _ := h.Merge(c); shown {
-			t.refs[r] = struct{}{}
-		}
-	}
-}
-
-// storeHeld writes the shown copy of an entity, or deletes it when nothing is held any more.
-func (t *Tx) storeHeld(r Ref) {
-	h := t.Held[r]
-	if h == nil {
-		return
-	}
-	if !t.entities[r].hasFuture(t.futureLimit) {
-		t.Held[r] = nil
-		t.DeleteKey(HeldKey(r))
-		return
-	}
-	t.SetKey(HeldKey(r), h.Encode())
-}
-
-// RestoreShown does nothing unless the entity's stored generation is held back. In that case it starts a new generation, and writes
-// the fields that readers currently see into that generation.
-func (t *Tx) RestoreShown(r Ref) error {
-	e, h := t.entities[r], t.Held[r]
-	if h == nil || e.Generation() == h.Generation() {
-		return nil
-	}
-	fields := h.Clone().Cells
-	if err := t.Write(r, Cell{Generation: NextGeneration(e.Generation(), t.Time)}); err != nil {
-		return err
-	}
-	return t.CopyFields(r, fields)
-}
-
-// CopyFields writes the fields of cells again, as local writes.
-func (t *Tx) CopyFields(r Ref, cells []Cell) error {
-	for i := range cells {
-		c := &cells[i]
-		if c.Field == "" {
-			continue
-		}
-		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank, Value: c.Value, Supersedes: c.History()}); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// releaseInterval is how often held cells are checked.
-const releaseInterval = time.Minute
-
-// releaseHeld makes held cells visible once their stamps are no longer too far ahead.
-func (s *Store) releaseHeld(now time.Time) error {
-	if s.held == 0 || now.Before(s.releaseAt) {
-		return nil
-	}
-	s.releaseAt = now.Add(releaseInterval)
-	h := futureLimit(s.clock.steady.now())
-	var ripe []Ref
-	err := s.read(func(txn Snapshot) error {
-		return EachHeld(txn, func(r Ref, e, shown *Entity) {
-			if e.release(shown, h) || !e.hasFuture(h) {
-				ripe = append(ripe, r)
-			}
-		})
-	})
-	if err != nil {
-		return err
-	}
-	for _, r := range ripe {
-		err := s.SubmitNow(func(t *Tx) error {
-			_, err := t.Entity(r)
-			t.refs[r] = struct{}{}
-			return err
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// EachHeld calls fn with the stored and the shown form of each entity that has held cells.
-func EachHeld(txn Snapshot, fn func(r Ref, e, shown *Entity)) error {
-	it := txn.NewIterator(Prefixed([]byte{AtHeld}))
-	defer it.Close()
-	for it.Rewind(); it.Valid(); it.Next() {
-		r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])
-		if !ok {
-			continue
-		}
-		b, err := it.Item().ValueCopy(nil)
-		if err != nil {
-			return err
-		}
-		shown, err := DecodeEntity(b)
-		if err != nil {
-			return err
-		}
-		e, err := ReadEntity(txn, r)
-		if err != nil {
-			return err
-		}
-		fn(r, e, shown)
-	}
-	return nil
-}
+// stampLimit returns the greatest hybrid time that is not far in the future.
+func stampLimit(now time.Time) uint64 { return WallTime(now.Add(maxClockLead)) }

@@ -19,12 +19,10 @@ import (
 //	h replica                  the head of a replica: seq (8), number of its stored cells (8)
 //	g ref                      a tombstone, see gc.go
 //	m name                     a number or text about the store itself
-//	f ref                      an entity without its held cells, see hlc.go
 const (
 	AtEntity    = 'e'
 	AtDot       = 'd'
 	AtHead      = 'h'
-	AtHeld      = 'f'
 	atTombstone = 'g'
 )
 

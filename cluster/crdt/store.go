@@ -99,11 +99,9 @@ type Store struct {
 	stateHash uint64
 	incoming  incomingDeltas
 	pipeline  pipeline
-	// Number of listed conflicts, and of entities with held cells.
-	conflicts, held uint64
-	releaseAt       time.Time // next check of held cells
-	purgeDue        bool      // there may be tombstones to purge
-	newAcks         bool      // acknowledgements arrived since needsFullSync last checked them
+	conflicts uint64 // number of listed conflicts
+	purgeDue  bool   // there may be tombstones to purge
+	newAcks   bool   // acknowledgements arrived since needsFullSync last checked them
 
 	fullSync fullSync
 }
@@ -166,7 +164,7 @@ func (s *Store) load(now func() time.Time) error {
 		s.fullSync.restoredFromBackup = restored != nil
 		heads, err := ReadHeads(txn)
 		s.heads = heads
-		return errors.Join(err, EachHeld(txn, func(Ref, *Entity, *Entity) { s.held++ }))
+		return err
 	})
 	if err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)
@@ -191,8 +189,6 @@ func (s *Store) remember(group Overlay) {
 		switch k[0] {
 		case AtHead:
 			s.heads[ReplicaID([]byte(k[1:]))] = DecodeHead(v)
-		case AtHeld:
-			s.held++ // may count an entity twice; releaseHeld checks
 		case AtEntity:
 			if r := Ref(k[1:]); r.Kind() == KindAck || s.schema.Kinds.Of(r).Membership {
 				s.purgeDue, s.newAcks = true, true
@@ -336,7 +332,7 @@ func (all Kinds) Of(r Ref) Kind {
 // Kind holds the replication rules for one kind of entity. None of them affects which of two cells wins.
 type Kind struct {
 	IDSize      int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
-	HoldBack    bool // hide cells stamped far in the future from readers; see hlc.go
+	OwnStamps   bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
 	SendLast    bool // its cells come last in a delta
 	NotRestored bool // RestorePart skips live entities, which may have been deleted since the backup
 	Membership  bool // a change may alter the result of Schema.Members

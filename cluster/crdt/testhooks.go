@@ -1,8 +1,6 @@
 package crdt
 
 import (
-	"time"
-
 	"gatemesh/internal/gateway"
 )
 
@@ -21,13 +19,6 @@ func (h TestHooks) SetPartSize(n int) { h.Store.part = n }
 // InterceptCommits replaces the function that writes each group and reports the result on done. It must precede Run.
 func (h TestHooks) InterceptCommits(send func(o Overlay, done chan<- error) error) {
 	h.Store.pipeline.send = send
-}
-
-// SetNextRelease sets the time of the next check of held cells, and reports whether any cells may be held. It must be called
-// from within a transaction.
-func (h TestHooks) SetNextRelease(at time.Time) (held bool) {
-	h.Store.releaseAt = at
-	return h.Store.held > 0
 }
 
 // Busy reports whether the committer has been woken and has not reacted yet.

@@ -12,27 +12,24 @@ import (
 
 // Tx is one transaction in the committer. It sees the writes of earlier transactions in its group.
 type Tx struct {
-	schema  *Schema
-	read    Source  // committed state
-	group   Overlay // earlier transactions of the group
-	mine    Overlay
-	Replica ReplicaID
-	Time    uint64 // hybrid time of local writes
-	// Cells stamped after futureLimit are held back; see hlc.go.
-	futureLimit uint64
-	stampLimit  uint64 // maximum stamp of local writes; below futureLimit if the wall clock was set back
+	schema     *Schema
+	read       Source  // committed state
+	group      Overlay // earlier transactions of the group
+	mine       Overlay
+	Replica    ReplicaID
+	Time       uint64 // hybrid time of local writes
+	stampLimit uint64 // maximum stamp of local writes; see maxClockLead
 
-	seq         uint64          // sequence number of this transaction's local writes; 0 before the first write
-	written     int             // bytes of local cells
-	shownBefore map[Ref]*Entity // entities as readers saw them before the transaction
-	entities    map[Ref]*Entity
-	Held        map[Ref]*Entity         // shown copies of entities with held cells
-	refs        map[Ref]struct{}        // changed entities
-	heads       map[ReplicaID]txHead    // heads read so far; finish writes the changed ones
-	hashes      uint64                  // XOR of the hashes of added and removed cells
-	losses      []PlacedCell            // writes that lost to concurrent ones
-	applied     func()                  // see OnApplied; may be nil
-	rolledBack  map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
+	seq        uint64          // sequence number of this transaction's local writes; 0 before the first write
+	written    int             // bytes of local cells
+	before     map[Ref]*Entity // entities as they were before the transaction
+	entities   map[Ref]*Entity
+	refs       map[Ref]struct{}        // changed entities
+	heads      map[ReplicaID]txHead    // heads read so far; finish writes the changed ones
+	hashes     uint64                  // XOR of the hashes of added and removed cells
+	losses     []PlacedCell            // writes that lost to concurrent ones
+	applied    func()                  // see OnApplied; may be nil
+	rolledBack map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
 
 	dry            bool // in a dry run, cells are not hashed, and dot keys are counted but not written
 	dots, dotBytes int  // number and size in bytes of the dot keys that a dry run did not write
@@ -58,7 +55,7 @@ func (s *Store) NewTx(read Source) *Tx {
 // them.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), s.clock.now()
-	t.group, t.Time, t.futureLimit, t.stampLimit = earlier, WallTime(now), futureLimit(now), futureLimit(now)
+	t.group, t.Time, t.stampLimit = earlier, WallTime(now), stampLimit(now)
 	t.dry = true
 	t.SetNumber(MetaStateHash, 0) // counts towards the size
 	if err := run(t); err != nil {
@@ -88,7 +85,7 @@ func (t *Tx) reset() {
 	*t = Tx{
 		schema: t.schema,
 		mine:   emptied(t.mine), heads: emptied(t.heads), refs: emptied(t.refs),
-		shownBefore: emptied(t.shownBefore), entities: emptied(t.entities), Held: emptied(t.Held),
+		before: emptied(t.before), entities: emptied(t.entities),
 	}
 }
 
@@ -136,32 +133,15 @@ func (t *Tx) Entity(r Ref) (*Entity, error) {
 		return nil, err
 	}
 	t.entities[r] = e
-	t.shownBefore[r] = e.Clone()
-	if !t.schema.Kinds.Of(r).HoldBack || len(e.Cells) == 0 {
-		return e, nil
-	}
-	b, err := t.Get(HeldKey(r))
-	if err != nil || b == nil {
-		return e, err
-	}
-	h, err := DecodeEntity(b)
-	if err != nil {
-		return nil, err
-	}
-	t.shownBefore[r] = h.Clone()
-	e.release(h, t.futureLimit)
-	t.Held[r] = h
+	t.before[r] = e.Clone()
 	return e, nil
 }
 
-// Stored returns an entity with its held cells, as this transaction has changed it. The transaction must have read it.
+// Stored returns an entity as this transaction has changed it. The transaction must have read it.
 func (t *Tx) Stored(r Ref) *Entity { return t.entities[r] }
 
-// Before returns an entity as readers saw it before this transaction. The transaction must have read it.
-func (t *Tx) Before(r Ref) *Entity { return t.shownBefore[r] }
-
-// HasHeld reports whether an entity that the transaction has read has held cells.
-func (t *Tx) HasHeld(r Ref) bool { return t.Held[r] != nil }
+// Before returns an entity as it was before this transaction. The transaction must have read it.
+func (t *Tx) Before(r Ref) *Entity { return t.before[r] }
 
 // Committed returns the state before the group of transactions to which t belongs.
 func (t *Tx) Committed() Source { return t.read }
@@ -182,15 +162,8 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	if err != nil {
 		return err
 	}
-	var was *Entity
-	if c.Stamp.Time > t.futureLimit {
-		was = e.Clone()
-	}
 	taken, gone := e.Merge(c)
 	t.noteLosses(r, e, c, taken, gone)
-	if t.schema.Kinds.Of(r).HoldBack {
-		t.holdBack(r, was, c, taken)
-	}
 	if !taken {
 		return nil
 	}
@@ -265,9 +238,9 @@ func (t *Tx) Put(r Ref, field string, value []byte) error {
 	return t.Write(r, Cell{Field: field, Value: value})
 }
 
-// IsUnchanged reports whether writing a value would have no effect, now or when held cells are released.
+// IsUnchanged reports whether writing a value would have no effect.
 func (t *Tx) IsUnchanged(r Ref, field string, value []byte) bool {
-	return t.Held[r] == nil && string(t.entities[r].Value(field)) == string(value)
+	return string(t.entities[r].Value(field)) == string(value)
 }
 
 // PutChanged writes those fields of an entity that differ.
@@ -333,7 +306,7 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	}
 	if old := e.Get(c.Field); old != nil {
 		c.Supersedes = newestPerNode(c.Supersedes, old.History())
-		switch far := old.Stamp.Time >= t.stampLimit && t.schema.Kinds.Of(r).HoldBack; {
+		switch far := old.Stamp.Time >= t.stampLimit && t.schema.Kinds.Of(r).OwnStamps; {
 		case !far:
 			c.Rank = max(c.Rank, old.Rank)
 			c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)
@@ -368,7 +341,6 @@ func (t *Tx) finish() error {
 		if err := t.reindexTombstone(r); err != nil {
 			return err
 		}
-		t.storeHeld(r)
 		if err := t.countConflicts(r); err != nil {
 			return err
 		}

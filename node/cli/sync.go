@@ -81,8 +81,8 @@ func conflictsCommand() *cli.Command {
 	return derive(api.ListConflicts, cli.Command{
 		Name: "conflicts", Usage: "list conflicting changes that were made at different gateways",
 		Description: "After a network split the newer of two changes wins, and the other one is listed here until it is resolved.\n" +
-			"Also listed: devices with the same name, devices that got another address, and changes by a gateway whose\n" +
-			"clock is more than a day ahead. All gateways list the same conflicts; the newest 1000 are kept.",
+			"Also listed: devices with the same name, and devices that got another address.\n" +
+			"All gateways list the same conflicts; the newest 1000 are kept.",
 		Subcommands: []*cli.Command{
 			derive(api.ListConflicts, cli.Command{
 				Name: "list", Usage: "list conflicts (the default)",

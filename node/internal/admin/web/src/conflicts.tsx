@@ -13,7 +13,6 @@ const reasons: Record<string, string> = {
   deleted: "It was changed at one gateway while another removed it. To restore it, add it again.",
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
-  future: "A gateway whose clock is far ahead wrote this. It is not in effect yet.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
