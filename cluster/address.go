@@ -319,24 +319,24 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	for _, k := range decodeKeys(b) {
-		e, err := t.Entity(deviceRef(k))
+	for _, id := range decodeIDs(b) {
+		e, err := t.Entity(id.ref())
 		if err != nil {
 			return false, err
 		}
 		c := claimOf(e, a)
-		if k == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
+		if id == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
-		if err := t.ListConflict(crdt.PlacedCell{Ref: deviceRef(k), Cell: *c}); err != nil { // the device needs a new configuration
+		if err := t.ListConflict(crdt.PlacedCell{Ref: id.ref(), Cell: *c}); err != nil { // the device needs a new configuration
 			return false, err
 		}
-		return true, t.assignNew(k, c.Field)
+		return true, t.assignNew(id.ref(), c.Field)
 	}
 	return false, nil
 }
 
-// indexText returns the device key or address of an index key, for logs.
+// indexText returns the device ID or address of an index key, for logs.
 func indexText(at []byte) string {
 	if len(at) == len(Key{}) {
 		return KeyString(Key(at))
@@ -347,10 +347,10 @@ func indexText(at []byte) string {
 
 // assignMissing assigns one address to a device that lacks it, and reports whether it did.
 func (t *tx) assignMissing(device []byte) (done bool, err error) {
-	if len(device) != len(Key{}) {
+	if len(device) != len(DeviceID{}) {
 		return false, nil
 	}
-	r := deviceRef(Key(device))
+	r := DeviceID(device).ref()
 	e, err := t.Entity(r)
 	if err != nil {
 		return false, err
@@ -359,18 +359,18 @@ func (t *tx) assignMissing(device []byte) (done bool, err error) {
 		if !misses(e, field) {
 			continue
 		}
-		return true, t.assignNew(Key(device), field)
+		return true, t.assignNew(r, field)
 	}
 	return false, nil
 }
 
 // assignNew gives a device a free address of a family.
-func (t *tx) assignNew(key Key, field string) error {
-	a, err := t.allocate(key, field)
+func (t *tx) assignNew(r ref, field string) error {
+	a, err := t.allocate(keyOf(t.Stored(r)), field)
 	if err != nil {
 		return err
 	}
-	return t.Put(deviceRef(key), field, a.AsSlice())
+	return t.Put(r, field, a.AsSlice())
 }
 
 // AddressClaim is one of several devices with the same address.
@@ -414,13 +414,13 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, k := range decodeKeys(b) {
-		e, err := crdt.ReadEntity(r, deviceRef(k))
+	for _, id := range decodeIDs(b) {
+		e, err := crdt.ReadEntity(r, id.ref())
 		if err != nil {
 			return nil, err
 		}
 		if c := claimOf(e, a); c != nil {
-			all = append(all, AddressClaim{a, k, string(e.Value(fieldName)), k == keeper, c.Stamp.Replica.Node(), c.Stamp.WallTime()})
+			all = append(all, AddressClaim{a, keyOf(e), string(e.Value(fieldName)), id == keeper, c.Stamp.Replica.Node(), c.Stamp.WallTime()})
 		}
 	}
 	return all, nil

@@ -275,7 +275,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	if k.audit != nil {
 		k.audit(&rec, r.ID(), was, is)
 	}
-	rec.Object = strings.Join(strings.Fields(r.Kind()+" "+rec.Object+" "+publicRef(r).ID), " ")
+	rec.Object = strings.Join(strings.Fields(r.Kind()+" "+rec.Object+" "+currentRef(r, is, was).ID), " ")
 	return rec
 }
 
@@ -291,18 +291,26 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	fields := make([]string, 0, 16)
 	for _, e := range []*entity{was, is} {
 		for i := range e.Cells {
-			fields = append(fields, e.Cells[i].Field)
+			fields = append(fields, crdt.BaseField(e.Cells[i].Field))
 		}
 	}
 	slices.Sort(fields)
 	for _, f := range slices.Compact(fields) {
-		a, b := was.Get(f), is.Get(f)
-		if f == "" || hasFlag(r, f, unaudited) || (a != nil && b != nil && string(a.Value) == string(b.Value)) {
+		a, b := auditedCell(was, f), auditedCell(is, f)
+		if f == "" || hasFlag(r, f, unaudited) || a == b || (a != nil && b != nil && string(a.Value) == string(b.Value)) {
 			continue
 		}
 		all = append(all, FieldChange{f, auditText(r, a), auditText(r, b)})
 	}
 	return all
+}
+
+// auditedCell returns the cell of a field, or nil. For a set it returns a cell whose value lists the elements.
+func auditedCell(e *entity, field string) *cell {
+	if elements := e.Elements(field); elements != nil {
+		return &cell{Field: field, Value: []byte(strings.Join(elements, ","))}
+	}
+	return e.Get(field)
 }
 
 func yesNo(b bool) string {

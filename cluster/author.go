@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+
+	"gatemesh/cluster/crdt"
 )
 
 // Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
@@ -89,20 +91,22 @@ func (a Author) runs(transaction step) step {
 
 // check calls MayWrite for a device that exists after a transaction.
 func (a Author) check(r ref, was, is *entity) error {
-	switch key := Key(r.ID()); {
+	switch {
 	case a.MayWrite == nil:
 		return nil
 	case !was.Alive():
-		return a.MayWrite(Device{}, claimedDevice(key, is))
-	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(c) }):
+		return a.MayWrite(Device{}, claimedDevice(r, is))
+	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }):
 		return nil
 	default:
-		return a.MayWrite(claimedDevice(key, was), claimedDevice(key, is))
+		return a.MayWrite(claimedDevice(r, was), claimedDevice(r, is))
 	}
 }
 
-// disables reports whether a cell of a device disables the device.
-func disables(c cell) bool { return isOff(c.Field) && c.Rank%2 == 1 }
+// disables reports whether a cell of device e disables the device, or removes an addition that a new addition has replaced.
+func disables(e *entity, c *cell) bool {
+	return crdt.BaseField(c.Field) == fieldOff && e.Has(fieldOff, string(c.Value))
+}
 
 // wrote reports whether a transaction has written a field. The arguments are the entity before and after the transaction.
 func wrote(was, is *entity, field string) bool {

@@ -9,7 +9,6 @@ import (
 	"math"
 	"net/netip"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -69,26 +68,6 @@ type branchClaim struct {
 	name     string
 	networks []BranchNetwork
 	since    uint64 // hybrid time
-}
-
-// sinceMark separates the prefixes in fieldNetworks from the hybrid time of the claim. Both the mark and the time are present
-// only if the claim is older than its cell, for example after a rekey.
-const sinceMark = " since="
-
-func branchClaimOf(key Key, e *entity) branchClaim {
-	if !e.Alive() || len(e.Value(fieldNetworks)) == 0 {
-		return branchClaim{}
-	}
-	c := e.Get(fieldNetworks)
-	_, text, _ := strings.Cut(string(c.Value), sinceMark)
-	since, _ := strconv.ParseUint(text, 10, 64)
-	networks := splitNetworks(c.Value)
-	return branchClaim{key, string(e.Value(fieldName)), networks[:min(len(networks), MaxNetworks)], cmp.Or(since, c.Stamp.Time)}
-}
-
-// value encodes the claim for fieldNetworks, preserving its age.
-func (c branchClaim) value() []byte {
-	return []byte(joinNetworks(c.networks) + sinceMark + strconv.FormatUint(c.since, 10))
 }
 
 // obstacle is an address range that a branch's prefix must not overlap. It applies only to prefixes whose length is between minBits
@@ -342,8 +321,6 @@ func splitNetworks(value []byte) (all []BranchNetwork) {
 // the device itself did not change.
 const KindBranch = "branch"
 
-var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idText: keyID})
-
 // branchIndex is the in-memory index of branches, built by loadBranches.
 type branchIndex struct {
 	table   atomic.Pointer[branchTable]
@@ -388,9 +365,21 @@ func (s *Store) loadBranches() (err error) {
 	return err
 }
 
+// noteBranchClaims records the claims of the devices with the given keys, and reports whether any claim has changed.
+func (s *Store) noteBranchClaims(keys []Key) (changed bool) {
+	for _, key := range keys {
+		var claim branchClaim
+		if d := s.devices.byKey[key]; d != nil && len(d.Networks) > 0 { // only the committer writes byKey
+			claim = branchClaim{key, d.Name, d.Networks[:min(len(d.Networks), MaxNetworks)], d.networksSince}
+		}
+		changed = s.branches.note(key, claim) || changed
+	}
+	return changed
+}
+
 // note records the claim of a device, and reports whether it has changed.
-func (x *branchIndex) note(key Key, e *entity) bool {
-	was, is := x.claims[key], branchClaimOf(key, e)
+func (x *branchIndex) note(key Key, is branchClaim) bool {
+	was := x.claims[key]
 	if was.name == is.name && was.since == is.since && slices.Equal(was.networks, is.networks) {
 		return false
 	}
@@ -403,18 +392,12 @@ func (x *branchIndex) note(key Key, e *entity) bool {
 	return true
 }
 
-// follow records the claims changed by a commit, and reports whether the branch table must be rebuilt.
-func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
-	for _, c := range changes {
-		switch r, kind := c.Ref, c.Ref.Kind(); {
-		case isDevice(r):
-			stale = x.note(Key(r.ID()), c.Entity) || stale
-		case len(x.claims) == 0:
-		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
-			stale = true
-		}
-	}
-	return stale
+// isAffectedBy reports whether a commit may have changed the obstacles of a branch.
+func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
+	return len(x.claims) > 0 && slices.ContainsFunc(changes, func(c crdt.ChangedEntity) bool {
+		r, kind := c.Ref, c.Ref.Kind()
+		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission || r == settingRef(SettingPool) || r == settingRef(settingULA)
+	})
 }
 
 // settleBranches rebuilds and publishes the branch table, and returns the devices whose entries changed.
@@ -442,7 +425,7 @@ func (s *Store) publishBranches() (changed []Ref) {
 		s.log.Error("cannot update the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
-		changed = append(changed, publicRef(deviceRef(key)), publicRef(crdt.RefOf(KindBranch, key[:])))
+		changed = append(changed, Ref{kindDevice, KeyString(key)}, Ref{KindBranch, KeyString(key)})
 	}
 	return changed
 }

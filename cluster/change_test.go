@@ -42,17 +42,11 @@ func (s *Store) ChangeTags(ctx context.Context, keys []Key, add, remove []string
 
 // SetPresharedKey sets a device's preshared key; the zero key removes it. It returns an error that wraps ErrNotFound.
 func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
-	var value []byte
-	if psk != (Key{}) {
-		value = psk[:]
-	}
 	return s.update(ctx, func(t *tx) error {
-		if _, err := t.aliveDevice(key); err != nil {
+		r, _, err := deviceWithKey(t, key)
+		if err != nil {
 			return err
 		}
-		if t.IsUnchanged(deviceRef(key), fieldPSK, value) {
-			return nil
-		}
-		return t.Put(deviceRef(key), fieldPSK, value)
+		return t.putPresharedKey(r, &psk)
 	})
 }

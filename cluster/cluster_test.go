@@ -268,7 +268,7 @@ func sound(t testing.TB, s *Store) {
 	want := map[string][]byte{}
 	cells := map[crdt.ReplicaID]uint64{}
 	var print uint64
-	lists := map[string]keyList{}
+	lists := map[string]idList{}
 	devices, conflicts := uint64(0), uint64(0)
 	for k, v := range got {
 		if k[0] != crdt.AtEntity {
@@ -281,7 +281,7 @@ func sound(t testing.TB, s *Store) {
 		for i := range e.Cells {
 			c := &e.Cells[i]
 			want[string(crdt.DotKey(r, c))] = []byte{}
-			if e.IsTombstone() {
+			if kindOf(r).HasTombstones(e) {
 				want[string(crdt.TombstoneKey(r))] = []byte{}
 			}
 			cells[c.Stamp.Replica]++
@@ -297,7 +297,10 @@ func sound(t testing.TB, s *Store) {
 			continue
 		}
 		devices++
-		key := Key(r.ID())
+		key := DeviceID(r.ID())
+		if k := keyOf(e); k != (Key{}) {
+			lists[string(keyIndexKey(k))] = append(lists[string(keyIndexKey(k))], key)
+		}
 		name := string(nameKey(string(e.Value(fieldName))))
 		lists[name] = append(lists[name], key)
 		if missesAddress(e) {
@@ -310,8 +313,11 @@ func sound(t testing.TB, s *Store) {
 		}
 	}
 	for k, l := range lists {
-		slices.SortFunc(l, compareKeys)
+		slices.SortFunc(l, compareIDs)
 		want[k] = l.encode()
+		if k[0] == atKey && len(l) > 1 {
+			want[string(atSharedKey)+k[1:]] = []byte{}
+		}
 		if k[0] == atAddress && len(l) > 1 {
 			want[string(atAddressConflict)+k[1:]] = []byte{}
 		}
@@ -343,8 +349,9 @@ func sound(t testing.TB, s *Store) {
 		}
 		return err
 	}))
-	if s.CountDevices() != int(devices) {
-		t.Errorf("CountDevices is %d, want %d", s.CountDevices(), devices)
+	keys := len(filter(sortedKeys(lists), func(k string) bool { return k[0] == atKey }))
+	if s.CountDevices() != keys {
+		t.Errorf("CountDevices is %d, want %d", s.CountDevices(), keys)
 	}
 }
 
@@ -378,6 +385,9 @@ func (c *fakeClock) set(at time.Time) {
 }
 
 var wallStart = time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
+
+// deviceRef returns the entity of the first device that was added with a key.
+func deviceRef(first Key) ref { return DeviceID(first).ref() }
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -30,20 +31,23 @@ const (
 	Deleted     Reason = "deleted"     // another gateway deleted the device without having seen this write
 	Readdressed Reason = "readdressed" // an older device keeps the address; this one got a new one
 	SameName    Reason = "same name"   // several devices have one name
+	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
 )
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote without
 // seeing the other's change. See Reason for all cases.
 type Conflict struct {
-	ID     string // 32 hex digits; the same at every gateway
-	Reason Reason
-	Ref    Ref          // for SameName, Ref.ID is the name
-	Name   string       // name of the device or gateway, or "" if it has none
-	Field  string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
-	Stands ConflictSide // the write in effect
-	Other  ConflictSide // the lost write
-	IDs    []string     // for SameName, the device keys
-	order  crdt.Stamp
+	ID      string // 32 hex digits; the same at every gateway
+	Reason  Reason
+	Ref     Ref          // for SameName, Ref.ID is the name
+	Name    string       // name of the device or gateway, or "" if it has none
+	Field   string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
+	Stands  ConflictSide // the write in effect
+	Other   ConflictSide // the lost write
+	IDs     []string     // for SameName, the device keys
+	order   crdt.Stamp
+	rivals  idList      // for SameKey, the devices of the two sides
+	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
 }
 
 // ConflictSide describes one of the two writes in a conflict. The zero value means that the write does not exist or is unknown.
@@ -102,14 +106,16 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 		return nil, err
 	}
 	names, err := sameNames(txn, prefix)
-	return append(all, names...), err
+	lists, err2 := listConflicts(txn)
+	keys, err3 := sharedKeys(txn)
+	return slices.Concat(all, names, lists, keys), cmp.Or(err, err2, err3)
 }
 
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the lost value
 // equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
 	c = Conflict{
-		ID: id, Reason: Overwritten, Ref: publicRef(l.Ref), Name: titleOf(l.Ref, e),
+		ID: id, Reason: Overwritten, Ref: currentRef(l.Ref, e), Name: titleOf(l.Ref, e),
 		Field: labelOf(l.Ref, l.Cell.Field), Other: sideOf(l.Ref, &l.Cell), order: l.Cell.Stamp,
 	}
 	c.Other.Omitted = l.Omitted
@@ -122,7 +128,7 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 		}
 	case isAddressField(l.Cell.Field):
 		c.Reason = Readdressed
-	case by != nil && !l.Omitted && kindOf(l.Ref).SameValue(by, &l.Cell):
+	case by != nil && !l.Omitted && bytes.Equal(by.Value, l.Cell.Value):
 		return c, false
 	}
 	if by != nil {
@@ -164,15 +170,15 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		}
 		name := string(it.Item().Key()[1:])
 		c := Conflict{ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName}
-		for _, k := range decodeKeys(b) {
-			e, err := crdt.ReadEntity(txn, deviceRef(k))
+		for _, id := range decodeIDs(b) {
+			e, err := crdt.ReadEntity(txn, id.ref())
 			if err != nil {
 				return nil, err
 			}
 			if n := e.Get(fieldName); n != nil && n.Stamp.Compare(c.order) > 0 {
 				c.order = n.Stamp
 			}
-			c.IDs = append(c.IDs, KeyString(k))
+			c.IDs = append(c.IDs, KeyString(keyOf(e)))
 		}
 		all = append(all, c)
 	}
@@ -219,8 +225,13 @@ func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Con
 		return c, err
 	}
 	return c, s.update(ctx, func(t *tx) error {
-		if c.Reason == SameName {
+		switch {
+		case c.Reason == SameName:
 			return &ChoiceError{c, "neither side can be chosen", "rename one of the devices by its key: " + strings.Join(c.IDs, ", ")}
+		case c.Reason == SameKey:
+			return t.resolveSharedKey(c, other)
+		case c.entries != nil:
+			return t.resolveEntries(c, other)
 		}
 		return t.resolveLostWrite(c, other)
 	})
@@ -255,7 +266,7 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 		return &ChoiceError{c, "the other value was too large to keep", "set that value again yourself, or keep the current value"}
 	case other:
 		err = t.rewriteLost(&l)
-	case c.Reason == Overwritten && current != nil && !strings.HasPrefix(l.Cell.Field, fieldOff):
+	case c.Reason == Overwritten && current != nil:
 		err = t.Write(l.Ref, cell{Field: current.Field, Value: current.Value, Supersedes: l.Cell.History()})
 	}
 	if err != nil {
@@ -264,24 +275,17 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	return t.Write(at, cell{Generation: 2})
 }
 
-// rewriteLost writes a lost value again.
-func (t *tx) rewriteLost(l *crdt.LostWrite) error {
-	if isDevice(l.Ref) {
-		key := Key(l.Ref.ID())
-		e, err := t.aliveDevice(key)
-		if err != nil {
-			return err
-		}
-		switch on := l.Cell.Rank%2 == 0; {
-		case l.Cell.Field == fieldName:
-			if err := t.checkNameFree(string(l.Cell.Value), key); err != nil {
-				return err
-			}
-		case strings.HasPrefix(l.Cell.Field, fieldOff) && on:
-			return t.enable(key, e)
-		case strings.HasPrefix(l.Cell.Field, fieldOff):
-			return t.disable(key, e)
-		}
+// rewriteLost writes a lost value again. The transaction must have read its entity.
+func (t *tx) rewriteLost(l *crdt.LostWrite) (err error) {
+	switch e := t.Stored(l.Ref); {
+	case !isDevice(l.Ref):
+	case l.Cell.Field == fieldName:
+		err = t.checkNameFree(string(l.Cell.Value), keyOf(e))
+	case l.Cell.Field == fieldKey && len(l.Cell.Value) == len(Key{}):
+		err = t.rekeyDevice(l.Ref, Key(l.Cell.Value), Key{})
+	}
+	if err != nil {
+		return err
 	}
 	return t.Write(l.Ref, cell{Field: l.Cell.Field, Value: l.Cell.Value, Supersedes: l.Cell.History()})
 }

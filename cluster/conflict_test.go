@@ -90,7 +90,7 @@ func TestConflicts(t *testing.T) {
 		{
 			"disabling and a new key", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },
 			func(s *Store, k Key) error { _, err := s.RekeyDevice(ctx, k, testKey(9)); return err },
-			[]string{"deleted device  enabled: deleted, not false"},
+			nil,
 		},
 		{
 			"two deletions", func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) },

@@ -2,7 +2,7 @@ package cluster
 
 import (
 	"bytes"
-	"encoding/base64"
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -21,10 +21,16 @@ const (
 	// fieldClockReset is the time of the last DeviceChange.ResetClock, encoded like fieldCreated. The cell's rank identifies the
 	// reset.
 	fieldClockReset = "clock-reset"
-	// fieldOff is a field name prefix, followed by the ID of the gateway that disabled the device. An odd rank means disabled, and an
-	// even rank means enabled again. The device is enabled only if none of these fields has an odd rank. So if gateway A enables a
-	// device while gateway B concurrently disables it, the device stays disabled.
-	fieldOff = "off/"
+	// fieldOff is the set of the reasons for which a device is refused. Each is lifted separately, and only by a write that has seen
+	// it. So if gateway A enables a device while gateway B concurrently disables it, the device stays disabled.
+	fieldOff = "off"
+)
+
+// Elements of fieldOff.
+const (
+	offDisabled   = "disabled"   // by an administrator or operator
+	offOwner      = "owner"      // the owner is disabled or removed
+	offUnapproved = "unapproved" // the device has enrolled itself, and awaits approval
 )
 
 // MaxName is the maximum length of a name in bytes.
@@ -35,6 +41,7 @@ const minPrefix = 6
 
 // Device is a WireGuard client.
 type Device struct {
+	ID           DeviceID
 	Key          Key
 	Name         string
 	NamedBy      Namer
@@ -49,17 +56,18 @@ type Device struct {
 	Details
 }
 
-const kindDevice = "device" // the ID is the public key
+const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(Key{}), OwnStamps: true}, idText: keyID, audit: auditDevice, index: (*tx).reindex,
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), OwnStamps: true},
+	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
-		{name: fieldName, flags: public | conflicts | keptOnRekey},
-		{name: fieldNamedBy, flags: public | keptOnRekey},
-		{name: fieldPSK, flags: conflicts | revokes | keptOnRekey},
-		{name: fieldOwnerOff, flags: offFlags, label: "enabled", text: enabledText},
-		{name: fieldOff + "*", flags: offFlags | conflicts, label: "enabled", text: enabledText},
+		{name: fieldName, flags: public | conflicts},
+		{name: fieldNamedBy, flags: public},
+		{name: fieldPSK, flags: conflicts | revokes},
+		{name: fieldKey, flags: public | conflicts | revokes, text: keyCellText},
+		{name: fieldOff, flags: public | restricts | unaudited, label: "enabled", text: enabledText}, // see auditDevice
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
@@ -67,30 +75,30 @@ var _ = declare(kind{
 		{name: fieldNetworks, flags: public | conflicts | revokes, text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }},
 		{name: fieldFile, flags: public, text: func(c *cell) string { return decodeDeviceFile(c.Value).endpoints() }},
 		{name: fieldClient, flags: unaudited},
-		{name: fieldCreated, flags: public | keptOnRekey},
-		{name: fieldRuleID, flags: public | keptOnRekey},
+		{name: fieldCreated, flags: public},
+		{name: fieldRuleID, flags: public},
 		{name: fieldKeyInUse, flags: public},
 		{name: fieldClockReset, flags: public},
 		{name: fieldEnrolment, flags: public},
 	}...),
 })
 
-// offFlags are the flags of the fields that disable a device. auditDevice logs the combined effect of these fields.
-const offFlags = public | revokes | unaudited | crdt.Toggle
-
 // detailFields declares a field for each of the details.
 func detailFields() (all []field) {
 	for _, name := range detailNames {
-		f := field{name: name, flags: public | conflicts | keptOnRekey, text: detailText}
-		if name == DetailTags || name == DetailExpires {
-			f.flags |= revokes
+		f := field{name: name, flags: public | conflicts, text: detailText}
+		switch name {
+		case DetailTags:
+			f.flags, f.text = f.flags|revokes, nil
+		case DetailExpires:
+			f.flags, f.text = f.flags|restricts, nil
 		}
 		all = append(all, f)
 	}
 	return all
 }
 
-func enabledText(c *cell) string { return strconv.FormatBool(c.Rank%2 == 0) }
+func enabledText(c *cell) string { return strconv.FormatBool(c.IsRemoval()) }
 
 func addressText(c *cell) string {
 	a, _ := netip.AddrFromSlice(c.Value)
@@ -98,8 +106,13 @@ func addressText(c *cell) string {
 }
 
 func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
-	if was.Alive() && is.Alive() && enabled(was) != enabled(is) {
+	switch before, after := strings.Join(was.Elements(fieldOff), ","), strings.Join(is.Elements(fieldOff), ","); {
+	case !was.Alive() || !is.Alive(): // the record's object has the key
+		rec.Changes = slices.DeleteFunc(rec.Changes, func(c FieldChange) bool { return c.Field == fieldKey })
+	case enabled(was) != enabled(is):
 		rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"enabled", yesNo(enabled(was)), yesNo(enabled(is))})
+	case before != after:
+		rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"restrictions", before, after})
 	}
 	dropIfUnchanged(rec, id, was, is)
 	affectsAccess := func(c FieldChange) bool {
@@ -111,13 +124,14 @@ func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
 }
 
 // isDevice reports whether r refers to a device that this version can show.
-func isDevice(r ref) bool { return r.Kind() == kindDevice && crdt.Kind{IDSize: len(Key{})}.Fits(r) }
-
-func deviceRef(k Key) ref { return crdt.RefOf(kindDevice, k[:]) }
+func isDevice(r ref) bool {
+	return r.Kind() == kindDevice && crdt.Kind{IDSize: len(DeviceID{})}.Fits(r)
+}
 
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
-func claimedDevice(key Key, e *entity) Device {
-	d := Device{Key: key, Name: string(e.Value(fieldName)), Created: parseTime(string(e.Value(fieldCreated))), Enabled: enabled(e)}
+func claimedDevice(r ref, e *entity) Device {
+	d := Device{ID: DeviceID(r.ID()), Key: keyOf(e), Name: string(e.Value(fieldName)), Enabled: enabled(e)}
+	d.Created = parseTime(string(e.Value(fieldCreated)))
 	d.Details, d.RuleID, d.Enrolment = detailsOf(e), ruleIDOf(e), enrolmentOf(e)
 	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
@@ -129,8 +143,8 @@ func claimedDevice(key Key, e *entity) Device {
 }
 
 // deviceOf is like claimedDevice, but omits addresses lost to older devices.
-func deviceOf(r reader, key Key, e *entity) (Device, error) {
-	d := claimedDevice(key, e)
+func deviceOf(r reader, at ref, e *entity) (Device, error) {
+	d := claimedDevice(at, e)
 	claimed := d.Addresses
 	d.Addresses = nil
 	for _, a := range claimed {
@@ -138,48 +152,39 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 		if err != nil {
 			return Device{}, err
 		}
-		if keeper == key {
+		if keeper == d.ID {
 			d.Addresses = append(d.Addresses, a)
 		}
 	}
 	return d, nil
 }
 
-// isOff reports whether a field is one that disables a device.
-func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) }
-
 func enabled(e *entity) bool {
-	for i := range e.Cells {
-		if isOff(e.Cells[i].Field) && e.Cells[i].Rank%2 == 1 {
-			return false
-		}
+	for range e.Additions(fieldOff) {
+		return false
 	}
 	return true
 }
 
-// ownerOfAddress returns the device that has an address, or the zero key if there is none. If several devices claim the address,
+// ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,
 // the claim with the oldest stamp wins.
-func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
-	b, err := r.Get(addressKey(a))
-	if err != nil || len(b) < len(Key{}) {
-		return Key{}, err
+func ownerOfAddress(r reader, a netip.Addr) (keeper DeviceID, err error) {
+	ids, err := readIndex(r, addressKey(a))
+	if len(ids) == 1 {
+		return ids[0], err
 	}
-	if len(b) == len(Key{}) {
-		return Key(b), nil
-	}
-	var keeper Key
 	var oldest crdt.Stamp
-	for i, k := range decodeKeys(b) {
-		e, err := crdt.ReadEntity(r, deviceRef(k))
+	for i, id := range ids {
+		e, err := crdt.ReadEntity(r, id.ref())
 		if err != nil {
-			return Key{}, err
+			return DeviceID{}, err
 		}
 		c := claimOf(e, a)
 		if c != nil && (i == 0 || c.Stamp.Compare(oldest) < 0) {
-			keeper, oldest = k, c.Stamp
+			keeper, oldest = id, c.Stamp
 		}
 	}
-	return keeper, nil
+	return keeper, err
 }
 
 // FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing matches,
@@ -202,110 +207,12 @@ func (s *Store) FindDevice(nameOrKey string) (Device, error) {
 	return Device{}, e
 }
 
-// findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose base64 form
-// begins with text.
-func (s *Store) findKeys(text string) (keys []Key, err error) {
-	if len(text) == 0 || len(text) > MaxName {
-		return nil, nil
-	}
-	err = s.View(func(txn snapshot) error {
-		b, err := txn.Get(nameKey(text))
-		keys = decodeKeys(b)
-		return err
-	})
-	if err != nil || len(keys) > 0 || len(text) < minPrefix {
-		return keys, err
-	}
-	if key, err := ParseKey(text); err == nil {
-		if _, err := s.DeviceRecord(key); err == nil {
-			return []Key{key}, nil
-		}
-	}
-	whole := strings.TrimRight(text, "=")
-	head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
-	if err != nil || len(head) == 0 || len(head) > len(Key{}) {
-		return nil, nil // not the beginning of a key
-	}
-	kind := append([]byte{crdt.AtEntity}, crdt.RefOf(kindDevice, nil)...)
-	kind[len(kind)-1] = byte(len(Key{}))
-	err = s.View(func(txn snapshot) error {
-		it := txn.NewIterator(crdt.Prefixed(append(kind, head...)))
-		defer it.Close()
-		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
-			id := bytes.TrimPrefix(it.Item().Key(), kind)
-			if len(id) != len(Key{}) || !strings.HasPrefix(KeyString(Key(id)), text) {
-				continue
-			}
-			if _, err := s.DeviceRecord(Key(id)); err == nil {
-				keys = append(keys, Key(id))
-			}
-		}
-		return nil
-	})
-	return keys, err
-}
-
-// Key is a WireGuard public key.
-type Key = [32]byte
-
-// KeyString returns the key as WireGuard's tools write it: 44 characters of base64.
-func KeyString(k Key) string { return base64.StdEncoding.EncodeToString(k[:]) }
-
-// ParseKey reads a key in the form of KeyString. It returns an error that wraps ErrInvalidKey for any other text, and
-// for points of low order, with which no handshake can succeed (RFC 7748, section 6.1).
-func ParseKey(s string) (Key, error) {
-	b, err := base64.StdEncoding.Strict().DecodeString(s)
-	if err != nil || len(b) != 32 || len(s) != 44 {
-		return Key{}, fmt.Errorf("%w: want 44 characters of base64", ErrInvalidKey)
-	}
-	k := Key(b)
-	if err := validKey(k); err != nil {
-		return Key{}, err
-	}
-	return k, nil
-}
-
-// lowOrder lists the u-coordinates below 2^255 of the low-order points on the curve and its twist, in little-endian form. As in
-// libsodium, they are 0, 1, the two points of order 8, p-1, p and p+1.
-var lowOrder = [...]Key{
-	{},
-	{0: 1},
-	{
-		0xe0, 0xeb, 0x7a, 0x7c, 0x3b, 0x41, 0xb8, 0xae, 0x16, 0x56, 0xe3, 0xfa, 0xf1, 0x9f, 0xc4, 0x6a,
-		0xda, 0x09, 0x8d, 0xeb, 0x9c, 0x32, 0xb1, 0xfd, 0x86, 0x62, 0x05, 0x16, 0x5f, 0x49, 0xb8, 0x00,
-	},
-	{
-		0x5f, 0x9c, 0x95, 0xbc, 0xa3, 0x50, 0x8c, 0x24, 0xb1, 0xd0, 0xb1, 0x55, 0x9c, 0x83, 0xef, 0x5b,
-		0x04, 0x44, 0x5c, 0xc4, 0x58, 0x1c, 0x8e, 0x86, 0xd8, 0x22, 0x4e, 0xdd, 0xd0, 0x9f, 0x11, 0x57,
-	},
-	nearPrime(0xec), nearPrime(0xed), nearPrime(0xee),
-}
-
-// nearPrime returns 2^255 - 256 + low.
-func nearPrime(low byte) (k Key) {
-	for i := range k {
-		k[i] = 0xff
-	}
-	k[0], k[31] = low, 0x7f
-	return k
-}
-
-// validKey rejects points of low order. X25519 with such a point gives zero for every private key, because private keys are multiples
-// of the cofactor. No other point gives zero.
-func validKey(k Key) error {
-	k[31] &= 0x7f // X25519 ignores this bit
-	if slices.Contains(lowOrder[:], k) {
-		return fmt.Errorf("%w: point of low order", ErrInvalidKey)
-	}
-	return nil
-}
-
 // Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A missing
 // cell has not been replicated yet; an empty cell means that the device has no such address.
 const (
 	fieldIPv4     = "ip4"      // 4 bytes
 	fieldIPv6     = "ip6"      // 16 bytes
-	fieldNetworks = "networks" // BranchNetworks, separated by spaces; see also sinceMark
+	fieldNetworks = "networks" // BranchNetworks, separated by spaces
 )
 
 // families are the fields of a device's first addresses.
@@ -433,25 +340,29 @@ func (w *DesiredDevice) ChangesNetworks(d *Device) bool {
 	return w.Networks != nil && !slices.Equal(w.Networks, d.Networks)
 }
 
-// keyList is the value of an index entry: device keys, sorted, without duplicates.
-type keyList []Key
+// idList is the value of an index entry: IDs of devices, sorted, without duplicates.
+type idList []DeviceID
 
-func decodeKeys(b []byte) keyList {
-	l := make(keyList, 0, len(b)/len(Key{}))
-	for k := range slices.Chunk(b, len(Key{})) {
-		if len(k) == len(Key{}) {
-			l = append(l, Key(k))
+func decodeIDs(b []byte) (l idList) {
+	for id := range slices.Chunk(b, len(DeviceID{})) {
+		if len(id) == len(DeviceID{}) {
+			l = append(l, DeviceID(id))
 		}
 	}
 	return l
 }
 
-func (l keyList) encode() []byte {
-	b := make([]byte, 0, len(l)*len(Key{}))
-	for _, k := range l {
-		b = append(b, k[:]...)
+func (l idList) encode() []byte {
+	b := make([]byte, 0, len(l)*len(DeviceID{}))
+	for _, id := range l {
+		b = append(b, id[:]...)
 	}
 	return b
+}
+
+func readIndex(r reader, at []byte) (idList, error) {
+	b, err := r.Get(at)
+	return decodeIDs(b), err
 }
 
 func compareKeys(a, b Key) int { return bytes.Compare(a[:], b[:]) }
@@ -464,7 +375,7 @@ func addressConflictKey(a netip.Addr) []byte {
 	return crdt.KeyAt(atAddressConflict, a.AsSlice())
 }
 
-func missingAddressKey(k Key) []byte { return crdt.KeyAt(atMissingAddress, k[:]) }
+func missingAddressKey(id DeviceID) []byte { return crdt.KeyAt(atMissingAddress, id[:]) }
 
 // missesAddress reports whether a device lacks an address of a family.
 func missesAddress(e *entity) bool {
@@ -473,7 +384,7 @@ func missesAddress(e *entity) bool {
 
 // reindex updates the index entries and the number of devices after a device changed.
 func (t *tx) reindex(r ref) error {
-	key := Key(r.ID())
+	id := DeviceID(r.ID())
 	was, is := t.Before(r), t.Stored(r)
 	if was.Alive() != is.Alive() {
 		n, err := crdt.ReadNumber(t, metaDevices)
@@ -484,38 +395,36 @@ func (t *tx) reindex(r ref) error {
 			n++
 		} else {
 			n--
-			t.DeleteKey(timestampKey(key))
-			t.DeleteKey(lastRouteKey(key))
 		}
 		t.SetNumber(metaDevices, n)
 	}
-	if err := t.reindexName(key, was, is); err != nil {
+	if err := cmp.Or(t.reindexKey(id, keyOf(was), keyOf(is)), t.reindexName(id, was, is)); err != nil {
 		return err
 	}
-	if err := t.reindexAddresses(key, addressesOf(was), addressesOf(is)); err != nil {
+	if err := t.reindexAddresses(id, addressesOf(was), addressesOf(is)); err != nil {
 		return err
 	}
 	switch missing := missesAddress(is); {
 	case missing == missesAddress(was):
 	case missing:
-		t.SetKey(missingAddressKey(key), []byte{})
+		t.SetKey(missingAddressKey(id), []byte{})
 	default:
-		t.DeleteKey(missingAddressKey(key))
+		t.DeleteKey(missingAddressKey(id))
 	}
 	return nil
 }
 
-func (t *tx) reindexName(key Key, was, is *entity) error {
+func (t *tx) reindexName(id DeviceID, was, is *entity) error {
 	if was.Alive() == is.Alive() && bytes.Equal(was.Value(fieldName), is.Value(fieldName)) {
 		return nil
 	}
 	if was.Alive() {
-		if _, err := t.removeFromIndex(nameKey(string(was.Value(fieldName))), key); err != nil {
+		if _, err := t.removeFromIndex(nameKey(string(was.Value(fieldName))), id); err != nil {
 			return err
 		}
 	}
 	if is.Alive() {
-		if _, err := t.addToIndex(nameKey(string(is.Value(fieldName))), key); err != nil {
+		if _, err := t.addToIndex(nameKey(string(is.Value(fieldName))), id); err != nil {
 			return err
 		}
 	}
@@ -524,7 +433,7 @@ func (t *tx) reindexName(key Key, was, is *entity) error {
 
 // reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices that
 // share an affected address as changed, since the owner of the address may have changed.
-func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
+func (t *tx) reindexAddresses(id DeviceID, was, is []netip.Addr) error {
 	if slices.Equal(was, is) {
 		return nil
 	}
@@ -533,7 +442,7 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 		if released {
 			update = t.removeFromIndex
 		}
-		claims, err := update(addressKey(a), key)
+		claims, err := update(addressKey(a), id)
 		if err != nil {
 			return err
 		}
@@ -542,37 +451,37 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 		} else if released { // only a release can end a conflict
 			t.DeleteKey(addressConflictKey(a))
 		}
-		for _, k := range claims {
-			if _, err := t.Entity(deviceRef(k)); err != nil {
+		for _, other := range claims {
+			if _, err := t.Entity(other.ref()); err != nil {
 				return err
 			}
-			t.Touch(deviceRef(k))
+			t.Touch(other.ref())
 		}
 	}
 	return nil
 }
 
-// addToIndex adds a key to an index entry and returns the entry.
-func (t *tx) addToIndex(at []byte, key Key) (keyList, error) {
+// addToIndex adds a device to an index entry and returns the entry.
+func (t *tx) addToIndex(at []byte, id DeviceID) (idList, error) {
 	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
 	}
-	l := decodeKeys(b)
-	if i, ok := slices.BinarySearchFunc(l, key, compareKeys); !ok {
-		l = slices.Insert(l, i, key)
+	l := decodeIDs(b)
+	if i, ok := slices.BinarySearchFunc(l, id, compareIDs); !ok {
+		l = slices.Insert(l, i, id)
 	}
 	t.SetKey(at, l.encode())
 	return l, nil
 }
 
-// removeFromIndex removes a key from an index entry and returns the rest.
-func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
+// removeFromIndex removes a device from an index entry and returns the rest.
+func (t *tx) removeFromIndex(at []byte, id DeviceID) (idList, error) {
 	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
 	}
-	l := slices.DeleteFunc(decodeKeys(b), func(k Key) bool { return k == key })
+	l := slices.DeleteFunc(decodeIDs(b), func(other DeviceID) bool { return other == id })
 	if len(l) == 0 {
 		t.DeleteKey(at)
 	} else {

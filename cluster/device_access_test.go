@@ -24,13 +24,15 @@ func soundTable(t testing.TB, s *Store) {
 	}
 	check(t, s.View(func(txn snapshot) error {
 		for _, got := range all {
-			e := must(crdt.ReadEntity(txn, deviceRef(got.Key)))
-			want := must(deviceOf(txn, got.Key, e))
+			r, e, err := deviceWithKey(txn, got.Key)
+			check(t, err)
+			want := must(deviceOf(txn, r, e))
+			want.Enabled = want.Enabled && must(txn.Get(sharedKeyKey(got.Key))) == nil
 			if !e.Alive() || got != must(s.DeviceRecord(got.Key)) || fmt.Sprint(got.Device) != fmt.Sprint(want) || !reflect.DeepEqual(*got.File, fileOf(e)) {
 				t.Errorf("the table has %v with %v, the database %v with %v", got.Device, got.File, want, fileOf(e))
 			}
 			received := decodeReceived(must(txn.Get(timestampKey(got.Key))))
-			if c := must(crdt.ReadEntity(txn, deviceRef(got.Key))).Get(fieldClockReset); c != nil {
+			if c := e.Get(fieldClockReset); c != nil {
 				received = received.Max(Received{Reset: c.Rank})
 			}
 			if a := must(s.Access(got.Key)); a.Received != received {
@@ -44,7 +46,11 @@ func soundTable(t testing.TB, s *Store) {
 // deviceAt returns the device that has an address according to the index in the database.
 func (s *Store) deviceAt(a netip.Addr) (Device, error) {
 	var owner Key
-	err := s.View(func(txn snapshot) (err error) { owner, err = ownerOfAddress(txn, a); return err })
+	err := s.View(func(txn snapshot) error {
+		id, err := ownerOfAddress(txn, a)
+		owner = keyOf(must(txn.Entity(id.ref())))
+		return err
+	})
 	d, missing := s.Device(owner)
 	return d, cmp.Or(err, missing)
 }
@@ -101,12 +107,9 @@ func TestAccessFollowsChanges(t *testing.T) {
 func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	removed, newer := testKey(0), testKey(1)
 	c := deviceTable{byKey: map[Key]*DeviceRecord{removed: {}, newer: {}}}
-	stored := func(generation uint64) []byte {
-		return (&entity{Cells: []cell{cell{Generation: generation, Seq: 1}.Encoded()}}).Encode()
-	}
 	writes := crdt.Overlay{
-		string(crdt.EntityKey(deviceRef(removed))): stored(2), string(timestampKey(removed)): nil,
-		string(crdt.EntityKey(deviceRef(newer))): stored(1), string(timestampKey(newer)): taiOf(9).encode(),
+		string(keyIndexKey(removed)): nil, string(timestampKey(removed)): nil,
+		string(keyIndexKey(newer)): newer[:], string(timestampKey(newer)): taiOf(9).encode(),
 	}
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -186,15 +185,15 @@ func (s *Store) editSteps(edits []DeviceEdit) []step {
 // edit applies one edit. It returns ErrDevicesChanged if the device differs from the plan.
 func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 	if e.Old != nil {
-		_, err := t.aliveDevice(e.Old.Key)
+		_, is, err := deviceWithKey(t, e.Old.Key)
 		if errors.Is(err, ErrNotFound) {
 			return fmt.Errorf("%w: %q was removed", ErrDevicesChanged, e.Old.Name)
 		}
 		if err != nil {
 			return err
 		}
-		is := t.Stored(deviceRef(e.Old.Key))
-		if string(is.Value(fieldName)) != e.Old.Name || enabled(is) != e.Old.Enabled {
+		usable := enabled(is) && t.checkKeyUnshared(e.Old.Key) == nil
+		if string(is.Value(fieldName)) != e.Old.Name || usable != e.Old.Enabled {
 			return fmt.Errorf("%w: %q", ErrDevicesChanged, e.Old.Name)
 		}
 		if e.New == nil {
@@ -224,61 +223,57 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 		keys = append(keys, addressKey(a))
 	}
 	for _, at := range keys {
-		b, err := t.Get(at)
+		holders, err := keysAt(t, at)
 		if err != nil {
 			return err
 		}
-		if i := slices.IndexFunc(decodeKeys(b), func(k Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
-			return fmt.Errorf("%w: %s has the name or an address of %q", ErrDevicesChanged, KeyString(decodeKeys(b)[i]), w.Name)
+		if i := slices.IndexFunc(holders, func(k Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
+			return fmt.Errorf("%w: %s has the name or an address of %q", ErrDevicesChanged, KeyString(holders[i]), w.Name)
 		}
 	}
 	return nil
 }
 
-// applyDesired adds or changes a device.
+// applyDesired adds or changes a device. It does not approve the device.
 func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error {
-	fields := map[string][]byte{fieldName: []byte(w.Name)}
-	maps.Copy(fields, w.addressCells(nil))
-	if w.PresharedKey != nil && *w.PresharedKey != (Key{}) {
-		fields[fieldPSK] = w.PresharedKey[:]
+	if old == nil {
+		d, err := t.addDesired(w, cmp.Or(w.Created, created))
+		if err != nil {
+			return err
+		}
+		old = &d
 	}
-	switch {
-	case old == nil:
-		if err := t.checkKeyFree(w.Key); err != nil {
-			return fmt.Errorf("%w: %w", ErrDevicesChanged, err)
-		}
-		fields[fieldCreated] = []byte(formatTime(cmp.Or(w.Created, created)))
-		if _, err := t.createDevice(w.Key, fields); err != nil {
-			return err
-		}
-		if err := t.putDeviceFile(w.Key, w.File); err != nil {
-			return err
-		}
-	case old.Key != w.Key:
-		if _, err := t.rekeyDevice(old.Key, w.Key, nil); err != nil {
-			return err
-		}
+	r, e, err := deviceWithKey(t, old.Key)
+	if err == nil && old.Key != w.Key {
+		err = t.rekeyDevice(r, w.Key, Key{})
 	}
-	e, err := t.aliveDevice(w.Key)
 	if err != nil {
 		return err
 	}
-	if w.PresharedKey != nil && fields[fieldPSK] == nil {
-		fields[fieldPSK] = []byte{}
-	}
-	delete(fields, fieldNetworks)
-	maps.Copy(fields, w.addressCells(e))
-	if err := t.PutChanged(deviceRef(w.Key), fields); err != nil {
+	fields := w.addressCells(e)
+	fields[fieldName] = []byte(w.Name)
+	switch err := cmp.Or(t.PutChanged(r, fields), t.putPresharedKey(r, w.PresharedKey), t.putDetails(r, w.Details)); {
+	case err != nil || old.Enabled == w.Enabled:
 		return err
-	}
-	if err := t.putDetails(w.Key, w.Details); err != nil {
-		return err
-	}
-	switch {
-	case enabled(e) == w.Enabled:
-		return nil
 	case w.Enabled:
-		return t.enable(w.Key, e)
+		return t.enable(r)
 	}
-	return t.disable(w.Key, e)
+	return t.disable(r)
+}
+
+// addDesired creates a device with the name, the addresses and the file of w.
+func (t *tx) addDesired(w DesiredDevice, created time.Time) (Device, error) {
+	if err := t.checkKeyFree(w.Key); err != nil {
+		return Device{}, fmt.Errorf("%w: %w", ErrDevicesChanged, err)
+	}
+	fields := w.addressCells(nil)
+	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(formatTime(created))
+	d, err := t.createDevice(DeviceID(w.Key), w.Key, fields)
+	if err == nil && d.ID != DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
+		err = t.Put(d.ID.ref(), fieldRuleID, []byte(Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
+	}
+	if err != nil {
+		return d, err
+	}
+	return d, t.putDeviceFile(d.ID.ref(), w.File)
 }

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"strings"
 )
 
 type (
@@ -39,7 +38,8 @@ func reportProgress(ctx context.Context, done int) {
 // RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
 type RemovedDevice struct {
 	Device
-	fields map[string][]byte
+	fields   map[string][]byte
+	elements []cell // the additions to its sets
 }
 
 // TakeDevices removes devices, atomically like Apply, and returns the state that RestoreDevices needs. The keys must be distinct.
@@ -59,23 +59,21 @@ func (s *Store) TakeDevices(ctx context.Context, keys []Key) ([]RemovedDevice, e
 }
 
 func (t *tx) takeDevice(key Key) (r RemovedDevice, err error) {
-	if _, err := t.aliveDevice(key); err != nil {
+	at, e, err := deviceWithKey(t, key)
+	if err != nil {
 		return r, err
 	}
-	e := t.Stored(deviceRef(key))
-	if r.Device, err = deviceOf(t, key, e); err != nil {
+	if r.Device, err = deviceOf(t, at, e); err != nil {
 		return r, err
 	}
 	r.fields = map[string][]byte{}
 	for _, c := range e.Cells {
-		ranked := c.Field == "" || c.Field == fieldClockReset || strings.HasPrefix(c.Field, fieldOff)
 		lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.Field))
-		if !ranked && !lost {
+		if c.IsAddition() { // keep name and rank, so that a concurrent removal applies to the copy
+			r.elements = append(r.elements, cell{Field: c.Field, Rank: c.Rank, Value: slices.Clone(c.Value)})
+		} else if c.Field != existence && c.Field != fieldClockReset && !c.InSet() && !lost {
 			r.fields[c.Field] = slices.Clone(c.Value)
 		}
-	}
-	if len(r.Networks) > 0 { // drop sinceMark, so that a claim made in the meantime wins
-		r.fields[fieldNetworks] = []byte(joinNetworks(r.Networks))
 	}
 	return r, t.removeDevice(key)
 }
@@ -92,10 +90,13 @@ func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) err
 			if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {
 				return &BatchError{i, err}
 			}
-			if _, err := t.createDevice(r.Key, maps.Clone(r.fields)); err != nil || r.Enabled {
-				return err
+			d, err := t.createDevice(r.ID, r.Key, maps.Clone(r.fields))
+			for _, c := range r.elements {
+				if err == nil {
+					err = t.Write(d.ID.ref(), c)
+				}
 			}
-			return t.disable(r.Key, t.Stored(deviceRef(r.Key)))
+			return err
 		}
 	}
 	return s.updateAll(ctx, steps)

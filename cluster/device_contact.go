@@ -44,7 +44,7 @@ type Contact struct {
 func lastRouteKey(k Key) []byte { return crdt.KeyAt(atLastRoute, k[:]) }
 
 // SaveContacts stores the contacts of devices. It ignores devices that do not exist, and does not write to the disk if nothing
-// changes. Removing a device removes its contact.
+// changes. Removing a device or replacing its key removes its contact.
 func (s *Store) SaveContacts(ctx context.Context, contacts map[Key]Contact) error {
 	changed, err := s.changedContacts(contacts) // even an empty transaction would write the clock's ceiling
 	if err != nil {
@@ -93,13 +93,13 @@ func (t *tx) saveContact(k Key, c Contact, committed *deviceTable, now time.Time
 	committed.mu.RLock()
 	exists, known := committed.byKey[k] != nil, committed.received[k]
 	committed.mu.RUnlock()
-	if r := deviceRef(k); t.Uncommitted(crdt.EntityKey(r)) || t.Uncommitted(timestampKey(k)) {
-		e, err1 := crdt.ReadEntity(t, r)
+	if t.Uncommitted(keyIndexKey(k)) || t.Uncommitted(timestampKey(k)) {
+		ids, err1 := t.Get(keyIndexKey(k))
 		b, err2 := t.Get(timestampKey(k))
 		if err := cmp.Or(err1, err2); err != nil {
 			return err
 		}
-		exists, known = e.Alive(), decodeReceived(b)
+		exists, known = ids != nil, decodeReceived(b)
 	}
 	if !exists {
 		return nil

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
 )
 
@@ -27,7 +28,8 @@ const (
 // MaxNote is the maximum length of a note in bytes.
 const MaxNote = 1024
 
-// Details are the optional fields of a device. Each is one cell with human-readable text.
+// Details are the optional fields of a device. Each is one cell with human-readable text, except Tags and Expires, which
+// are sets. After concurrent writes Expires has several elements, and the earliest applies.
 type Details struct {
 	Note           string    // one printable line
 	Expires        time.Time // time from which the device is refused, to the second; zero means never
@@ -46,7 +48,7 @@ type detail struct {
 	parse func(*Details, string) error
 }
 
-// details lists all fields of Details. An entry added here is read with the device, is written by Apply, survives a rekey, and
+// details lists all fields of Details. An entry added here is read with the device, is written by Apply, and
 // appears in the audit log and in conflicts.
 var details = map[string]detail{
 	DetailNote:      {func(d Details) string { return d.Note }, (*Details).parseNote},
@@ -59,7 +61,7 @@ var details = map[string]detail{
 
 var detailNames = slices.Sorted(maps.Keys(details))
 
-func isDetail(field string) bool { return slices.Contains(detailNames, field) }
+func isDetail(field string) bool { return slices.Contains(detailNames, crdt.BaseField(field)) }
 
 func (d *Details) parseNote(s string) error {
 	if len(s) > MaxNote || !isPrintable(s) {
@@ -152,7 +154,19 @@ func detailsOf(e *entity) Details {
 			_ = details[name].parse(&d, string(v))
 		}
 	}
+	for c := range e.Additions(DetailExpires) {
+		var other Details
+		if _ = other.parseExpires(string(c.Value)); d.Expires.IsZero() || other.Expires.Before(d.Expires) {
+			d.Expires = other.Expires
+		}
+	}
+	d.Tags = tagsOf(e)
 	return d
+}
+
+// tagsOf returns the valid tags of a device. After concurrent additions there may be more than MaxTags.
+func tagsOf(e *entity) Tags {
+	return Tags(strings.Join(filter(e.Elements(DetailTags), tagText.MatchString), ","))
 }
 
 // detailText returns the value of a detail's cell, safe to print.
@@ -195,36 +209,24 @@ func NormalDetails(texts map[string]string) (map[string]string, error) {
 }
 
 // putDetails writes the details that have changed. The transaction must have read the device.
-func (t *tx) putDetails(key Key, texts map[string]string) error {
+func (t *tx) putDetails(r ref, texts map[string]string) error {
 	texts, err := NormalDetails(texts)
-	if err != nil {
-		return err
-	}
 	for _, name := range detailNames {
-		text, ok := texts[name]
-		if !ok || t.IsUnchanged(deviceRef(key), name, []byte(text)) {
-			continue
-		}
-		if name == DetailTags {
-			err = t.putTags(key, Tags(text))
-		} else {
-			err = t.Put(deviceRef(key), name, []byte(text))
-		}
-		if err != nil {
-			return err
+		switch text, ok := texts[name]; {
+		case err != nil || !ok:
+		case name == DetailTags || name == DetailExpires:
+			err = t.PutElements(r, name, splitList(text)...)
+		case !t.IsUnchanged(r, name, []byte(text)):
+			err = t.Put(r, name, []byte(text))
 		}
 	}
-	return nil
+	return err
 }
 
 // MaxTags is the number of tags that one device may have.
 const MaxTags = 32
 
 // Tags are the tags of a device: sorted, and separated by commas.
-//
-// All tags of a device are stored in one cell. Of two concurrent edits, one therefore wins and the other is listed as a
-// conflict; their tags are never combined. An edit that removes a tag raises the cell's rank, so it wins over an edit that only
-// adds tags.
 type Tags string
 
 var tagText = regexp.MustCompile(`^[a-z0-9]([a-z0-9_.-]{0,30}[a-z0-9])?$`)
@@ -265,7 +267,7 @@ func (t Tags) With(add, remove []string) (Tags, error) {
 	}
 	slices.Sort(tags)
 	tags = slices.DeleteFunc(slices.Compact(tags), func(tag string) bool { return slices.Contains(remove, tag) })
-	if len(tags) > MaxTags {
+	if len(tags) > max(MaxTags, len(t.List())) {
 		return "", &DetailError{DetailTags, fmt.Errorf("a device can have at most %d tags", MaxTags)}
 	}
 	return Tags(strings.Join(tags, ",")), nil
@@ -278,16 +280,6 @@ func (d *Details) parseTags(s string) error {
 	}
 	d.Tags = tags
 	return nil
-}
-
-// putTags writes the tags of a device that the transaction has read.
-func (t *tx) putTags(key Key, tags Tags) error {
-	c := cell{Field: DetailTags, Value: []byte(tags)}
-	lost := func(tag string) bool { return !tags.Has(tag) }
-	if old := t.Stored(deviceRef(key)).Get(DetailTags); old != nil && slices.ContainsFunc(Tags(old.Value).List(), lost) {
-		c.Rank = old.Rank + 1
-	}
-	return t.Write(deviceRef(key), c)
 }
 
 // SettingTagRoles lists the roles that may assign each tag; see ParseTagRoles.

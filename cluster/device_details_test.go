@@ -35,7 +35,7 @@ func TestInvalidDetailsInConflict(t *testing.T) {
 	converge(t, a, b)
 	check(t, setDetail(t, a, DetailNote, "Büro Süd"))
 	check(t, b.update(t.Context(), func(t *tx) error {
-		return errors.Join(t.Put(deviceRef(testKey(0)), DetailNote, []byte("\x1b[2J")), t.Put(deviceRef(testKey(0)), DetailExpires, []byte("soon")))
+		return errors.Join(t.Put(deviceRef(testKey(0)), DetailNote, []byte("\x1b[2J")), t.Add(deviceRef(testKey(0)), DetailExpires, "soon"))
 	}))
 	if d := must(b.Device(testKey(0))); d.Note != "" || !d.ExpiredAt(time.Now()) {
 		t.Errorf("read as %+v", d.Details)

@@ -115,33 +115,34 @@ func (s *Store) DeviceFile(key Key) DeviceFile {
 // SetDeviceFile records a device's new file. It returns an error that wraps ErrNotFound or ErrTooLarge.
 func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error {
 	return s.update(ctx, func(t *tx) error {
-		if _, err := t.aliveDevice(key); err != nil {
+		r, _, err := deviceWithKey(t, key)
+		if err != nil {
 			return err
 		}
-		if err := t.keepKeyInUse(key, f.ClusterKey); err != nil {
+		if err := t.keepKeyInUse(r, f.ClusterKey); err != nil {
 			return err
 		}
-		if err := t.PutChanged(deviceRef(key), map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
+		if err := t.PutChanged(r, map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
 			return err
 		}
-		return t.putDeviceFile(key, f)
+		return t.putDeviceFile(r, f)
 	})
 }
 
 // putDeviceFile records a device's configuration file. If f has no endpoint, it is recorded only if it has a cluster key and the
 // device has no recorded file yet. The transaction must have read the device.
-func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
-	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.Stored(deviceRef(key)).Get(fieldFile) != nil) {
+func (t *tx) putDeviceFile(r ref, f DeviceFile) error {
+	if f.Endpoint == "" && (f.ClusterKey == Key{} || len(t.Stored(r).Value(fieldFile)) > 0) {
 		return nil
 	}
 	b, err := encoder.Marshal(f)
 	if err != nil {
 		return fmt.Errorf("encode device file: %w", err)
 	}
-	if t.IsUnchanged(deviceRef(key), fieldFile, b) {
+	if t.IsUnchanged(r, fieldFile, b) {
 		return nil
 	}
-	return t.Put(deviceRef(key), fieldFile, b)
+	return t.Put(r, fieldFile, b)
 }
 
 // maxDNS limits the entries of a file's DNS line.
@@ -222,19 +223,20 @@ func decodeClient(b []byte) *Client {
 // unchanged.
 func (s *Store) SetClients(ctx context.Context, byDevice map[Key]*Client) error {
 	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device Key) error {
-		if _, err := t.aliveDevice(device); errors.Is(err, ErrNotFound) {
+		r, _, err := deviceWithKey(t, device)
+		if errors.Is(err, ErrNotFound) {
 			return nil
 		} else if err != nil {
 			return err
 		}
 		if byDevice[device] == nil {
-			return t.PutChanged(deviceRef(device), map[string][]byte{fieldClient: nil})
+			return t.PutChanged(r, map[string][]byte{fieldClient: nil})
 		}
 		b, err := encoder.Marshal(byDevice[device])
 		if err != nil {
 			return fmt.Errorf("encode client: %w", err)
 		}
-		return t.PutChanged(deviceRef(device), map[string][]byte{fieldClient: b})
+		return t.PutChanged(r, map[string][]byte{fieldClient: b})
 	})
 }
 

@@ -24,8 +24,9 @@ const maxSharedFiles = 1024
 // DeviceRecord is a device together with its configuration file. It is shared: read only.
 type DeviceRecord struct {
 	Device
-	File       *DeviceFile // never nil; devices with equal files mostly share the pointer
-	clockReset uint64      // see Received.Reset
+	File          *DeviceFile // never nil; devices with equal files mostly share the pointer
+	clockReset    uint64      // see Received.Reset
+	networksSince uint64      // hybrid time at which Networks was written
 }
 
 func compareRecords(a, b *DeviceRecord) int {
@@ -40,6 +41,9 @@ func compareRecords(a, b *DeviceRecord) int {
 // digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
 	files map[[3]string]*DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
+	// Only the committer uses these two.
+	rekeyed map[DeviceID]Key        // the keys that differ from the ID of their device
+	rivals  map[Key][]*DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
 
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[Key]*DeviceRecord
@@ -56,10 +60,9 @@ type deviceTable struct {
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
 	x.byKey, x.received, x.lastSeen = map[Key]*DeviceRecord{}, map[Key]Received{}, map[Key]int64{}
+	x.rekeyed, x.rivals = map[DeviceID]Key{}, map[Key][]*DeviceRecord{}
 	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
-		changes := []crdt.ChangedEntity{{Ref: r, Entity: e}}
-		s.updateDevices(nil, changes)
-		s.branches.follow(changes)
+		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
 		return nil
 	})
 	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
@@ -73,13 +76,14 @@ func (s *Store) loadDevices(txn snapshot) error {
 	return cmp.Or(err, mtuErr)
 }
 
-// updateDevices applies a commit to the table. Readers see all of it or nothing.
-func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) {
+// updateDevices applies a commit to the table. Readers see all of it or nothing. It returns the keys whose devices have changed,
+// perhaps with repetitions.
+func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []Key) {
 	x := &s.devices
-	records, mtu := map[Key]*DeviceRecord{}, x.defaultMTU
+	records, mtu := map[DeviceID]*DeviceRecord{}, x.defaultMTU
 	for _, c := range changes {
 		if isDevice(c.Ref) {
-			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Entity)
+			records[DeviceID(c.Ref.ID())] = s.newRecord(c.Ref, c.Entity)
 		} else if c.Ref == settingRef(SettingDeviceMTU) {
 			mtu, _ = strconv.Atoi(string(c.Entity.Value(fieldValue)))
 		}
@@ -87,14 +91,8 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.defaultMTU = mtu
-	for key, d := range records {
-		x.byKey[key] = d
-		if d == nil {
-			delete(x.byKey, key)
-		}
-		if x.changed != nil {
-			x.changed[key] = true
-		}
+	for id, d := range records {
+		keys = x.replace(keys, id, d)
 	}
 	if len(x.changed) > len(x.byKey) {
 		x.changed = nil
@@ -103,6 +101,51 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 		if at[0] == atTimestamp {
 			x.noteTimestamp(at, value)
 		}
+	}
+	return keys
+}
+
+// replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The caller must
+// hold x.mu.
+func (x *deviceTable) replace(keys []Key, id DeviceID, d *DeviceRecord) []Key {
+	old := cmp.Or(x.rekeyed[id], Key(id))
+	if i := slices.IndexFunc(x.holders(old), func(o *DeviceRecord) bool { return o.ID == id }); i >= 0 {
+		x.setHolders(old, slices.Delete(x.holders(old), i, i+1))
+		delete(x.rekeyed, id)
+		keys = append(keys, old)
+	}
+	if d == nil {
+		return keys
+	}
+	if d.Key != Key(id) {
+		x.rekeyed[id] = d.Key
+	}
+	x.setHolders(d.Key, append(x.holders(d.Key), d))
+	return append(keys, d.Key)
+}
+
+// holders returns the devices that have a key.
+func (x *deviceTable) holders(key Key) []*DeviceRecord {
+	if d := x.byKey[key]; d != nil && x.rivals[key] == nil {
+		return []*DeviceRecord{d}
+	}
+	return x.rivals[key]
+}
+
+func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
+	delete(x.rivals, key)
+	switch len(all) {
+	case 0:
+		delete(x.byKey, key)
+	case 1:
+		x.byKey[key] = all[0]
+	default:
+		shown := *slices.MinFunc(all, func(a, b *DeviceRecord) int { return compareIDs(a.ID, b.ID) })
+		shown.Enabled = false
+		x.byKey[key], x.rivals[key] = &shown, all
+	}
+	if x.changed != nil {
+		x.changed[key] = true
 	}
 }
 
@@ -120,26 +163,29 @@ func (x *deviceTable) noteTimestamp(at string, value []byte) {
 	x.lastSeen[key], _ = binary.Varint(value[min(len(r.encode()), len(value)):]) // 0 if missing
 }
 
-// newRecord decodes a committed device. It returns nil for one that is deleted.
-func (s *Store) newRecord(key Key, e *entity) *DeviceRecord {
-	if !e.Alive() {
+// newRecord decodes a committed device. It returns nil for one that is deleted or has no key yet.
+func (s *Store) newRecord(r ref, e *entity) *DeviceRecord {
+	if keyOf(e) == (Key{}) {
 		return nil
 	}
-	d := &DeviceRecord{Device: claimedDevice(key, e), File: s.devices.sharedFile(e)}
+	d := &DeviceRecord{Device: claimedDevice(r, e), File: s.devices.sharedFile(e)}
 	if c := e.Get(fieldClockReset); c != nil {
 		d.clockReset = c.Rank
 	}
-	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(key, a) })
+	if c := e.Get(fieldNetworks); c != nil {
+		d.networksSince = c.Stamp.Time
+	}
+	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(d.ID, a) })
 	return d
 }
 
 // keepsAddress reports whether a device wins an address that it claims. It reads the database only if several devices claim the
 // address, and returns false if that read fails.
-func (s *Store) keepsAddress(key Key, a netip.Addr) bool {
+func (s *Store) keepsAddress(id DeviceID, a netip.Addr) bool {
 	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
 		return true
 	}
-	var owner Key
+	var owner DeviceID
 	err := s.View(func(txn snapshot) (err error) {
 		owner, err = ownerOfAddress(txn, a)
 		return err
@@ -147,7 +193,7 @@ func (s *Store) keepsAddress(key Key, a netip.Addr) bool {
 	if err != nil && !errors.Is(err, ErrClosed) {
 		s.log.Error("read the owner of a contested address", "address", a, "err", err)
 	}
-	return owner == key
+	return owner == id
 }
 
 // sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few files.
@@ -322,12 +368,12 @@ func decodeReceived(b []byte) (r Received) {
 }
 
 // resetClock implements [DeviceChange.ResetClock].
-func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
+func (t *tx) resetClock(r ref, e *entity, now time.Time) error {
 	rank := t.Time // use the time as rank, so that this reset wins even over earlier resets not received yet
 	if c := e.Get(fieldClockReset); c != nil {
 		rank = max(rank, c.Rank+1)
 	}
-	return t.Write(deviceRef(key), cell{Field: fieldClockReset, Rank: rank, Value: []byte(formatTime(now))})
+	return t.Write(r, cell{Field: fieldClockReset, Rank: rank, Value: []byte(formatTime(now))})
 }
 
 // LastSeen returns when SaveContacts last stored a newer timestamp of a device, or the zero time if it never did. That is when

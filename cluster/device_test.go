@@ -494,27 +494,6 @@ func TestAddressConflictAcrossRestart(t *testing.T) {
 	})
 }
 
-// TestRekeyOnBothSides: a device that gets two new keys during a partition becomes two devices without common
-// addresses.
-func TestRekeyOnBothSides(t *testing.T) {
-	ctx := context.Background()
-	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
-	d := add(t, a, "phone", testKey(0))
-	converge(t, a, b)
-	second(a.RekeyDevice(ctx, d.Key, testKey(1)))
-	second(b.RekeyDevice(ctx, d.Key, testKey(2)))
-	converge(t, a, b)
-	same(t, a, b)
-	one, err := a.Device(testKey(1))
-	check(t, err)
-	two, err := a.Device(testKey(2))
-	check(t, err)
-	if len(one.Addresses) != 2 || len(two.Addresses) != 2 || one.Addresses[0] == two.Addresses[0] || one.Addresses[1] == two.Addresses[1] {
-		t.Errorf("addresses %v and %v", one.Addresses, two.Addresses)
-	}
-	sound(t, a)
-}
-
 // AddDevice is AddDesiredDevice for a device with only a name and a key.
 func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
 	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)

@@ -5,13 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
-	"slices"
 	"strings"
 	"time"
-
-	"gatemesh/cluster/crdt"
 )
 
 // checkName returns a *NameError unless the name has 1 to 63 letters, digits, '-', '_' or '.', and begins and ends
@@ -47,8 +43,9 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 		if err != nil {
 			return d, err
 		}
-		err = cmp.Or(t.PutChanged(deviceRef(key), w.addressCells(nil)), t.putDetails(key, details))
-		d.Details, d.Networks = detailsOf(t.Stored(deviceRef(key))), networks
+		r := d.ID.ref()
+		err = cmp.Or(t.PutChanged(r, w.addressCells(nil)), t.putDetails(r, details))
+		d.Details, d.Networks = detailsOf(t.Stored(r)), networks
 		return d, err
 	}
 	err = s.claiming(ctx, Change{Devices: []DeviceEdit{{New: &w}}}, func() (err error) {
@@ -65,7 +62,7 @@ func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (D
 		if d, err = run(t); err != nil {
 			return err
 		}
-		return t.putDeviceFile(d.Key, f)
+		return t.putDeviceFile(d.ID.ref(), f)
 	})
 	if err != nil {
 		return Device{}, err // if ctx ended, the committer may still write to d
@@ -81,32 +78,32 @@ func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Devic
 		return Device{}, err
 	}
 	fields := map[string][]byte{fieldName: []byte(name), fieldCreated: []byte(formatTime(created))}
-	replacePSK(fields, psk)
-	return t.createDevice(key, fields)
-}
-
-// replacePSK sets the preshared key in the fields of a new generation. A nil psk keeps the key; a zero psk removes it.
-func replacePSK(fields map[string][]byte, psk *Key) {
-	switch {
-	case psk == nil:
-	case *psk == Key{}:
-		delete(fields, fieldPSK)
-	default:
+	if psk != nil && *psk != (Key{}) {
 		fields[fieldPSK] = psk[:]
 	}
+	return t.createDevice(DeviceID(key), key, fields)
 }
 
-// createDevice starts a new generation of a device with the given fields, and allocates missing addresses.
-func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
-	if err := t.allocateMissing(key, fields); err != nil {
+// putPresharedKey writes the preshared key of a device. A nil psk keeps the key; a zero psk removes it.
+func (t *tx) putPresharedKey(r ref, psk *Key) error {
+	switch {
+	case psk == nil:
+		return nil
+	case *psk == Key{}:
+		return t.PutChanged(r, map[string][]byte{fieldPSK: nil})
+	}
+	return t.PutChanged(r, map[string][]byte{fieldPSK: psk[:]})
+}
+
+// createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
+func (t *tx) createDevice(wanted DeviceID, key Key, fields map[string][]byte) (Device, error) {
+	id, err := t.freeID(wanted)
+	if err := cmp.Or(err, t.allocateMissing(key, fields)); err != nil {
 		return Device{}, err
 	}
-	r := deviceRef(key)
-	e, err := t.Entity(r)
-	if err != nil {
-		return Device{}, err
-	}
-	if err := t.Write(r, cell{Generation: crdt.NextGeneration(e.Generation(), t.Time)}); err != nil {
+	fields[fieldKey] = key[:]
+	r := id.ref()
+	if err := cmp.Or(t.Create(r), t.reindexKey(id, Key{}, key)); err != nil {
 		return Device{}, err
 	}
 	for _, f := range sortedKeys(fields) {
@@ -114,7 +111,7 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 			return Device{}, err
 		}
 	}
-	return deviceOf(allocating{t, key}, key, e)
+	return deviceOf(allocating{t, id}, r, t.Stored(r))
 }
 
 // allocateMissing adds newly allocated addresses to fields.
@@ -133,41 +130,29 @@ func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 }
 
 // allocating is the reader with which createDevice builds its result. It answers every lookup in the address index with the new
-// device's key. The real index is updated only at the end of the transaction, so it does not list the new device yet. With the real
+// device's ID. The real index is updated only at the end of the transaction, so it does not list the new device yet. With the real
 // index, deviceOf would omit the device's addresses from the result.
 type allocating struct {
 	reader
-	key Key
+	id DeviceID
 }
 
 func (c allocating) Get(key []byte) ([]byte, error) {
 	if len(key) > 0 && key[0] == atAddress {
-		return c.key[:], nil
+		return c.id[:], nil
 	}
 	return c.reader.Get(key)
 }
 
+// checkNameFree returns an *ExistsError if a device has the name, other than the device with the given key.
 func (t *tx) checkNameFree(name string, but Key) error {
-	b, err := t.Get(nameKey(name))
-	if err != nil {
-		return err
-	}
-	for _, k := range decodeKeys(b) {
+	keys, err := keysAt(t, nameKey(name))
+	for _, k := range keys {
 		if k != but {
 			return &ExistsError{Field: "name", Value: name, ID: KeyString(k)}
 		}
 	}
-	return nil
-}
-
-func (t *tx) checkKeyFree(key Key) error {
-	if _, err := t.Entity(deviceRef(key)); err != nil {
-		return err
-	}
-	if t.Stored(deviceRef(key)).Alive() {
-		return &ExistsError{Field: "key", Value: KeyString(key), ID: KeyString(key)}
-	}
-	return nil
+	return err
 }
 
 // allocate returns a free address for an address field. It skips addresses that an access rule names specifically. Addresses are
@@ -223,109 +208,43 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	return a, errors.Join(err, full)
 }
 
-// aliveDevice returns the entity of an existing device, or ErrNotFound.
-func (t *tx) aliveDevice(key Key) (*entity, error) {
-	e, err := t.Entity(deviceRef(key))
-	if err != nil {
-		return nil, err
-	}
-	if !t.Stored(deviceRef(key)).Alive() {
-		return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
-	}
-	return e, nil
-}
-
 // RemoveDevice deletes a device. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveDevice(ctx context.Context, key Key) error {
 	return s.update(ctx, func(t *tx) error { return t.removeDevice(key) })
 }
 
+// removeDevice deletes every device that has a key.
 func (t *tx) removeDevice(key Key) error {
-	e, err := t.aliveDevice(key)
+	ids, err := readIndex(t, keyIndexKey(key))
+	if err == nil && len(ids) == 0 {
+		return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+	}
+	for _, id := range ids {
+		err = cmp.Or(err, t.deleteDevice(id.ref()))
+	}
+	return err
+}
+
+func (t *tx) deleteDevice(r ref) error {
+	e, err := t.Entity(r)
 	if err != nil {
 		return err
 	}
-	return t.Write(deviceRef(key), cell{Generation: e.Generation() + 1})
+	return cmp.Or(t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}), t.Delete(r))
 }
 
-// disable disables a device by raising the rank of this gateway's fieldOff cell to the next odd number. It raises the rank even
-// if it is already odd, so that a concurrent enable does not undo this disable.
-func (t *tx) disable(key Key, e *entity) error {
-	field := fieldOff + t.Replica.Node().String()
-	rank := uint64(1)
-	if c := e.Get(field); c != nil {
-		rank = (c.Rank + 1) | 1
-	}
-	return t.Write(deviceRef(key), cell{Field: field, Rank: rank})
-}
+// disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
+func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable enables a device by raising the rank of each fieldOff cell with an odd rank to an even number. It may return an
-// *OwnerDisabledError.
-func (t *tx) enable(key Key, e *entity) error {
-	if err := t.checkOwnerEnabled(e); err != nil {
+// enable undoes disable, and does not approve the device. Errors: those of lift.
+func (t *tx) enable(r ref) error { return t.lift(r, offDisabled, offOwner) }
+
+// lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.
+func (t *tx) lift(r ref, reasons ...string) error {
+	if err := cmp.Or(t.checkOwnerEnabled(t.Stored(r)), t.checkKeyUnshared(keyOf(t.Stored(r)))); err != nil {
 		return err
 	}
-	for _, c := range e.Clone().Cells {
-		if !isOff(c.Field) || c.Rank%2 == 0 {
-			continue
-		}
-		if err := t.Write(deviceRef(key), cell{Field: c.Field, Rank: c.Rank + 1}); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. The device keeps
-// its name, addresses, creation time and details, and a disabled device stays disabled. If psk is not nil, it replaces the
-// preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError.
-func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
-	if err := validKey(key); err != nil {
-		return Device{}, err
-	}
-	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.rekeyDevice(old, key, psk) })
-}
-
-func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
-	if _, err := t.aliveDevice(old); err != nil {
-		return Device{}, err
-	}
-	if err := t.checkKeyFree(key); err != nil {
-		return Device{}, err
-	}
-	e := t.Stored(deviceRef(old))
-	was, err := deviceOf(t, old, e)
-	if err != nil {
-		return Device{}, err
-	}
-	fields := map[string][]byte{}
-	for _, c := range e.Cells {
-		if hasFlag(deviceRef(old), c.Field, keptOnRekey) {
-			fields[c.Field] = c.Value
-		}
-	}
-	replacePSK(fields, psk)
-	for _, f := range addressFields(e) {
-		if omitsAddress(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
-			fields[f] = e.Value(f)
-		}
-	}
-	if len(was.Networks) > 0 {
-		fields[fieldNetworks] = branchClaimOf(old, e).value()
-	}
-	if err := t.removeDevice(old); err != nil {
-		return Device{}, err
-	}
-	d, err := t.createDevice(key, fields)
-	if err != nil || was.Enabled {
-		return d, err
-	}
-	is, err := t.aliveDevice(key)
-	if err != nil {
-		return Device{}, err
-	}
-	d.Enabled = false
-	return d, t.disable(key, is)
+	return t.Remove(r, fieldOff, reasons...)
 }
 
 // BatchError identifies the rejected device in a batch of new devices.
@@ -361,8 +280,10 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 // DeviceChange is a partial update of a device. Nil fields are left unchanged.
 type DeviceChange struct {
 	Name *string // is written even if it is unchanged, which makes the author its Namer
-	// Enabled enables or disables the device. Enabling does not undo a concurrent disable on another gateway.
+	// Enabled enables or disables the device. Enabling neither approves the device, nor undoes a concurrent disable on another
+	// gateway.
 	Enabled    *bool
+	Approve    bool              // ends the wait for approval; a device that was also disabled stays disabled
 	Networks   []BranchNetwork   // replaces the networks behind the device; an empty list clears them
 	Details    map[string]string // as in a DesiredDevice
 	Tag, Untag []string          // tags to add and to remove, applied after Details
@@ -380,7 +301,7 @@ func (c DeviceChange) TagsOf(d Details) (Tags, error) {
 }
 
 // ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
-// Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError.
+// Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError, ErrSharedKey.
 func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
@@ -399,7 +320,7 @@ func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) e
 }
 
 func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
-	e, err := t.aliveDevice(key)
+	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
 	}
@@ -408,30 +329,30 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 		if err := cmp.Or(CheckDeviceName(*c.Name), t.checkNameFree(*c.Name, key)); err != nil {
 			return err
 		}
-		if err := t.Put(deviceRef(key), fieldName, []byte(*c.Name)); err != nil {
+		if err := t.Put(r, fieldName, []byte(*c.Name)); err != nil {
 			return err
 		}
 	}
-	texts := map[string]string{}
-	maps.Copy(texts, c.Details)
-	if len(c.Tag)+len(c.Untag) > 0 {
-		tags, err := c.TagsOf(detailsOf(t.Stored(deviceRef(key))))
-		if err != nil {
-			return err
+	err = cmp.Or(t.PutChanged(r, fields), t.putDetails(r, c.Details))
+	if err == nil && len(c.Tag)+len(c.Untag) > 0 {
+		var tags Tags
+		if tags, err = tagsOf(e).With(c.Tag, c.Untag); err == nil {
+			err = t.PutElements(r, DetailTags, tags.List()...)
 		}
-		texts[DetailTags] = string(tags)
 	}
-	err = cmp.Or(t.PutChanged(deviceRef(key), fields), t.putDetails(key, texts))
 	if err == nil && c.ResetClock {
-		err = t.resetClock(key, e, now)
+		err = t.resetClock(r, e, now)
+	}
+	if err == nil && c.Approve {
+		err = t.lift(r, offUnapproved)
 	}
 	switch {
 	case err != nil || c.Enabled == nil:
 		return err
 	case *c.Enabled:
-		return t.enable(key, e)
+		return t.enable(r)
 	}
-	return t.disable(key, e)
+	return t.disable(r)
 }
 
 // updateEach runs a change for each device, atomically like Apply.

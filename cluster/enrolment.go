@@ -25,8 +25,6 @@ const (
 	ephemeralMark  = " ephemeral"
 	// fieldRefunded is a field of an enrol key, followed by a gateway ID.
 	fieldRefunded = "refunded/"
-	// fieldUnapproved disables a device until it is enabled for the first time.
-	fieldUnapproved = fieldOff + "approval"
 
 	// maxHostName is the maximum length of a name before freeName appends its longest suffix.
 	maxHostName = MaxName - 15
@@ -58,8 +56,7 @@ func enrolmentOf(e *entity) Enrolment {
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
-	unapproved := e.Get(fieldUnapproved)
-	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: unapproved != nil && unapproved.Rank%2 == 1}
+	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved)}
 }
 
 // usesOf returns how many devices have enrolled with a key.
@@ -124,19 +121,20 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		if err != nil {
 			return Device{}, err
 		}
-		if _, err := t.addDevice(name, a.Key, &a.PresharedKey, now); err != nil {
+		d, err := t.addDevice(name, a.Key, &a.PresharedKey, now)
+		if err != nil {
 			return Device{}, err
 		}
-		r, enrolment := deviceRef(a.Key), id.String()
+		r, enrolment := d.ID.ref(), id.String()
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}
 		err = cmp.Or(t.Put(r, fieldEnrolment, []byte(enrolment)), t.Put(r, fieldClient, client), t.Put(r, fieldNamedBy, NamedByDevice.cellValue()),
-			t.putDetails(a.Key, map[string]string{DetailTags: string(terms.Tags)}))
+			t.putDetails(r, map[string]string{DetailTags: string(terms.Tags)}))
 		if err == nil && terms.Approve {
-			err = t.Write(r, cell{Field: fieldUnapproved, Rank: 1})
+			err = t.Add(r, fieldOff, offUnapproved)
 		}
-		return claimedDevice(a.Key, t.Stored(r)), err
+		return claimedDevice(r, t.Stored(r)), err
 	})
 }
 
@@ -168,8 +166,10 @@ func (t *tx) increment(r ref, e *entity, counter string) error {
 // again for that device. In the usual case it writes nothing.
 func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
 	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadEntity(txn, deviceRef(device))
-		if err == nil && e.Alive() && enrolmentOf(e).Key == id {
+		_, e, err := deviceWithKey(txn, device)
+		if errors.Is(err, ErrNotFound) {
+			return nil
+		} else if err == nil && enrolmentOf(e).Key == id {
 			replaced = e.Get(fieldEnrolment).Stamp.Replica.Node() != s.node
 		}
 		return err
@@ -220,7 +220,7 @@ func (t *tx) freeName(name string, key Key) (free string, err error) {
 // one of the devices was added manually, it keeps the name. Otherwise the oldest device keeps it. In the usual case SettleName
 // writes nothing.
 func (s *Store) SettleName(ctx context.Context, name string) error {
-	var losers []Key
+	var losers idList
 	err := s.View(func(txn snapshot) (err error) {
 		losers, err = nameLosers(txn, name)
 		return err
@@ -228,20 +228,20 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	for _, key := range losers { // one transaction each, since the name index is updated only when a transaction ends
+	for _, id := range losers { // one transaction each, since the name index is updated only when a transaction ends
 		err := s.update(ctx, func(t *tx) error {
-			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, key) {
+			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, id) {
 				return err
 			}
-			e, err := t.aliveDevice(key)
+			e, err := t.Entity(id.ref())
 			if err != nil {
 				return err
 			}
-			free, err := t.freeName(name, key)
+			free, err := t.freeName(name, keyOf(e))
 			if err != nil {
 				return err
 			}
-			return cmp.Or(t.Put(deviceRef(key), fieldName, []byte(free)), t.Put(deviceRef(key), fieldNamedBy, namerOf(e).cellValue()))
+			return cmp.Or(t.Put(id.ref(), fieldName, []byte(free)), t.Put(id.ref(), fieldNamedBy, namerOf(e).cellValue()))
 		})
 		if err != nil {
 			return err
@@ -251,28 +251,27 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 }
 
 // nameLosers returns the enrolled devices that must give up a name.
-func nameLosers(r reader, name string) (losers []Key, err error) {
-	b, err := r.Get(nameKey(name))
-	keys := decodeKeys(b)
-	if err != nil || len(keys) < 2 {
+func nameLosers(r reader, name string) (losers idList, err error) {
+	ids, err := readIndex(r, nameKey(name))
+	if err != nil || len(ids) < 2 {
 		return nil, err
 	}
 	var enrolled []Device
-	for _, k := range keys {
-		e, err := crdt.ReadEntity(r, deviceRef(k))
+	for _, id := range ids {
+		e, err := crdt.ReadEntity(r, id.ref())
 		if err != nil {
 			return nil, err
 		}
-		if d := claimedDevice(k, e); d.Enrolment != (Enrolment{}) {
+		if d := claimedDevice(id.ref(), e); d.Enrolment != (Enrolment{}) {
 			enrolled = append(enrolled, d)
 		}
 	}
-	if len(enrolled) == len(keys) {
+	if len(enrolled) == len(ids) {
 		slices.SortStableFunc(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
 		enrolled = enrolled[1:]
 	}
 	for _, d := range enrolled {
-		losers = append(losers, d.Key)
+		losers = append(losers, d.ID)
 	}
 	return losers, nil
 }

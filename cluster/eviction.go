@@ -279,7 +279,7 @@ func (s *Store) WritesBy(n gateway.ID, since time.Time) ([]WrittenEntity, error)
 			}
 			w := found[r]
 			if w == nil {
-				w = &WrittenEntity{Ref: publicRef(r), Name: titleOf(r, e)}
+				w = &WrittenEntity{Ref: currentRef(r, e), Name: titleOf(r, e)}
 				found[r] = w
 			}
 			w.Fields, w.Suspect = append(w.Fields, labelOf(r, field)), w.Suspect || beyond

@@ -522,7 +522,7 @@ func joined(t *testing.T, s *Store, written map[crdt.ReplicaID]map[uint64][]crdt
 				e = &entity{}
 			}
 			for _, c := range e.Cells {
-				if g := got.Get(c.Field); g == nil || g.Compare(&c) < 0 {
+				if g := got.Get(c.Field); (g == nil && !c.IsRemoval()) || (g != nil && g.Compare(&c) < 0) {
 					t.Errorf("%q %q is %v, want life %d rank %d %v", r, c.Field, g, c.Generation, c.Rank, c.Value)
 				}
 			}

@@ -14,7 +14,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it.
+// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it. The
+// tombstone of an enrol key is never purged, because a configuration file may present the same secret again at any time.
 
 // GrantKind is the kind of a [Grant], and of its entity.
 type GrantKind string
@@ -35,7 +36,7 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
 	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken)}, revokes),
 	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
+	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), Kind: crdt.Kind{NotPurged: true}}, revokes),
 	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
 }
 

@@ -31,6 +31,8 @@ type kind struct {
 
 	// idText formats an ID; the default is hex.
 	idText func(id []byte) string
+	// currentID returns the text by which users know an existing entity, if that may differ from its ID.
+	currentID func(*entity) string
 	// flagsOf returns further flags for the declared fields of one entity.
 	flagsOf func(id string) crdt.Flags
 	// title returns the display name of an entity; the default is the field "name", if that is public.
@@ -47,7 +49,7 @@ const existence = ""
 
 // A field declares one field of a kind. Its value is secret unless the flag "public" is set.
 type field struct {
-	name  string // a final * matches any text
+	name  string // a final * matches any text; a set (see package crdt) is declared like any other field
 	flags crdt.Flags
 	label string             // name shown in conflicts and reviews; if empty, the cell's field name is shown
 	text  func(*cell) string // formats a public value; if nil, the value is shown as it is
@@ -55,13 +57,14 @@ type field struct {
 
 // Flags of fields.
 const (
-	public      = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
-	revokes                                  // a change may revoke access, see MissingRevocations
-	unaudited                                // the audit log leaves out changes
-	unreviewed                               // WritesBy leaves out changes
-	keptOnRekey                              // a device keeps the value when it gets a new key
+	public     = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
+	revokes                                 // a change may revoke access, see MissingRevocations
+	unaudited                               // the audit log leaves out changes
+	unreviewed                              // WritesBy leaves out changes
 
 	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
+	// restricts marks a set whose elements take access away. Only a write that has seen an element can remove it.
+	restricts = crdt.Restricts | revokes
 )
 
 // kinds has the declared kinds by name. It does not change after initialisation.
@@ -97,6 +100,7 @@ func (k *kind) ref(id []byte) ref { return crdt.RefOf(k.name, id) }
 
 // field returns the declaration of a field, or the zero value.
 func (k *kind) field(name string) field {
+	name = crdt.BaseField(name)
 	for _, f := range k.fields {
 		if prefix, wild := strings.CutSuffix(f.name, "*"); f.name == name || (wild && strings.HasPrefix(name, prefix)) {
 			return f
@@ -160,8 +164,20 @@ func publicRef(r ref) Ref {
 	return Ref{r.Kind(), hex.EncodeToString(r.ID())}
 }
 
+// currentRef is like publicRef, but uses kind.currentID of the first of the entity's given states that exists.
+func currentRef(r ref, states ...*entity) Ref {
+	for _, e := range states {
+		if id := kindOf(r).currentID; id != nil && id(e) != "" {
+			return Ref{r.Kind(), id(e)}
+		}
+	}
+	return publicRef(r)
+}
+
 // labelOf returns the name of a field in conflicts and reviews.
-func labelOf(r ref, name string) string { return cmp.Or(kindOf(r).field(name).label, name) }
+func labelOf(r ref, name string) string {
+	return cmp.Or(kindOf(r).field(name).label, crdt.BaseField(name))
+}
 
 // titleOf returns the display name of an entity, or "".
 func titleOf(r ref, e *entity) string {

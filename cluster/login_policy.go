@@ -79,23 +79,34 @@ func parseLifetime(text string) time.Duration {
 // LoginRequirements has at most one entry for each selector. If several entries select a device, the shortest lifetime applies.
 type LoginRequirements []LoginRequirement
 
-// splitSelectors splits a list at white space. A comma may follow each item, but does not separate items, because ports and LDAP
+// selectorItems splits a list at white space. A comma may follow each item, but does not separate items, because ports and LDAP
 // group names contain commas.
-func splitSelectors(text string) ([]string, error) {
+func selectorItems(text string) []string {
 	items := strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' }) // a group's name may contain other Unicode spaces
-	if len(items) > maxLoginEntries {
-		return nil, fmt.Errorf("too many entries: %d, the limit is %d", len(items), maxLoginEntries)
-	}
 	for i := range items {
 		items[i] = strings.TrimSuffix(items[i], ",")
 	}
-	return items, nil
+	return items
+}
+
+// requirementKey returns a text that is equal for two requirements if they select the same devices.
+func requirementKey(item string) string {
+	devices, err := ParseSelector(item[:max(strings.LastIndex(item, "="), 0)])
+	if err != nil {
+		return item
+	}
+	return string(devices.Kind) + ":" + devices.Group()
+}
+
+// compareLifetimes orders two requirements, the one with the shorter lifetime first.
+func compareLifetimes(a, b string) int {
+	lifetime := func(item string) time.Duration { return parseLifetime(item[strings.LastIndex(item, "=")+1:]) }
+	return cmp.Compare(lifetime(a), lifetime(b))
 }
 
 // ParseLoginRequirements parses a list such as "tag:laptop=12h group:admins=30m".
 func ParseLoginRequirements(text string) (all LoginRequirements, err error) {
-	items, err := splitSelectors(text)
-	for _, item := range items {
+	for _, item := range selectorItems(text) {
 		at := strings.LastIndex(item, "=")
 		devices, err := ParseSelector(item[:max(at, 0)])
 		if err != nil || all.Index(devices) >= 0 {
@@ -107,7 +118,7 @@ func ParseLoginRequirements(text string) (all LoginRequirements, err error) {
 		}
 		all = append(all, r)
 	}
-	return all, err
+	return all, nil
 }
 
 func (all LoginRequirements) String() string {
@@ -140,8 +151,7 @@ func (all LoginRequirements) With(r LoginRequirement) LoginRequirements {
 // ParseLoginDestinations parses a list of rule destinations such as "192.0.2.7:tcp/443 network:sso". Only addresses, prefixes,
 // networks and "internet" are allowed.
 func ParseLoginDestinations(text string) (all []Selector, err error) {
-	items, err := splitSelectors(text)
-	for _, item := range items {
+	for _, item := range selectorItems(text) {
 		to, err := ParseSelector(item)
 		if err != nil {
 			return nil, fmt.Errorf("%.80q: %w", item, err)
@@ -151,7 +161,7 @@ func ParseLoginDestinations(text string) (all []Selector, err error) {
 		}
 		all = append(all, to)
 	}
-	return all, err
+	return all, nil
 }
 
 // LoginPolicy returns the policy. Unreadable requirements are an error, because ignoring them would grant access.
@@ -183,7 +193,8 @@ func (s *Store) SetLoginRequirement(ctx context.Context, r LoginRequirement) err
 		if err != nil {
 			return err
 		}
-		if all = all.With(r); len(all) > maxLoginEntries {
+		limit := max(maxLoginEntries, len(all))
+		if all = all.With(r); len(all) > limit {
 			return &LimitError{What: "the number of login requirements", Got: len(all), Max: maxLoginEntries}
 		}
 		return t.setSettings(map[string][]byte{SettingRequireLogin: []byte(all.String())})

@@ -18,11 +18,6 @@ const (
 	// deleted. The reason is that another gateway may add a device while the person is being removed. That device can arrive at any
 	// later time, and its owner must then still be known.
 	kindOwner = "owner" // the ID is Owner.ID, decoded
-
-	// fieldOwnerOff is the field that disables a device because its owner is disabled. Its name is the same at all gateways.
-	// Administrators disable a device through other fields (see fieldOff), so enabling the owner does not enable a device that an
-	// administrator has disabled.
-	fieldOwnerOff = fieldOff + "owner"
 )
 
 // MethodPassword is the [Owner.Method] of a [User].
@@ -172,21 +167,20 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 }
 
 func (t *tx) followOwner(key Key) error {
-	e, err := t.aliveDevice(key)
+	r, e, err := deviceWithKey(t, key)
 	if errors.Is(err, ErrNotFound) {
 		return nil
 	} else if err != nil {
 		return err
 	}
 	o, err := readOwner(t, detailsOf(e).OwnerID)
-	var rank uint64
-	if c := e.Get(fieldOwnerOff); c != nil {
-		rank = c.Rank
-	}
-	if err != nil || o.ID == "" || o.Disabled == (rank%2 == 1) {
+	switch {
+	case err != nil || o.ID == "" || o.Disabled == e.Has(fieldOff, offOwner):
 		return err
+	case o.Disabled:
+		return t.Add(r, fieldOff, offOwner)
 	}
-	return t.Write(deviceRef(key), cell{Field: fieldOwnerOff, Rank: rank + 1})
+	return t.Remove(r, fieldOff, offOwner)
 }
 
 // RemoveOwnDevice removes a device on behalf of its owner. If the device is disabled or has expired, it returns ErrRestricted. If
@@ -194,15 +188,15 @@ func (t *tx) followOwner(key Key) error {
 // escape a restriction by removing the device and adding the same key again.
 func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveDevice(key)
+		r, e, err := deviceWithKey(t, key)
 		if err != nil {
 			return err
 		}
 		switch d := detailsOf(e); {
-		case !enabled(e) || d.ExpiredAt(now):
+		case !enabled(e) || d.ExpiredAt(now) || t.checkKeyUnshared(key) != nil:
 			return ErrRestricted
 		case !d.Expires.IsZero():
-			return t.disable(key, e)
+			return t.disable(r)
 		}
 		return t.removeDevice(key)
 	})

@@ -18,8 +18,7 @@ const (
 	SettingRebalance = "rebalance"
 	// SettingSteeringAddresses says which gateways' addresses a stock device may learn while its entry gateway runs.
 	SettingSteeringAddresses = "steering-addresses"
-	// SettingPreferences holds all preferences; see ParsePreferences. They are stored in one cell because their order matters.
-	// Of two concurrent edits, one list wins and the other is listed as a conflict.
+	// SettingPreferences holds all preferences; see ParsePreferences and listSetting.
 	SettingPreferences = "policy-preferences"
 )
 
@@ -90,11 +89,7 @@ type Preferences []Preference
 
 // ParsePreferences reads a list such as "branch=gwa, sales=site:berlin".
 func ParsePreferences(s string) (all Preferences, err error) {
-	fields := splitList(s)
-	if len(fields) > maxPreferences {
-		return nil, fmt.Errorf("too many preferences: %d, the limit is %d", len(fields), maxPreferences)
-	}
-	for _, f := range fields {
+	for _, f := range splitList(s) {
 		tag, target, ok := strings.Cut(f, "=")
 		if !ok || all.Index(tag) >= 0 {
 			return nil, fmt.Errorf("%.80q is not TAG=GATEWAY or TAG=site:SITE, or names a tag twice", f)
@@ -192,11 +187,9 @@ func (t *tx) editPreferences(edit func(Preferences) Preferences) error {
 	if err != nil {
 		return err
 	}
-	was := all.String()
-	if all = edit(all); len(all) > maxPreferences {
+	limit := max(maxPreferences, len(all))
+	if all = edit(all); len(all) > limit {
 		return &LimitError{What: "the number of preferences", Got: len(all), Max: maxPreferences}
-	} else if all.String() == was {
-		return nil
 	}
 	return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
 }

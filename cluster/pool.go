@@ -180,14 +180,14 @@ func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
 
 // nameAt returns the name of the device that has an address, or ErrNotFound.
 func nameAt(r reader, a netip.Addr) (string, error) {
-	key, err := ownerOfAddress(r, a)
+	id, err := ownerOfAddress(r, a)
 	if err != nil {
 		return "", err
 	}
-	if key == (Key{}) {
+	if id == (DeviceID{}) {
 		return "", ErrNotFound
 	}
-	e, err := crdt.ReadEntity(r, deviceRef(key))
+	e, err := crdt.ReadEntity(r, id.ref())
 	if err != nil {
 		return "", err
 	}

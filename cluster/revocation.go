@@ -46,10 +46,12 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 	switch {
 	case c.Field == "":
 		return !e.Alive()
-	case isOff(c.Field), r.Kind() == kindKey:
+	case c.IsRemoval() && hasFlag(r, c.Field, crdt.Restricts):
+		return false
+	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:
-		return Verdict(c.Value) != Allow
+		return !c.IsRemoval() && Verdict(settingText(c)) != Allow
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

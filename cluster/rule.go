@@ -32,10 +32,10 @@ const (
 const (
 	fieldEnds   = "ends"   // Rule.From and Rule.To, separated by a space
 	fieldExpect = "expect" // Rule.Expect
-	// fieldRuleDisabled holds Rule.Disabled. Disabling a rule wins over a concurrent change that enables it.
+	// fieldRuleDisabled is a set of restrictions. The rule is disabled unless the set is empty.
 	fieldRuleDisabled = "disabled"
-	// fieldRuleID is written to a device when a rule first names it. It survives a rekey and a restore. Another device that
-	// takes the name or the old key does not inherit it.
+	// fieldRuleID is written to a device when a rule first names it. It survives a restore. A device that is added later
+	// does not inherit it, even with the name and the DeviceID of a removed device.
 	fieldRuleID = "rule-id"
 )
 
@@ -47,7 +47,7 @@ var ruleFields = []field{
 
 var (
 	_ = declare(kind{name: KindRule, fields: append([]field{
-		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | conflicts | revokes},
+		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | restricts},
 	}, ruleFields...)})
 	_ = declare(kind{name: KindExpectation, fields: ruleFields})
 )
@@ -112,7 +112,8 @@ func isRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "012345678
 // RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names it. The
 // result is the same at every gateway.
 func (d Device) RuleIDOrNew() string {
-	sum := sha256.Sum256(append(d.Key[:], formatTime(d.Created)...))
+	id := cmp.Or(d.ID, DeviceID(d.Key)) // a planned device has no ID yet
+	sum := sha256.Sum256(append(id[:], formatTime(d.Created)...))
 	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
 }
 
@@ -163,14 +164,14 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 
 // decodeRule decodes a rule. It rejects a rule with an unknown field, because the field might restrict the rule.
 func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
-	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != c.Field }) {
+	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != crdt.BaseField(c.Field) }) {
 		return Rule{}, false
 	}
 	a, b, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
 	from, err1 := ParseSelector(a)
 	to, err2 := ParseSelector(b)
 	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
-	r.Disabled = len(e.Value(fieldRuleDisabled)) > 0
+	r.Disabled = e.Elements(fieldRuleDisabled) != nil
 	return r, cmp.Or(err1, err2, err3) == nil && r.kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
@@ -224,11 +225,11 @@ func (c RuleChange) steps() []step {
 }
 
 func (t *tx) putRuleID(key Key) error {
-	e, err := t.aliveDevice(key)
+	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
 	}
-	return t.PutChanged(deviceRef(key), map[string][]byte{fieldRuleID: []byte(claimedDevice(key, e).RuleIDOrNew())})
+	return t.PutChanged(r, map[string][]byte{fieldRuleID: []byte(claimedDevice(r, e).RuleIDOrNew())})
 }
 
 func (t *tx) putRule(r Rule) error {
@@ -246,7 +247,7 @@ func (t *tx) putRule(r Rule) error {
 	if err != nil || r.Expect != "" {
 		return err
 	}
-	return t.putRanked(at, fieldRuleDisabled, flagText(r.Disabled), r.Disabled)
+	return t.PutElements(at, fieldRuleDisabled, strings.Fields(flagText(r.Disabled))...)
 }
 
 func (t *tx) removeRule(text string) error {
@@ -327,8 +328,8 @@ func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
 	return d, err
 }
 
-// putDefaults stores both defaults, so that a later import changes neither. A Deny raises the rank of its cell, so it wins over
-// a concurrent Allow.
+// putDefaults stores both defaults, so that a later import changes neither. A Deny wins over a concurrent Allow;
+// see defaultVerdict.
 func (t *tx) putDefaults(set Defaults) error {
 	was, err := readDefaults(t)
 	if err != nil {
@@ -338,28 +339,7 @@ func (t *tx) putDefaults(set Defaults) error {
 	if is.Unset() {
 		return nil
 	}
-	return cmp.Or(t.putDefault(settingDefaultDevices, is.Devices), t.putDefault(settingDefaultNetworks, is.Networks))
-}
-
-func (t *tx) putDefault(name string, v Verdict) error {
-	return t.putRanked(settingRef(name), fieldValue, string(v), v == Deny)
-}
-
-// putRanked writes a field if its value differs. A value that denies access raises the rank of the cell, so that the value wins
-// over a concurrent write that allows access.
-func (t *tx) putRanked(at ref, field, value string, denies bool) error {
-	e, err := t.Entity(at)
-	if err != nil || t.IsUnchanged(at, field, []byte(value)) {
-		return err
-	}
-	c := cell{Field: field, Value: []byte(value)}
-	if denies {
-		c.Rank = 1
-		if old := e.Get(field); old != nil {
-			c.Rank += old.Rank
-		}
-	}
-	return t.Write(at, c)
+	return t.setSettings(map[string][]byte{settingDefaultDevices: []byte(is.Devices), settingDefaultNetworks: []byte(is.Networks)})
 }
 
 // ruleIndex tracks the addresses that rules name. Allocation skips these addresses, so that a new device does not inherit the access

@@ -83,7 +83,7 @@ func TestPartitionEndsStrict(t *testing.T) {
 	converge(t, a, b)
 	for _, s := range []*Store{a, b} {
 		book, tags := must(s.Rulebook()), must(s.Device(keys[0])).Tags
-		if tags != "staff" || book.Defaults != (Defaults{Deny, Deny}) || len(book.Rules) != 1 || len(must(s.Conflicts())) == 0 {
+		if tags != "staff,x,y,z" || book.Defaults != (Defaults{Deny, Deny}) || len(book.Rules) != 1 || len(must(s.Conflicts())) > 0 {
 			t.Errorf("tags %q, %+v, conflicts %+v", tags, book, must(s.Conflicts()))
 		}
 	}

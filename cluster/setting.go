@@ -21,7 +21,7 @@ const (
 
 var _ = declare(kind{
 	name: kindSetting, Kind: crdt.Kind{OwnStamps: true}, idText: nameID, flagsOf: settingFlags, audit: auditSetting,
-	fields: []field{{name: fieldValue, flags: conflicts}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
+	fields: []field{{name: fieldValue, flags: conflicts, text: settingText}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
 })
 
 // settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public count as
@@ -36,8 +36,14 @@ func settingFlags(name string) (flags crdt.Flags) {
 	return flags
 }
 
-// auditSetting shows the summary of a Directory in place of its value.
+// auditSetting shows the summary of a Directory in place of its value, and a list in place of its elements.
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
+	if l, ok := listSettings[string(id)]; ok {
+		rec.Changes = nil
+		if c := (FieldChange{fieldValue, l.value(was), l.value(is)}); c.Before != c.After {
+			rec.Changes = []FieldChange{c}
+		}
+	}
 	dropIfUnchanged(rec, id, was, is)
 	if rec.Action != "" {
 		rec.Action = "set"
@@ -174,16 +180,16 @@ var AdminSettings = []AdminSetting{
 		SettingLoadBalancer, "", "unset", "load balancer at a shared --public address: health-checked, announced (by BGP or OSPF), unchecked or absent",
 		orNone(oneOf(BalancerHealthChecked, BalancerAnnounced, BalancerUnchecked, BalancerAbsent)),
 	},
-	{SettingLoginDestinations, "", "none", "what devices may reach before their owner has logged in, such as an OpenID provider", parses(ParseLoginDestinations)},
+	{SettingLoginDestinations, "", "none", "what devices may reach before their owner has logged in, such as an OpenID provider", atMost(maxLoginEntries, ParseLoginDestinations)},
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
 	{SettingOwnerGraceHours, "168", "", "hours until a person's devices are disabled if the directory does not confirm the person", between(1, 2160)},
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
-	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
+	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", atMost(maxPreferences, ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
 	{SettingRebalance, "on", "", "whether connected devices move to gateways and sites that join or return: on or off", oneOf("on", "off")},
-	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", parses(ParseLoginRequirements)},
+	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", atMost(maxLoginEntries, ParseLoginRequirements)},
 	{
 		SettingReturnRoutes, ReturnStatic, "", "how routed networks reach the devices: static, announced (by BGP or OSPF) or vrrp",
 		oneOf(ReturnStatic, ReturnAnnounced, ReturnVRRP),
@@ -240,6 +246,18 @@ func parses[T any](parse func(string) (T, error)) func(string) error {
 		}
 		return nil
 	}
+}
+
+// atMost is like parses, but also limits the number of entries. The parser of a listSetting has no limit of its own, because a merge
+// may exceed the limit.
+func atMost[S ~[]E, E any](limit int, parse func(string) (S, error)) func(string) error {
+	return parses(func(s string) (S, error) {
+		all, err := parse(s)
+		if len(all) > limit {
+			return nil, fmt.Errorf("too many entries: %d, the limit is %d", len(all), limit)
+		}
+		return all, err
+	})
 }
 
 // maxJoinHosts limits the entries of SettingJoinHosts.
@@ -335,6 +353,10 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 	if err != nil {
 		return nil, false, err
 	}
+	if l, ok := listSettings[name]; ok {
+		value := l.value(e)
+		return []byte(value), value != "", nil
+	}
 	c := e.Get(fieldValue)
 	if c == nil {
 		return nil, false, nil
@@ -366,6 +388,12 @@ func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error
 
 func (t *tx) setSettings(values map[string][]byte) error {
 	for _, name := range sortedKeys(values) {
+		if l, ok := listSettings[name]; ok {
+			if err := l.put(t, settingRef(name), string(values[name])); err != nil {
+				return err
+			}
+			continue
+		}
 		e, err := t.Entity(settingRef(name))
 		if err != nil {
 			return err

@@ -17,7 +17,7 @@ type annals struct {
 	deaths  []death
 }
 
-// death is the deletion of a generation, and which disks ever had it.
+// death is the deletion of a generation or the removal of an element, and which disks ever had it.
 type death struct {
 	crdt.PlacedCell
 	had map[*testGateway]bool
@@ -58,18 +58,20 @@ func (g *testGateway) covers(r *crdt.PlacedCell) bool {
 		return true
 	}
 	c := e.Get(r.Cell.Field)
-	return (c != nil && c.Compare(&r.Cell) >= 0) || (r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation))
+	return (c != nil && c.Compare(&r.Cell) >= 0) || (r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation)) || g.removed(r.Ref, &r.Cell)
 }
 
 // acknowledge checks that an edit is on its writer's disk, and remembers it.
 func (w *world) acknowledge(g *testGateway, what string, wants []want) {
 	for _, x := range wants {
-		e := g.entity(x.ref)
+		e := g.entity(x.ref())
 		if !x.ok(e) {
 			w.fail("gateway %d was told that it %s, but does not have it", g.i, what)
 		}
-		if c := e.Get(x.field); c != nil {
-			w.acked = append(w.acked, acknowledged{PlacedCell: crdt.PlacedCell{Ref: x.ref, Cell: *c}, by: g, what: what})
+		for _, c := range e.Cells {
+			if crdt.BaseField(c.Field) == x.field {
+				w.acked = append(w.acked, acknowledged{PlacedCell: crdt.PlacedCell{Ref: x.ref(), Cell: c}, by: g, what: what})
+			}
 		}
 	}
 }
@@ -138,7 +140,7 @@ func (w *world) known(g *testGateway) {
 		}
 		by.dots[k] = &dotRecord{c.Raw}
 		by.cells[seq] = append(by.cells[seq], crdt.PlacedCell{Ref: r, Cell: *c})
-		if field == "" && c.Generation%2 == 0 {
+		if (field == "" && c.Generation%2 == 0) || c.IsRemoval() {
 			w.journal.deaths = append(w.journal.deaths, death{crdt.PlacedCell{Ref: r, Cell: *c}, map[*testGateway]bool{}})
 		}
 		by.head = max(by.head, seq)
@@ -185,6 +187,11 @@ func (w *world) equal() {
 	for r, d := range left[0].cells {
 		if d.entity.Alive() && slices.ContainsFunc(left, func(g *testGateway) bool { return g.buried(r, d.entity.Generation()) }) {
 			w.fail("%q came back", r)
+		}
+		for _, c := range d.entity.Cells {
+			if c.IsAddition() && slices.ContainsFunc(left, func(g *testGateway) bool { return g.removed(r, &c) }) {
+				w.fail("the element %q of %q came back", c.Value, r)
+			}
 		}
 	}
 	for _, s := range stores {

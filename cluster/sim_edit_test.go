@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,17 +10,29 @@ import (
 
 // want is the result of an acknowledged edit on its writer's disk.
 type want struct {
-	ref   ref
-	field string
+	ref   func() ref
+	field string // or a set
 	ok    func(*entity) bool
 }
 
-func wantLife(k Key, alive bool) want {
-	return want{deviceRef(k), "", func(e *entity) bool { return e.Alive() == alive }}
+// wantDevice is a want of the device that has a key on the gateway's disk. The device is looked up now or, if it is new, after the edit.
+func (g *testGateway) wantDevice(k Key, field string, ok func(*entity) bool) want {
+	holder := func() ref {
+		if ids := decodeIDs(g.disk[string(keyIndexKey(k))]); len(ids) > 0 {
+			return ids[0].ref()
+		}
+		return ""
+	}
+	before := holder()
+	return want{func() ref { return cmp.Or(before, holder()) }, field, ok}
+}
+
+func hasValue(field string, value []byte) func(*entity) bool {
+	return func(e *entity) bool { c := e.Get(field); return c != nil && bytes.Equal(c.Value, value) }
 }
 
 func wantValue(r ref, field string, value []byte) want {
-	return want{r, field, func(e *entity) bool { c := e.Get(field); return c != nil && bytes.Equal(c.Value, value) }}
+	return want{func() ref { return r }, field, hasValue(field, value)}
 }
 
 // edit makes a random change of any kind.
@@ -33,7 +46,7 @@ func (w *world) edit(g *testGateway) {
 	w.note("%d %s: %v", g.i, what, err)
 	var exists *ExistsError
 	switch {
-	case errors.Is(err, ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool):
+	case errors.Is(err, ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey):
 		return
 	case err != nil:
 		w.fail("unexpected error: %v", err)
@@ -52,30 +65,38 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 	i, j := w.rnd.IntN(w.weather.devices), w.rnd.IntN(w.weather.devices)
 	k, other := testKey(i), testKey(j)
 	name := fmt.Sprint("d", w.rnd.IntN(w.weather.devices))
-	named := func(k Key) want { return wantValue(deviceRef(k), fieldName, []byte(name)) }
-	switch w.rnd.IntN(11) {
+	has := func(field string, value []byte) want { return g.wantDevice(k, field, hasValue(field, value)) }
+	life := func(alive bool) want {
+		return g.wantDevice(k, existence, func(e *entity) bool { return e.Alive() == alive })
+	}
+	switch w.rnd.IntN(13) {
 	case 0, 1, 2:
-		return fmt.Sprint("adds ", i, " as ", name), []want{wantLife(k, true), named(k)}, func() error {
+		return fmt.Sprint("adds ", i, " as ", name), []want{life(true), has(fieldName, []byte(name))}, func() error {
 			_, err := s.AddDevice(ctx, name, k)
 			return err
 		}
 	case 3, 4:
-		return fmt.Sprint("removes ", i), []want{wantLife(k, false)}, func() error { return s.RemoveDevice(ctx, k) }
+		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevice(ctx, k) }
 	case 5:
-		return fmt.Sprint("renames ", i, " to ", name), []want{named(k)}, func() error { return s.RenameDevice(ctx, k, name) }
+		return fmt.Sprint("renames ", i, " to ", name), []want{has(fieldName, []byte(name))}, func() error { return s.RenameDevice(ctx, k, name) }
 	case 6:
-		return fmt.Sprint("rekeys ", i, " to ", j), []want{wantLife(k, false), wantLife(other, true)}, func() error {
+		return fmt.Sprint("rekeys ", i, " to ", j), []want{has(fieldKey, other[:])}, func() error {
 			_, err := s.RekeyDevice(ctx, k, other)
 			return err
 		}
 	case 7:
 		on := w.chance(0.5)
-		is := want{deviceRef(k), fieldOff + g.node.String(), func(e *entity) bool { return enabled(e) == on }}
+		is := g.wantDevice(k, fieldOff, func(e *entity) bool { return enabled(e) == on })
 		return fmt.Sprint("enables ", i, " ", on), []want{is}, func() error { return s.EnableDevice(ctx, k, on) }
 	case 8:
 		psk := Key{byte(1 + w.rnd.IntN(3))}
-		return fmt.Sprint("gives ", i, " a preshared key"), []want{wantValue(deviceRef(k), fieldPSK, psk[:])},
+		return fmt.Sprint("gives ", i, " a preshared key"), []want{has(fieldPSK, psk[:])},
 			func() error { return s.SetPresharedKey(ctx, k, psk) }
+	case 10, 11:
+		tag, untag := pick(w, "a", "b", "c"), pick(w, "a", "b", "c")
+		is := g.wantDevice(k, DetailTags, func(e *entity) bool { return !tagsOf(e).Has(untag) && (tag == untag || tagsOf(e).Has(tag)) })
+		return fmt.Sprint("tags ", i, " with ", tag, " without ", untag), []want{is},
+			func() error { return s.ChangeTags(ctx, []Key{k}, []string{tag}, []string{untag}) }
 	case 9:
 		n, capacity := pick(w, w.all...).node, w.rnd.IntN(100)
 		r := gatewayRef(n)

@@ -50,6 +50,18 @@ func (w *world) bury() {
 // buried reports whether a disk knows of a deletion, once on all disks, that ended a generation.
 func (g *testGateway) buried(r ref, life uint64) bool {
 	return slices.ContainsFunc(g.w.gone[r], func(d crdt.PlacedCell) bool {
-		return life <= d.Cell.Generation && crdt.DecodeHead(g.disk[string(crdt.HeadKey(d.Cell.Stamp.Replica))]).Seq >= d.Cell.Seq
+		return d.Cell.Field == existence && life <= d.Cell.Generation && g.knows(&d.Cell)
 	})
+}
+
+// removed reports whether a disk knows of a removal, once on all disks, that supersedes a cell of a set or is that cell.
+func (g *testGateway) removed(r ref, c *cell) bool {
+	return slices.ContainsFunc(g.w.gone[r], func(d crdt.PlacedCell) bool {
+		return d.Cell.IsRemoval() && d.Cell.Field == c.Field && d.Cell.Generation == c.Generation && d.Cell.Rank >= c.Rank && g.knows(&d.Cell)
+	})
+}
+
+// knows reports whether a disk's version vector covers a cell.
+func (g *testGateway) knows(c *cell) bool {
+	return crdt.DecodeHead(g.disk[string(crdt.HeadKey(c.Stamp.Replica))]).Seq >= c.Seq
 }

@@ -57,15 +57,19 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 
 // Keys in Badger, besides those of package crdt. They are not replicated.
 //
-//	n name                     keys of the devices with a name, sorted
-//	a address                  keys of the devices with an address, sorted
+//	k key                      IDs of the devices with a key, sorted
+//	y key                      a key that several devices have
+//	n name                     IDs of the devices with a name, sorted
+//	a address                  IDs of the devices with an address, sorted
 //	x address                  an address that several devices have
-//	l key                      a device that lacks an address of a family
+//	l id                       a device that lacks an address of a family
 //	o key                      an idempotency key, see change.go
 //	t key                      last TAI64N received from a device, see device_table.go
 //	r key                      last route of a connected device, see device_contact.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
 const (
+	atKey             = 'k'
+	atSharedKey       = 'y'
 	atName            = 'n'
 	atAddress         = 'a'
 	atAddressConflict = 'x'
@@ -135,6 +139,7 @@ type Store struct {
 
 	// The committer's state, loaded by Open.
 	addressConflicts addressConflicts
+	changedKeys      []Key // the keys whose devices the last commit has changed, added or removed
 	idempotency      idempotencyLog
 	actor            *Actor // actor of the context passed to Run
 }
@@ -193,19 +198,22 @@ func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 			s.idempotency.note(k, v)
 		}
 	}
-	s.updateDevices(group, changes)
+	s.changedKeys = s.updateDevices(group, changes)
 }
 
 // publish updates the indexes in memory after a commit, and notifies the subscribers.
 func (s *Store) publish(changes []crdt.ChangedEntity) {
 	changed := make([]Ref, 0, len(changes))
 	for _, c := range changes {
-		if !kindOf(c.Ref).silent {
+		if !kindOf(c.Ref).silent && !isDevice(c.Ref) {
 			changed = append(changed, publicRef(c.Ref))
 		}
 	}
+	for _, key := range s.changedKeys {
+		changed = append(changed, Ref{kindDevice, KeyString(key)})
+	}
 	s.ruleIndex.follow(changes)
-	if s.branches.follow(changes) {
+	if s.noteBranchClaims(s.changedKeys) || s.branches.isAffectedBy(changes) {
 		changed = append(changed, s.publishBranches()...)
 	}
 	s.notify(changed)

@@ -85,11 +85,11 @@ func (o Owned) steps() []step {
 	}
 	return slices.Concat(
 		stepsFor(o.KeepDisabled, func(t *tx, key Key) error {
-			e, err := t.aliveDevice(key)
+			r, _, err := deviceWithKey(t, key)
 			if err != nil {
 				return err
 			}
-			return t.disable(key, e)
+			return t.disable(r)
 		}),
 		stepsFor(o.Devices, (*tx).followOwner),
 		stepsFor(o.Invitations, func(t *tx, id GrantID) error {

@@ -91,24 +91,25 @@ func (r *Keyring) KindsToReplace() []KeyKind {
 // longer exist.
 func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device Key) error {
-		if _, err := t.aliveDevice(device); errors.Is(err, ErrNotFound) {
+		r, _, err := deviceWithKey(t, device)
+		if errors.Is(err, ErrNotFound) {
 			return nil
 		} else if err != nil {
 			return err
 		}
-		return t.Put(deviceRef(device), fieldKeyInUse, []byte(KeyText(byDevice[device])))
+		return t.Put(r, fieldKeyInUse, []byte(KeyText(byDevice[device])))
 	})
 }
 
 // keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the cluster key
 // in the new file. The device is assumed to use its old file until a handshake shows otherwise.
-func (t *tx) keepKeyInUse(device, next Key) error {
-	e := t.Stored(deviceRef(device))
+func (t *tx) keepKeyInUse(r ref, next Key) error {
+	e := t.Stored(r)
 	inUse := fileOf(e).KeyInUse
 	if e.Get(fieldKeyInUse) != nil || inUse == next {
 		return nil
 	}
-	return t.Put(deviceRef(device), fieldKeyInUse, []byte(KeyText(inUse)))
+	return t.Put(r, fieldKeyInUse, []byte(KeyText(inUse)))
 }
 
 // fileOf returns the file of a device, with KeyInUse and Client.

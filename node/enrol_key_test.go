@@ -216,7 +216,8 @@ func TestOperatorApprovesNoPrivilegedDevice(t *testing.T) {
 		for tag, allowed := range map[string]bool{"kiosk": true, "admins": false} {
 			key := enrolKeyOf(t.Context(), g, api.NewEnrolKey{Approve: true, Tags: []string{tag}})
 			name := g.AnswerDevice(t.Context(), "", enrolRequest(key)).Name
-			if _, err := g.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(true)}); (allowed && err != nil) || (!allowed && !refused(err, "may not assign")) {
+			if _, err := g.SetDetails(operator, api.DetailChange{Devices: []string{name}, Approve: true}); (allowed && err != nil) ||
+				(!allowed && !refused(err, "may not assign")) {
 				t.Errorf("with the tag %s: %v", tag, err)
 			}
 		}

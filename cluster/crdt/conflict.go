@@ -40,12 +40,12 @@ type wireLostWrite struct {
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {
-		if kind.has(gone[i].Field, ListConflicts) && !c.saw(&gone[i]) {
+		if kind.has(gone[i].Field, ListConflicts|Restricts) && !c.saw(&gone[i]) {
 			t.losses = append(t.losses, PlacedCell{r, gone[i]})
 		}
 	}
 	t.noteRollback(r, e, c, taken, gone)
-	if taken || !kind.has(c.Field, ListConflicts) {
+	if taken || !kind.has(c.Field, ListConflicts|Restricts) {
 		return
 	}
 	by := e.Get(c.Field)
@@ -66,10 +66,15 @@ func (t *Tx) listConflicts() error {
 		if err != nil {
 			return err
 		}
-		if s := e.Get(l.Cell.Field); s != nil && t.schema.Kinds.Of(l.Ref).SameValue(s, &l.Cell) {
-			continue
+		current := e.Get(l.Cell.Field)
+		settled := current != nil && bytes.Equal(current.Value, l.Cell.Value)
+		if l.Cell.InSet() {
+			settled, err = t.settleLostElement(l, e)
 		}
-		if err := t.ListConflict(l); err != nil {
+		if err == nil && !settled {
+			err = t.ListConflict(l)
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -28,6 +28,7 @@
 //
 // The other files each handle one special case:
 //
+//	set.go           a field that is a set, and merges by element
 //	conflict.go      a write loses to a concurrent one
 //	gc.go            tombstones are purged when all members have acknowledged them
 //	fullsync.go      a replica returns after tombstones were purged without it

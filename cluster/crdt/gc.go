@@ -14,8 +14,11 @@ import (
 // DefaultMaxAbsence is how long members wait for an absent one before they purge tombstones without it.
 const DefaultMaxAbsence = 30 * 24 * time.Hour
 
-// purgeBatch limits the tombstones of one transaction.
-const purgeBatch = 256
+// Limits of a transaction that purges tombstones.
+const (
+	purgeBatch = 256       // tombstones
+	purgeBytes = maxEntity // total size of their entities
+)
 
 // members maps every gateway that was admitted to its last acknowledgement.
 type members map[gateway.ID]ack
@@ -54,10 +57,12 @@ func (m members) acknowledgedByAll() Vector {
 	return cut
 }
 
-// tombstone is what remains of a deleted entity.
+// tombstone is what remains of a deleted entity, or of an element that was removed from a set.
 type tombstone struct {
 	ref   Ref
-	cells []Cell // the generation first
+	cells []Cell // the generation first; for an element, only the removal
+	whole bool   // the entity is deleted
+	size  int    // bytes of the entity
 }
 
 // covered reports whether v covers all cells of the tombstone.
@@ -92,10 +97,24 @@ func (e *Entity) IsTombstone() bool {
 	return len(e.Cells) > 0 && !slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 })
 }
 
+// HasTombstones reports whether an entity of the kind has cells that will be purged.
+func (k Kind) HasTombstones(e *Entity) bool {
+	if e.IsTombstone() {
+		return !k.NotPurged || e.Generation() == 0
+	}
+	for i := range e.Cells {
+		if e.Cells[i].IsRemoval() {
+			return true
+		}
+	}
+	return false
+}
+
 // reindexTombstone updates the tombstone index.
 func (t *Tx) reindexTombstone(r Ref) error {
-	is := t.entities[r].IsTombstone()
-	if !is && !t.before[r].IsTombstone() {
+	kind := t.schema.Kinds.Of(r)
+	is := kind.HasTombstones(t.entities[r])
+	if !is && !kind.HasTombstones(t.before[r]) {
 		return nil
 	}
 	was, err := t.Get(TombstoneKey(r))
@@ -122,12 +141,27 @@ func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 			if err != nil {
 				return err
 			}
-			if e.IsTombstone() && !fn(tombstone{r, e.Cells}) {
-				return nil
+			for _, m := range tombstonesOf(r, e) {
+				if !fn(m) {
+					return nil
+				}
 			}
 		}
 		return nil
 	})
+}
+
+func tombstonesOf(r Ref, e *Entity) (all []tombstone) {
+	size := e.size()
+	if e.IsTombstone() {
+		return []tombstone{{r, e.Cells, true, size}}
+	}
+	for i := range e.Cells {
+		if e.Cells[i].IsRemoval() {
+			all = append(all, tombstone{r, e.Cells[i : i+1], false, size})
+		}
+	}
+	return all
 }
 
 // CountTombstones returns the number of tombstones that not all members have acknowledged yet.
@@ -157,18 +191,25 @@ func (s *Store) purgeTombstones() error {
 		err = s.pipeline.drain()
 	}
 	for err == nil && len(cut) > 0 {
-		var gone []Ref
+		var gone []PlacedCell
+		var count, size int
 		err = s.eachTombstone(func(m tombstone) bool {
-			if m.covered(cut) {
-				gone = append(gone, m.ref)
+			if !m.covered(cut) {
+				return true
 			}
-			return len(gone) < purgeBatch
+			if count++; count == 1 || gone[len(gone)-1].Ref != m.ref {
+				size += m.size
+			}
+			for _, c := range m.cells {
+				gone = append(gone, PlacedCell{m.ref, c})
+			}
+			return count < purgeBatch && size < purgeBytes
 		})
 		if err != nil || len(gone) == 0 {
 			break
 		}
-		err = s.SubmitNow(func(t *Tx) error { return t.purge(gone) })
-		s.log.Debug("tombstones purged", "entities", len(gone))
+		err = s.SubmitNow(func(t *Tx) error { return t.DropAll(gone) })
+		s.log.Debug("tombstones purged", "count", count)
 	}
 	return err
 }
@@ -192,22 +233,6 @@ func (s *Store) purgeable() (cut Vector, err error) {
 		return nil
 	})
 	return cut, err
-}
-
-// purge deletes entities without leaving tombstones.
-func (t *Tx) purge(gone []Ref) error {
-	for _, r := range gone {
-		e, err := t.Entity(r)
-		if err != nil {
-			return err
-		}
-		for len(e.Cells) > 0 {
-			if err := t.drop(r, e, len(e.Cells)-1); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }
 
 // drop deletes a cell without replacing it.
@@ -365,7 +390,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	}
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
-		if m.cells[0].Generation >= t.Time {
+		if m.whole && m.cells[0].Generation >= t.Time {
 			m.capBelow(have) // withhold the ack: after a purge, our clock could re-create the entity with a lower generation
 			return true
 		}

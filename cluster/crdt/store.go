@@ -1,7 +1,6 @@
 package crdt
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
@@ -335,6 +334,7 @@ type Kind struct {
 	OwnStamps   bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
 	SendLast    bool // its cells come last in a delta
 	NotRestored bool // RestorePart skips live entities, which may have been deleted since the backup
+	NotPurged   bool // the tombstone of a deleted entity is kept for good
 	Membership  bool // a change may alter the result of Schema.Members
 
 	// Flags returns the flags of a field. If it is nil, no field has any.
@@ -349,21 +349,13 @@ type Flags uint32
 // Flags known to this package. The caller may define more, starting at FirstFreeFlag.
 const (
 	ListConflicts Flags = 1 << iota // list a write that loses to a concurrent one; see conflict.go
-	Toggle                          // the field is a boolean, stored in the cell's rank: odd or even
+	Restricts                       // the field is a set of restrictions, which also outlast a new generation whose writer has not seen them
 	Unbounded                       // the field can be written even if its entity has reached the size limit
 	FirstFreeFlag
 )
 
 // Fits reports whether the ID of an entity has the size that the kind requires.
 func (k Kind) Fits(r Ref) bool { return k.IDSize == 0 || k.IDSize == int(r[1+r[0]]) }
-
-// SameValue reports whether two cells of a field have the same meaning.
-func (k Kind) SameValue(a, b *Cell) bool {
-	if k.has(a.Field, Toggle) {
-		return a.Rank%2 == b.Rank%2
-	}
-	return bytes.Equal(a.Value, b.Value)
-}
 
 func (k Kind) has(field string, flag Flags) bool { return k.Flags != nil && k.Flags(field)&flag != 0 }
 

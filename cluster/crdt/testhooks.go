@@ -35,7 +35,18 @@ func (h TestHooks) LastStamp() uint64 {
 func (h TestHooks) GrowBallast() { h.Store.volume.GrowBallast() }
 
 // Purge deletes entities without leaving tombstones.
-func (TestHooks) Purge(t *Tx, gone ...Ref) error { return t.purge(gone) }
+func (TestHooks) Purge(t *Tx, gone ...Ref) error {
+	for _, r := range gone {
+		e, err := t.Entity(r)
+		for err == nil && len(e.Cells) > 0 {
+			err = t.drop(r, e, len(e.Cells)-1)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // Excludes reports whether the acknowledgement of one member excludes another member.
 func (TestHooks) Excludes(s Source, by, member gateway.ID) (bool, error) {

@@ -314,24 +314,34 @@ func (t *Tx) Write(r Ref, c Cell) error {
 			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // preserve the parity of the rank
 		}
 	}
-	if t.seq == 0 {
-		h, err := t.head(t.Replica)
-		if err != nil {
-			return err
-		}
-		h.Seq++
-		t.seq = h.Seq
-		t.SetHead(t.Replica, h)
+	if err := t.takeSeq(); err != nil {
+		return err
 	}
 	c.Seq = t.seq
 	c = c.Encoded()
-	if n := e.size() + len(c.Raw); n > maxEntity && !t.schema.Kinds.Of(r).has(c.Field, Unbounded) {
+	exempt := c.Field == "" || c.IsRemoval() || t.schema.Kinds.Of(r).has(c.Field, Unbounded|Restricts)
+	if n := e.size() + len(c.Raw); n > maxEntity && !exempt {
 		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
 	}
 	if t.written += len(r) + len(c.Raw) + cellOverhead; t.written > maxTransaction {
 		return fmt.Errorf("transaction beyond %d bytes: %w", maxTransaction, ErrTooLarge)
 	}
 	return t.apply(r, c)
+}
+
+// takeSeq gives the transaction its sequence number, unless it has one.
+func (t *Tx) takeSeq() error {
+	if t.seq > 0 {
+		return nil
+	}
+	h, err := t.head(t.Replica)
+	if err != nil {
+		return err
+	}
+	h.Seq++
+	t.seq = h.Seq
+	t.SetHead(t.Replica, h)
+	return nil
 }
 
 // finish writes the entities and the indexes.

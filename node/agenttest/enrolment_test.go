@@ -580,7 +580,8 @@ func TestDeviceIsToldItsState(t *testing.T) {
 		if d := f.list()[0]; d.Enabled || !d.Enrolment.Pending || c.settings.Load() != nil {
 			f.t.Errorf("%+v", d)
 		}
-		enable(true)
+		_, err := g.SetDetails(ctx, api.DetailChange{Devices: []string{"kiosk"}, Approve: true})
+		f.must(err)
 		c.connects(5 * time.Second)
 		enable(false)
 		c.await("disabled", 10*time.Second, func() bool { return c.status().Reason == "this device is disabled" })

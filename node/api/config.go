@@ -48,7 +48,7 @@ type ConfigDevice struct {
 	// Exact means that the device has exactly the listed Addresses, however many of them are IPv4 or IPv6.
 	Exact        bool            `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
 	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`                                                                    // networks behind the device; nil: keep them
-	Enabled      *bool           `json:"enabled" toml:"enabled"`                                                                                        // nil means true, or unchanged if ConfigApply.Merge is set
+	Enabled      *bool           `json:"enabled,omitempty" toml:"enabled,omitempty"`                                                                    // nil: unchanged, or true for a new device. An export omits true, so that applying it later undoes no disabling.
 	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"` // nil keeps the current key
 	Details
 }

@@ -189,7 +189,7 @@ type DetailChange struct {
 	Tag        []string `json:"tag,omitempty"`   // tags to add to each device
 	Untag      []string `json:"untag,omitempty"` // tags to remove from each device
 	Enabled    *bool    `json:"enabled,omitempty"`
-	Approve    bool     `json:"approve,omitempty"`     // enable the devices that await approval, and leave the other devices unchanged
+	Approve    bool     `json:"approve,omitempty"`     // approve the devices that await approval, which Enabled does not
 	ResetClock bool     `json:"reset_clock,omitempty"` // as in a DeviceChange
 	Force      bool     `json:"force,omitempty"`       // apply the change even if it locks the caller out
 	DryRun     bool     `json:"dry_run,omitempty"`     // make all checks, and change nothing

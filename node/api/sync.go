@@ -74,7 +74,7 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 // Conflict is a pair of concurrent changes, or a change that is dated in the future and not yet in effect.
 type Conflict struct {
 	ID     string   `json:"id"`
-	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name"
+	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key"
 	Kind   string   `json:"kind"`   // "device", "gateway" or "setting"
 	Object string   `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
 	Name   string   `json:"name"`   // display name of Object

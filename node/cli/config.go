@@ -46,7 +46,7 @@ func configCommand() *cli.Command {
 			{
 				Name: "apply", Usage: "change the cluster to match a file", ArgsUsage: "FILE|-",
 				Description: "Devices are matched by key, else by name. Sections and fields that the file omits stay as they are,\n" +
-					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
+					"but without --merge a device needs its key. Only `enabled = true` enables a disabled device.\n" +
 					"If a section omits some of its objects, --merge keeps them and --remove removes them.\n" +
 					"A secret may be written as file:PATH or env:GATEMESH_SECRET_NAME. This command reads the secret, not the gateway.",
 				Flags: []cli.Flag{

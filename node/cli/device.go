@@ -49,7 +49,7 @@ func deviceCommand() *cli.Command {
 			},
 			changeCommand(cli.Command{Name: "disable", Usage: "disconnect devices and refuse them until they are enabled", Flags: []cli.Flag{lockOutFlag}},
 				verb{"disable", "Disabled"}, api.DetailChange{Enabled: new(false)}),
-			changeCommand(cli.Command{Name: "enable", Usage: "let disabled devices connect again", Description: "This also approves devices that await approval."},
+			changeCommand(cli.Command{Name: "enable", Usage: "let disabled devices connect again", Description: "A device that awaits approval also needs `gatemesh device approve`."},
 				verb{"enable", "Enabled"}, api.DetailChange{Enabled: new(true)}),
 			changeCommand(cli.Command{
 				Name: "approve", Usage: "approve devices that have enrolled, so that they can connect",

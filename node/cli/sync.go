@@ -81,7 +81,7 @@ func conflictsCommand() *cli.Command {
 	return derive(api.ListConflicts, cli.Command{
 		Name: "conflicts", Usage: "list conflicting changes that were made at different gateways",
 		Description: "After a network split the newer of two changes wins, and the other one is listed here until it is resolved.\n" +
-			"Also listed: devices with the same name, and devices that got another address.\n" +
+			"Also listed: devices with the same name or key, and devices that got another address.\n" +
 			"All gateways list the same conflicts; the newest 1000 are kept.",
 		Subcommands: []*cli.Command{
 			derive(api.ListConflicts, cli.Command{

@@ -315,7 +315,7 @@ func (s RuleState) selection() selection {
 		for _, tag := range d.Tags.List() {
 			x.byTag[tag] = append(x.byTag[tag], key)
 		}
-		if d.RuleID != "" { // two devices share a RuleID if a device got a new key on both sides of a partition
+		if d.RuleID != "" {
 			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
 		}
 	}

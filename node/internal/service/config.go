@@ -53,7 +53,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: apiDetails(d.Texts())}
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: exportedEnabled(d.Enabled), Details: apiDetails(d.Texts())}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
 		if secrets {
@@ -65,6 +65,15 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
 	})
 	return out, err
+}
+
+// exportedEnabled returns the field "enabled" for a configuration document. It omits true, so that applying the document does not
+// enable what has been disabled since the export.
+func exportedEnabled(enabled bool) *bool {
+	if enabled {
+		return nil
+	}
+	return &enabled
 }
 
 // ApplyConfig implements [api.ApplyConfig].
@@ -235,7 +244,7 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 		if err != nil {
 			return nil, nil, err
 		}
-		if is != want[name] {
+		if is != cluster.NormalSetting(name, want[name]) {
 			settings[name] = []byte(want[name])
 			changes = append(changes, api.ConfigChange{
 				What: api.Changed, Object: "setting " + name,
@@ -268,15 +277,13 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	for _, d := range s.store.Devices() { // removals are listed in this order
 		have = append(have, d.Device)
 	}
-	want := a.Config.Devices
-	if a.Merge {
-		c, err := s.rules()
-		if err != nil {
-			return nil, err
-		}
-		if want, err = withOmitted(want, have, trustOfDocument(c, a.Config)); err != nil {
-			return nil, err
-		}
+	c, err := s.rules()
+	if err != nil {
+		return nil, err
+	}
+	want, err := withOmitted(a.Config.Devices, have, a.Merge, trustOfDocument(c, a.Config))
+	if err != nil {
+		return nil, err
 	}
 	own, err := s.ownKeys()
 	if err != nil {

@@ -67,12 +67,16 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 			p.disabled[id], gains[id] = e.Remove || *e.Disabled, nil
 		}
 	}
-	var held []string
+	var held, pending []string
 	for _, e := range edits {
 		if e.New != nil {
 			d := edited(e)
-			if p.disabled[d.OwnerID] && e.Old != nil && !e.Old.Enabled && e.New.Enabled {
-				e.New.Enabled, held = false, append(held, d.Name)
+			if e.Old != nil && !e.Old.Enabled && e.New.Enabled && (p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
+				if e.New.Enabled = false; p.disabled[d.OwnerID] {
+					held = append(held, d.Name)
+				} else {
+					pending = append(pending, d.Name)
+				}
 				if len(describeEdit(e).Fields) == 0 {
 					continue
 				}
@@ -85,6 +89,9 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 	}
 	if len(held) > 0 {
 		p.warnings = []string{"these devices stay disabled, because their owners are disabled or removed: " + api.NameFew(held)}
+	}
+	if len(pending) > 0 {
+		p.warnings = append(p.warnings, "these devices await `gatemesh device approve`: "+api.NameFew(pending))
 	}
 	if len(gains) > 0 {
 		p.owned, err = s.ownedAfter(a.Config.Devices, p, gains)

@@ -12,8 +12,9 @@ import (
 	"gatemesh/node/internal/network"
 )
 
-// withOmitted returns a copy of the wanted devices, with missing keys and enabled states filled in from the existing devices.
-func withOmitted(want []api.ConfigDevice, have []cluster.Device, trust nameTrust) ([]api.ConfigDevice, error) {
+// withOmitted returns a copy of the wanted devices, with missing enabled states filled in from the existing devices. If merge is set,
+// it also fills in missing keys.
+func withOmitted(want []api.ConfigDevice, have []cluster.Device, merge bool, trust nameTrust) ([]api.ConfigDevice, error) {
 	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
 	for _, d := range have {
 		byKey[cluster.KeyString(d.Key)], byName[d.Name] = d, append(byName[d.Name], d)
@@ -25,11 +26,11 @@ func withOmitted(want []api.ConfigDevice, have []cluster.Device, trust nameTrust
 		if same := byName[w.Name]; !known && len(same) == 1 {
 			old, known = same[0], true
 		}
-		if w.Key == "" && !known {
+		if w.Key == "" && merge && !known {
 			return nil, api.Errorf(api.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
 				"device %q has no key in the file, and %d devices have that name", w.Name, len(byName[w.Name]))
 		}
-		if w.Key == "" {
+		if w.Key == "" && merge {
 			if err := trust.check(old); err != nil {
 				return nil, err
 			}

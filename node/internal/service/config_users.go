@@ -21,7 +21,7 @@ func (s *Service) configUsers() (out []api.ConfigUser, err error) {
 	for _, u := range all {
 		c := api.ConfigUser{Name: u.Name, Groups: append([]string{}, u.Groups...)}
 		if !u.Suspended {
-			c.Role, c.Enabled = u.Role, new(!u.Disabled)
+			c.Role, c.Enabled = u.Role, exportedEnabled(!u.Disabled)
 		}
 		out = append(out, c)
 	}

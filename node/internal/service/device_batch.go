@@ -179,12 +179,11 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	}
 	var devices []cluster.Device
 	for i, d := range selected {
-		skip := c.Approve && !d.Enrolment.Pending
 		confirms := c.Name != nil && d.NamedBy != cluster.NamedByAdmin
-		out.Devices[i].Unchanged = skip || !(confirms || alters(change, d))
-		// Enabling needs privileges, so it skips enabled devices. Other changes are written even to unchanged devices, because the
-		// write may override a concurrent change at another gateway.
-		if enables := change.Enabled != nil && *change.Enabled; !enables || !out.Devices[i].Unchanged {
+		out.Devices[i].Unchanged = !confirms && !alters(change, d)
+		// Enabling and approving need privileges, so they skip the devices that they cannot change. Other changes are written even to
+		// unchanged devices, because the write may override a concurrent change at another gateway.
+		if !lifts(change) || !out.Devices[i].Unchanged || (change.Enabled != nil && !d.Enabled) {
 			devices = append(devices, d)
 		}
 	}
@@ -197,11 +196,8 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []cluster.Device) (cluster.DeviceChange, error) {
 	details, err := cluster.NormalDetails(c.Texts())
 	change := cluster.DeviceChange{
-		Name: c.Name, Enabled: c.Enabled, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
+		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
 		Networks: convertNetworks[cluster.BranchNetwork](c.Networks),
-	}
-	if c.Approve {
-		change.Enabled = new(true)
 	}
 	expires, notATime := time.Parse(time.RFC3339, details[cluster.DetailExpires])
 	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
@@ -214,15 +210,24 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 		return change, api.Errorf(api.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
 	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
 		return change, api.Errorf(api.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+	case len(devices) == 1 && d.Enrolment.Pending && lifts(change) && !c.Approve:
+		return change, errAwaitsApproval(d)
 	case endsAccess && !c.Force:
 		return change, checkCallerStays(ctx, devices, hintLeaveOut)
 	}
 	return change, nil
 }
 
+func errAwaitsApproval(d cluster.Device) error {
+	return api.Errorf(api.Invalid, "`gatemesh device approve "+d.Name+"` approves it", "%s awaits approval", d.Name)
+}
+
+// lifts reports whether change c enables or approves devices.
+func lifts(c cluster.DeviceChange) bool { return c.Approve || (c.Enabled != nil && *c.Enabled) }
+
 // isEmpty reports whether change c has no field set.
 func isEmpty(c cluster.DeviceChange) bool {
-	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 && !c.ResetClock
+	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 && !c.ResetClock && !c.Approve
 }
 
 // alters reports whether change c, whose details must be normalized, makes a difference to device d.
@@ -237,7 +242,8 @@ func alters(c cluster.DeviceChange, d cluster.Device) bool {
 	}
 	tags, err := c.TagsOf(d.Details)
 	return err != nil || tags != d.Tags || c.ResetClock || (c.Name != nil && *c.Name != d.Name) ||
-		(c.Enabled != nil && *c.Enabled != d.Enabled) || (c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
+		(c.Approve && d.Enrolment.Pending) || (c.Enabled != nil && *c.Enabled != d.Enabled && !d.Enrolment.Pending) ||
+		(c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
 }
 
 // selectionError is like deviceError, for a write to selected devices.

@@ -139,8 +139,11 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
 	}
-	if c.Enabled != nil && *c.Enabled != d.Enabled {
+	if c.Enabled != nil && !(*c.Enabled && d.Enabled) { // a device that is refused for another reason can still be disabled
 		change.Enabled = c.Enabled
+	}
+	if lifts(change) && d.Enrolment.Pending {
+		return api.Device{}, errAwaitsApproval(d)
 	}
 	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
 		err = s.changeDevices(ctx, []cluster.Device{d}, change, false)

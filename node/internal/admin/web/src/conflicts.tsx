@@ -13,6 +13,7 @@ const reasons: Record<string, string> = {
   deleted: "It was changed at one gateway while another removed it. To restore it, add it again.",
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
+  "same key": "Two devices got one key. The key is refused until you choose a device, which removes the other.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {

@@ -151,10 +151,9 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
   ["Edit", () => edit(d)],
   d.enabled
     ? ["Disable", () => disable(d)]
-    : [
-        d.enrolment?.pending ? "Approve" : "Enable",
-        () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`),
-      ],
+    : d.enrolment?.pending
+      ? ["Approve", () => attempt(() => call("setDetails", { devices: [d.id], approve: true }), `Approved ${d.name}.`)]
+      : ["Enable", () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`)],
   may.administer() && ["Change owner", () => changeOwner(d)],
   may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
   ["Renew file", () => renewFile(d)],

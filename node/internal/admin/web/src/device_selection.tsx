@@ -117,7 +117,7 @@ function setEnabled(selection: DeviceSelection, what: string, enabled: boolean) 
     <>
       <p>
         {enabled
-          ? "Enabled devices can connect with their files. This also approves the devices that await approval."
+          ? "Enabled devices can connect with their files. Devices that await approval keep waiting."
           : "Disabled devices are disconnected and refused until you enable them again. They keep their files and addresses."}
       </p>
       <ProgressBar />
@@ -125,6 +125,16 @@ function setEnabled(selection: DeviceSelection, what: string, enabled: boolean) 
     { submit: `${verb} ${what}`, force: verb + " anyway", run: (_, s) => change(selection, verb + "d", { enabled }, s) },
   )
 }
+
+const approve = (selection: DeviceSelection, what: string) =>
+  confirm(
+    `Approve ${what}?`,
+    <>
+      <p>The devices that await approval can then connect. The other devices stay as they are.</p>
+      <ProgressBar />
+    </>,
+    { submit: `Approve ${what}`, run: (_, s) => change(selection, "Approved", { approve: true }, s) },
+  )
 
 function SetExpiry({ selection, what }: { selection: DeviceSelection; what: string }) {
   const [ends, setEnds] = useState(true)
@@ -224,6 +234,7 @@ export function SelectionBar({ filter, total }: { filter: Filter; total: number 
         ["Tag", opening(tag)],
         ["Disable", opening((s, what) => setEnabled(s, what, false))],
         ["Enable", opening((s, what) => setEnabled(s, what, true))],
+        ["Approve", opening(approve)],
         ["Set expiry", opening((s, what) => show(<SetExpiry selection={s} what={what} />))],
         exporting,
         ["Remove", () => attempt(() => remove(selection)), true],

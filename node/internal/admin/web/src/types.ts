@@ -285,7 +285,7 @@ export interface ConfigDevice {
   addresses?: Array<string> | null
   exact_addresses?: boolean
   networks?: Array<string> | null
-  enabled: boolean | null
+  enabled?: boolean | null
   preshared_key?: string | null
   note?: string | null
   expires?: string | null

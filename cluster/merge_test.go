@@ -1,0 +1,302 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// mergeCase is a pair of concurrent changes of a cluster in which the device "phone" has the key 0 and the tags a and b.
+type mergeCase struct {
+	name        string
+	left, right func(*testing.T, *Store)
+	want        string // see mergedState
+}
+
+// mergedState describes the devices, the lists among the settings, and the conflicts.
+func mergedState(t *testing.T, s *Store) string {
+	var words []string
+	for _, d := range s.Devices() {
+		key := slices.IndexFunc([]int{0, 1, 2, 3}, func(i int) bool { return testKey(i) == d.Key })
+		words = append(words, fmt.Sprintf("%s key%d [%s]", d.Name, key, d.Tags))
+		if !d.Enabled {
+			words = append(words, "disabled")
+		}
+		if !d.Expires.IsZero() {
+			words = append(words, fmt.Sprint("until ", d.Expires.Year()))
+		}
+	}
+	words = append(words, must(s.AdminSetting(SettingRequireLogin)), must(s.AdminSetting(SettingPreferences)))
+	book := must(s.Rulebook())
+	if book.Networks == Deny {
+		words = append(words, "networks denied")
+	}
+	for _, r := range book.Rules {
+		words = append(words, fmt.Sprint("rule disabled: ", r.Disabled))
+	}
+	for _, c := range must(s.Conflicts()) {
+		words = append(words, fmt.Sprintf("(%s: %s)", c.Reason, c.Field))
+	}
+	return strings.Join(strings.Fields(strings.Join(words, " ")), " ")
+}
+
+// Changes for a mergeCase.
+
+func inTurn(changes ...func(*testing.T, *Store)) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		for _, change := range changes {
+			change(t, s)
+		}
+	}
+}
+
+func changing(c DeviceChange) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		check(t, s.ChangeDevices(t.Context(), []Key{must(s.FindDevice("phone")).Key}, c))
+	}
+}
+
+func rekeying(from, to int) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) { check(t, second(s.RekeyDevice(t.Context(), testKey(from), testKey(to)))) }
+}
+
+func adding(name string, key int) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) { add(t, s, name, testKey(key)) }
+}
+
+func removing(t *testing.T, s *Store) { check(t, s.RemoveDevice(t.Context(), testKey(0))) }
+
+func removingAndRestoring(t *testing.T, s *Store) {
+	check(t, s.RestoreDevices(t.Context(), must(s.TakeDevices(t.Context(), []Key{testKey(0)}))))
+}
+
+func requiring(tag string, lifetime time.Duration) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		check(t, s.SetLoginRequirement(t.Context(), LoginRequirement{Selector{Kind: SelectTag, Name: tag}, lifetime}))
+	}
+}
+
+func preferring(tag, gateway string) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		check(t, s.EditPreferences(t.Context(), func(all Preferences) Preferences { return append(all, Preference{Tag: tag, Gateway: gateway}) }))
+	}
+}
+
+func defaulting(v Verdict) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		check(t, s.ChangeRules(t.Context(), RuleChange{Defaults: Defaults{Networks: v}}))
+	}
+}
+
+func puttingRule(disabled bool) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		r := allowAll("tag:a")
+		r.Disabled = disabled
+		check(t, s.ChangeRules(t.Context(), RuleChange{Put: []Rule{r}}))
+	}
+}
+
+func mergeCases() []mergeCase {
+	disable, enable := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Enabled: new(true)})
+	tag := func(tag string) func(*testing.T, *Store) { return changing(DeviceChange{Tag: []string{tag}}) }
+	untag := func(tag string) func(*testing.T, *Store) { return changing(DeviceChange{Untag: []string{tag}}) }
+	expire := func(year string) func(*testing.T, *Store) {
+		return changing(DeviceChange{Details: map[string]string{DetailExpires: year + "-01-01T00:00:00Z"}})
+	}
+	disableNew := func(t *testing.T, s *Store) { check(t, s.EnableDevice(t.Context(), testKey(1), false)) }
+	return []mergeCase{
+		{"two new tags", tag("c"), tag("d"), "phone key0 [a,b,c,d]"},
+		{"two removed tags", untag("a"), untag("b"), "phone key0 []"},
+		{"a new and a removed tag", tag("c"), untag("a"), "phone key0 [b,c]"},
+		{"a tag that the other side adds and removes", tag("c"), inTurn(tag("c"), untag("c")), "phone key0 [a,b,c]"},
+		{"a removed tag and a new key", untag("a"), rekeying(0, 1), "phone key1 [b]"},
+		{"a removed tag and a restore", untag("a"), removingAndRestoring, "phone key0 [b]"},
+		{"disabled, and a new key", disable, rekeying(0, 1), "phone key1 [a,b] disabled"},
+		{"disabled, and disabled and enabled", disable, inTurn(disable, enable), "phone key0 [a,b] disabled"},
+		{"disabled, and restored", disable, removingAndRestoring, "phone key0 [a,b] disabled"},
+		{"disabled, and added again", disable, inTurn(removing, adding("phone", 0)), "phone key0 [] disabled"},
+		{"removed, and a new key", removing, rekeying(0, 1), "(deleted: key)"},
+		{"two new keys", rekeying(0, 1), rekeying(0, 2), "phone key? [a,b] (overwritten: key)"},
+		{"one key added twice", inTurn(adding("new", 1), disableNew), adding("new", 1), "new key1 [] disabled phone key0 [a,b]"},
+		{"one key for two devices", adding("phone2", 1), rekeying(0, 1), "phone* key1 * disabled (same key: key)"},
+		{"two expiries", expire("2030"), expire("2040"), "phone key0 [a,b] until 2030"},
+		{"an expiry and a new key", expire("2030"), rekeying(0, 1), "phone key1 [a,b] until 2030"},
+		{"two login requirements", requiring("a", time.Hour), requiring("b", time.Hour), "phone key0 [a,b] tag:a=1h tag:b=1h"},
+		{"two lifetimes", requiring("a", time.Hour), requiring("a", 12*time.Hour), "phone key0 [a,b] tag:a=1h"},
+		{"required, and required and lifted", requiring("a", time.Hour), inTurn(requiring("a", time.Hour), requiring("a", 0)), "phone key0 [a,b] tag:a=1h"},
+		{"two preferences", inTurn(preferring("z", "g1"), preferring("a", "g1")), preferring("y", "g2"), "phone key0 [a,b] y=g2, z=g1, a=g1"},
+		{"two preferences of one tag", preferring("a", "g1"), preferring("a", "g2"), "phone key0 [a,b] a=g? (overwritten: value)"},
+		{"denied, and denied and allowed", defaulting(Deny), inTurn(defaulting(Deny), defaulting(Allow)), "phone key0 [a,b] networks denied"},
+		{"a disabled rule, and the same rule", puttingRule(true), inTurn(puttingRule(true), puttingRule(false)), "phone key0 [a,b] rule disabled: true"},
+	}
+}
+
+// concurrently makes two changes at two of three replicas, and merges them. The second change has the later stamps.
+func concurrently(t *testing.T, first, then func(*testing.T, *Store), lead time.Duration) (a, b, c *Store) {
+	a, c = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 2)
+	b = open(t, Config{Node: testNode(1), Now: func() time.Time { return time.Now().Add(lead) }})
+	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+	converge(t, a, b, c)
+	first(t, a)
+	then(t, b)
+	converge(t, a, b, c)
+	return a, b, c
+}
+
+// Neither the order of the stamps nor a wrong date changes the result.
+func TestConcurrentChangesMerge(t *testing.T) {
+	for _, tt := range mergeCases() {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			pattern := regexp.MustCompile("^" + strings.NewReplacer(`\?`, ".", `\*`, ".*").Replace(regexp.QuoteMeta(tt.want)) + "$")
+			for i, order := range [][2]func(*testing.T, *Store){{tt.left, tt.right}, {tt.right, tt.left}} {
+				a, b, c := concurrently(t, order[0], order[1], []time.Duration{48 * time.Hour, time.Second}[i])
+				if got := mergedState(t, c); !pattern.MatchString(got) {
+					t.Errorf("order %d: got %q, want %q", i, got, tt.want)
+				}
+				same(t, a, b, c)
+				sound(t, a)
+			}
+		})
+	}
+}
+
+func TestResolveConflictsOfKeysAndLists(t *testing.T) {
+	for _, tt := range []struct {
+		left, right func(*testing.T, *Store)
+		want        []string // after each choice, sorted
+	}{
+		{rekeying(0, 1), rekeying(0, 2), []string{"phone key1 [a,b]", "phone key2 [a,b]"}},
+		{adding("other", 1), rekeying(0, 1), []string{"other key1 []", "phone key1 [a,b]"}},
+		{
+			adding("other", 1), inTurn(rekeying(0, 1), changing(DeviceChange{Enabled: new(false)})),
+			[]string{"other key1 [] disabled", "phone key1 [a,b] disabled"},
+		},
+		{preferring("a", "g1"), preferring("a", "g2"), []string{"phone key0 [a,b] a=g1", "phone key0 [a,b] a=g2"}},
+	} {
+		var got []string
+		for _, other := range []bool{false, true} {
+			a, b, c := concurrently(t, tt.left, tt.right, time.Second)
+			must(c.ResolveConflict(t.Context(), sameConflicts(t, a, b, c)[0].ID, other))
+			converge(t, a, b, c)
+			got = append(got, mergedState(t, a))
+			sound(t, a)
+		}
+		if slices.Sort(got); !slices.Equal(got, tt.want) {
+			t.Errorf("got %q, want %q", got, tt.want)
+		}
+	}
+}
+
+// Nothing lets the device that is not shown connect with a key that was meant to be revoked.
+func TestKeyOfTwoDevices(t *testing.T) {
+	a, _, _ := concurrently(t, adding("other", 1), rekeying(0, 1), time.Second)
+	for _, err := range []error{a.EnableDevice(t.Context(), testKey(1), true), second(a.RekeyDevice(t.Context(), testKey(1), testKey(2)))} {
+		if err == nil || !strings.Contains(err.Error(), "same key") {
+			t.Errorf("got %v", err)
+		}
+	}
+	check(t, a.RemoveDevice(t.Context(), testKey(1)))
+	if got := mergedState(t, a); got != "" {
+		t.Errorf("after the removal: %q", got)
+	}
+	sound(t, a)
+}
+
+// A merge may exceed the limit of a list. The list must then still apply, and be editable.
+func TestMergeExceedsLimits(t *testing.T) {
+	fill := func(prefix string) func(*testing.T, *Store) {
+		return func(t *testing.T, s *Store) {
+			var tags, requirements []string
+			for i := range maxLoginEntries {
+				tags, requirements = append(tags, fmt.Sprint(prefix, i)), append(requirements, fmt.Sprint("tag:", prefix, i, "=1h"))
+			}
+			changing(DeviceChange{Tag: tags[:MaxTags-2]})(t, s)
+			check(t, s.SetSettings(t.Context(), map[string][]byte{SettingRequireLogin: []byte(strings.Join(requirements, " "))}))
+		}
+	}
+	a, _, _ := concurrently(t, fill("x"), fill("y"), time.Second)
+	inTurn(changing(DeviceChange{Untag: []string{"a"}}), requiring("x0", 0))(t, a)
+	tags, requirements := must(a.Device(testKey(0))).Tags.List(), must(a.LoginPolicy()).Requirements
+	if len(tags) != 2*MaxTags-3 || len(requirements) != 2*maxLoginEntries-1 {
+		t.Errorf("%d tags and %d requirements", len(tags), len(requirements))
+	}
+	if a.ChangeTags(t.Context(), []Key{testKey(0)}, []string{"more"}, nil) == nil {
+		t.Error("the list has grown further")
+	}
+}
+
+// acknowledgeAll lets the members purge their tombstones.
+func acknowledgeAll(t *testing.T, all ...*Store) {
+	for range 2 {
+		for _, s := range all {
+			check(t, s.AcknowledgeTombstones(t.Context(), 0))
+		}
+		converge(t, all...)
+	}
+}
+
+func TestRemovedElementsArePurged(t *testing.T) {
+	all := newCrew(t, 2).all
+	a, b := withPool(t, all[0], "10.0.0.0/24"), all[1]
+	add(t, a, "phone", testKey(0))
+	cells := func() int { return len(contents(t, b)) }
+	acknowledgeAll(t, a, b)
+	before := cells()
+	for i := range 20 {
+		tag := []string{fmt.Sprint("t", i)}
+		inTurn(changing(DeviceChange{Tag: tag, Enabled: new(false)}), changing(DeviceChange{Untag: tag, Enabled: new(true)}))(t, a)
+	}
+	converge(t, a, b)
+	if n := must(b.CountTombstones()); n != 21 { // disabling reuses one cell
+		t.Errorf("%d tombstones", n)
+	}
+	acknowledgeAll(t, a, b)
+	if after := cells(); after != before {
+		t.Errorf("%d keys in the database, %d before", after, before)
+	}
+	same(t, a, b)
+	sound(t, a)
+}
+
+// An addition after a purge wins at a replica that still has the removal.
+func TestElementIsAddedAgainAfterAPurge(t *testing.T) {
+	all := newCrew(t, 2).all
+	a, b := withPool(t, all[0], "10.0.0.0/24"), all[1]
+	add(t, a, "phone", testKey(0))
+	check(t, errors.Join(a.EnableDevice(t.Context(), testKey(0), false), a.EnableDevice(t.Context(), testKey(0), true)))
+	converge(t, a, b)
+	check(t, b.AcknowledgeTombstones(t.Context(), 0))
+	pull(t, storeState{a}, storeState{b})
+	check(t, a.AcknowledgeTombstones(t.Context(), 0))
+	settled([]*Store{a}) // waits for the purge
+	if here, there := must(a.CountTombstones()), must(b.CountTombstones()); here != 0 || there != 1 {
+		t.Fatalf("%d and %d tombstones", here, there)
+	}
+	check(t, a.EnableDevice(t.Context(), testKey(0), false))
+	converge(t, a, b)
+	if must(b.Device(testKey(0))).Enabled {
+		t.Error("the device is enabled")
+	}
+	same(t, a, b)
+}
+
+func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
+	all := newCrew(t, 2).all
+	key := Grant{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "fleet"}
+	file := Change{EnrolKeys: EnrolKeyEdits{Add: []Grant{key}}}
+	check(t, all[0].Apply(t.Context(), file))
+	check(t, all[0].RevokeGrants(t.Context(), GrantEnrolKey, key.ID))
+	converge(t, all...)
+	acknowledgeAll(t, all...)
+	for _, s := range all {
+		if err := s.Apply(t.Context(), file); !errors.As(err, new(*RevokedKeyError)) {
+			t.Errorf("got %v", err)
+		}
+		sound(t, s)
+	}
+}
