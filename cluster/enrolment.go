@@ -34,7 +34,7 @@ const (
 type EnrolTerms struct {
 	Uses      int  `cbor:"1,keyasint"`           // how many devices may enrol
 	Tags      Tags `cbor:"2,keyasint,omitempty"` // tags that each enrolled device gets
-	Approve   bool `cbor:"3,keyasint,omitempty"` // devices are disabled until somebody approves them
+	Approve   bool `cbor:"-"`                    // devices are disabled until somebody approves them; see fieldApproval
 	Ephemeral bool `cbor:"4,keyasint,omitempty"` // devices are removed some time after their last session
 
 	// WireGuard identifies the cluster's WireGuard key at the time when the enrol key was created. The enrol key's text contains a

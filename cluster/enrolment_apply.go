@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -60,12 +61,55 @@ func (t *tx) changeEnrolKey(g Grant) error {
 	if !ok {
 		return fmt.Errorf("enrol key %q: %w", g.Name, ErrNotFound)
 	}
-	w.Expires, w.Enrol = g.Expires.UnixMilli(), g.Enrol
-	terms, err := encoder.Marshal(w)
-	if err != nil {
-		return fmt.Errorf("encode enrol key: %w", err)
+	is := wireTerms{Expires: g.Expires.UnixMilli(), Enrol: g.Enrol}
+	for _, c := range changeableTerms {
+		if value := c.get(&is); err == nil && value != c.get(&w) {
+			err = t.Put(r, c.name, []byte(value))
+		}
 	}
-	return t.Put(r, fieldTerms, terms)
+	return cmp.Or(err, t.putApproval(r, g.Enrol))
+}
+
+// fieldApproval is a set of restrictions of an enrol key. Unless the set is empty, each device waits for approval.
+const fieldApproval = "approval"
+
+func (t *tx) putApproval(r ref, terms EnrolTerms) error {
+	return t.PutElements(r, fieldApproval, strings.Fields(flagText(terms.Approve))...)
+}
+
+// changeableTerms are the fields of an enrol key that override a part of fieldTerms once it has been changed. Each has its own cell,
+// so that concurrent changes of different terms all stay.
+var changeableTerms = []column[wireTerms]{
+	columnOf("expires", termFlags, asMilliseconds, func(w *wireTerms) *int64 { return &w.Expires }),
+	columnOf("uses", termFlags, asInt, func(w *wireTerms) *int { return &w.Enrol.Uses }),
+	columnOf("tags", termFlags, asText, func(w *wireTerms) *string { return (*string)(&w.Enrol.Tags) }),
+	columnOf("ephemeral", termFlags, asFlag, func(w *wireTerms) *bool { return &w.Enrol.Ephemeral }),
+}
+
+const termFlags = public | conflicts | revokes
+
+var asMilliseconds = codec[int64]{
+	func(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339Nano) },
+	func(s string) int64 { t, _ := time.Parse(time.RFC3339Nano, s); return t.UnixMilli() },
+}
+
+// termFields declares the fields that applyChanges reads.
+func termFields() []field {
+	all := []field{{name: fieldApproval, flags: public | restricts}}
+	for _, c := range changeableTerms {
+		all = append(all, c.field)
+	}
+	return all
+}
+
+// applyChanges completes the terms of a grant with the fields that are stored separately.
+func (w *wireTerms) applyChanges(e *entity) {
+	w.Enrol.Approve = e.Elements(fieldApproval) != nil
+	for _, c := range changeableTerms {
+		if stored := e.Get(c.name); stored != nil {
+			c.set(w, string(stored.Value))
+		}
+	}
 }
 
 // EnrolKeyChanges returns the differences between the expiries and the terms of two enrol keys.

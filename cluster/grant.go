@@ -36,7 +36,7 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
 	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken)}, revokes),
 	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), Kind: crdt.Kind{NotPurged: true}}, revokes),
+	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), Kind: crdt.Kind{NotPurged: true}, fields: termFields()}, revokes),
 	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
 }
 
@@ -44,7 +44,7 @@ var grantTables = map[GrantKind]table[GrantState]{
 // skips grants, because they may have been revoked since the backup.
 func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 	k.NotRestored = true
-	k.fields = []field{{name: existence, flags: deletion}, {name: fieldName, flags: public}, {name: fieldTerms}}
+	k.fields = append(k.fields, field{name: existence, flags: deletion}, field{name: fieldName, flags: public}, field{name: fieldTerms})
 	k.audit = func(rec *AuditRecord, id []byte, was, is *entity) {
 		rec.Action, rec.Changes = grantAction(k.ref(id), was, is)
 	}
@@ -118,7 +118,7 @@ type GrantState struct {
 	Added   string // key of the device that was added with an invitation
 }
 
-// wireTerms is the value of fieldTerms in CBOR. It changes only in changeEnrolKey.
+// wireTerms is the value of fieldTerms in CBOR. It never changes; see changeableTerms.
 type wireTerms struct {
 	Created   int64             `cbor:"1,keyasint"` // Unix milliseconds
 	Expires   int64             `cbor:"2,keyasint"`
@@ -158,7 +158,7 @@ func (t *tx) addGrant(g Grant) error {
 	if err := t.Write(r, cell{Generation: 1}); err != nil {
 		return err
 	}
-	return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
+	return cmp.Or(t.PutChanged(r, fields), t.putApproval(r, g.Enrol), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
 }
 
 // ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
@@ -260,6 +260,7 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 // decodeTerms reads the terms of a grant; ok is false if it is malformed or deleted.
 func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 	ok = len(id) == len(GrantID{}) && e.Alive() && decoder.Unmarshal(e.Value(fieldTerms), &w) == nil
+	w.applyChanges(e)
 	return w, ok
 }
 

@@ -15,14 +15,28 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. The whole definition is stored in one field. With
-// several fields, concurrent changes could merge into a combination that no gateway has validated.
+// KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. Concurrent changes of different fields may merge
+// into a combination that no gateway has validated, so decodeNetwork leaves out what does not fit.
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
 	name: KindNetwork, idText: nameID,
-	fields: []field{{name: fieldValue, flags: public | conflicts | revokes}, {name: "*", flags: revokes}},
+	fields: []field{
+		{name: fieldPrefixes, flags: networkFlags}, {name: fieldVia, flags: networkFlags}, {name: fieldProbe, flags: networkFlags},
+		{name: fieldRouted, flags: networkFlags}, {name: fieldNAT, flags: networkFlags}, {name: "*", flags: revokes},
+	},
 })
+
+const networkFlags = public | conflicts | revokes
+
+// Fields of a network. Lists are separated by spaces.
+const (
+	fieldPrefixes = "prefixes"
+	fieldVia      = "via"
+	fieldProbe    = "probe"
+	fieldRouted   = "routed"
+	fieldNAT      = "nat-addresses"
+)
 
 // Network is a named range of addresses behind gateways.
 type Network struct {
@@ -55,45 +69,32 @@ func (n Network) AllPrefixes() []netip.Prefix {
 
 func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
 
-// encode returns words such as "10.99.0.0/24 via=ID probe=10.99.0.5:0 nat=10.99.0.250".
-func (n Network) encode() []byte {
-	b := []byte(joinPrefixes(n.Prefixes, " "))
-	for _, via := range n.Via {
-		b = fmt.Append(b, " via=", via.String())
+// encode returns the values of the network's fields.
+func (n Network) encode() map[string][]byte {
+	probe, _ := n.Probe.MarshalText() // never fails; empty for none
+	return map[string][]byte{
+		fieldPrefixes: []byte(joinAddrs(n.Prefixes)), fieldVia: []byte(joinAddrs(n.Via)), fieldProbe: probe,
+		fieldRouted: []byte(flagText(n.Routed)), fieldNAT: []byte(joinAddrs(n.NAT)),
 	}
-	if n.Probe.IsValid() {
-		b = fmt.Append(b, " probe=", n.Probe.String())
-	}
-	if n.Routed {
-		b = append(b, " routed"...)
-	}
-	for _, a := range n.NAT {
-		b = fmt.Append(b, " nat=", a.String())
-	}
-	return b
 }
 
-// decodeNetwork skips words that it does not know, and prefixes that no network may have.
-func decodeNetwork(name string, value []byte) Network {
-	n := Network{Name: name}
-	for word := range strings.FieldsSeq(string(value)) {
-		switch key, text, _ := strings.Cut(word, "="); key {
-		case "via":
-			if via, err := gateway.ParseID(text); err == nil && len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
-				n.Via = append(n.Via, via)
-			}
-		case "probe":
-			n.Probe, _ = netip.ParseAddrPort(text)
-		case "routed":
-			n.Routed = true
-		case "nat":
-			if a, err := netip.ParseAddr(text); err == nil && !slices.ContainsFunc(n.NAT, sameVersion(a)) {
-				n.NAT = append(n.NAT, a)
-			}
-		default:
-			if p, err := netip.ParsePrefix(word); err == nil && unfitForNetwork(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
-				n.Prefixes = append(n.Prefixes, p)
-			}
+// decodeNetwork reads the fields that value returns. It skips malformed words, and prefixes that no network may have.
+func decodeNetwork(name string, value func(field string) []byte) Network {
+	n := Network{Name: name, Routed: len(value(fieldRouted)) > 0}
+	n.Probe, _ = netip.ParseAddrPort(string(value(fieldProbe)))
+	for _, p := range splitAddrs(string(value(fieldPrefixes)), netip.ParsePrefix) {
+		if unfitForNetwork(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
+			n.Prefixes = append(n.Prefixes, p)
+		}
+	}
+	for _, via := range splitAddrs(string(value(fieldVia)), gateway.ParseID) {
+		if len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
+			n.Via = append(n.Via, via)
+		}
+	}
+	for _, a := range splitAddrs(string(value(fieldNAT)), netip.ParseAddr) {
+		if !slices.ContainsFunc(n.NAT, sameVersion(a)) {
+			n.NAT = append(n.NAT, a)
 		}
 	}
 	if !n.contains(n.Probe.Addr()) {
@@ -199,7 +200,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 		if !e.Alive() || checkName(string(id)) != nil {
 			return nil
 		}
-		n := decodeNetwork(string(id), e.Value(fieldValue))
+		n := decodeNetwork(string(id), e.Value)
 		n.Via = filter(n.Via, func(via gateway.ID) bool {
 			gone, failed := v.departed(s, via)
 			err = cmp.Or(err, failed)
@@ -489,9 +490,9 @@ func (t *tx) putNetwork(n Network) (was Network, err error) {
 		return was, err
 	}
 	if e.Alive() {
-		was = decodeNetwork(n.Name, e.Value(fieldValue))
+		was = decodeNetwork(n.Name, e.Value)
 	}
-	return was, cmp.Or(t.Create(r), t.PutChanged(r, map[string][]byte{fieldValue: n.encode()}))
+	return was, cmp.Or(t.Create(r), t.PutChanged(r, n.encode()))
 }
 
 func (t *tx) network(name string) (Network, error) {

@@ -88,7 +88,8 @@ func TestNetworksAfterPartition(t *testing.T) {
 	}
 	const same, pool = "same [10.2.0.0/24] 1 []\n", "{10.77.1.0/24 the address pool 10.77.0.0/16}"
 	want(same + `second [10.98.0.0/24] 1 [{10.99.0.0/24 network "z-first" 10.99.0.0/24} ` + pool + "]\nz-first [10.99.0.0/24] 1 []\n")
-	if lost := sameConflicts(t, a, b); len(lost) != 1 || lost[0].Ref != (Ref{KindNetwork, "same"}) {
+	lost, network := sameConflicts(t, a, b), Ref{KindNetwork, "same"}
+	if len(lost) != 2 || lost[0].Ref != network || lost[1].Ref != network { // prefixes and gateways
 		t.Errorf("conflicts: %+v", lost)
 	}
 
@@ -98,11 +99,32 @@ func TestNetworksAfterPartition(t *testing.T) {
 	want(same + "second [10.99.0.0/24 10.98.0.0/24] 1 [" + pool + "]\n")
 }
 
+func decodedAgain(n Network) Network {
+	return decodeNetwork(n.Name, func(field string) []byte { return n.encode()[field] })
+}
+
+// networkOfWords decodes a network from words such as "10.99.0.0/24 routed nat=10.99.0.250".
+func networkOfWords(words string) Network {
+	fields := map[string][]byte{}
+	for word := range strings.FieldsSeq(words) {
+		key, text, _ := strings.Cut(word, "=")
+		field, named := map[string]string{"via": fieldVia, "probe": fieldProbe, "routed": fieldRouted, "nat": fieldNAT}[key]
+		if !named {
+			field, text = fieldPrefixes, word
+		}
+		if fields[field] != nil || field == fieldRouted {
+			text = " " + text
+		}
+		fields[field] = append(fields[field], text...)
+	}
+	return decodeNetwork("n", func(field string) []byte { return fields[field] })
+}
+
 func TestNetworkNATEncoding(t *testing.T) {
 	const prefixes = "10.99.0.0/24 fd99::/64"
 	n := testNetwork("n", prefixes, 0)
 	n.NAT = []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
-	if got := decodeNetwork("n", n.encode()); !reflect.DeepEqual(got, n) {
+	if got := decodedAgain(n); !reflect.DeepEqual(got, n) {
 		t.Errorf("%v becomes %v", n, got)
 	}
 	for words, want := range map[string]string{
@@ -113,7 +135,7 @@ func TestNetworkNATEncoding(t *testing.T) {
 		"nat=fd99::250%eth0":              "[]",
 		"nat=::ffff:10.99.0.250":          "[]",
 	} {
-		if got := fmt.Sprint(decodeNetwork("n", []byte(prefixes+" "+words)).NAT); got != want {
+		if got := fmt.Sprint(networkOfWords(prefixes + " " + words).NAT); got != want {
 			t.Errorf("%q has the NAT addresses %s, want %s", words, got, want)
 		}
 	}
@@ -121,12 +143,10 @@ func TestNetworkNATEncoding(t *testing.T) {
 
 func FuzzDecodeNetwork(f *testing.F) {
 	f.Add([]byte("10.99.0.0/24 fd99::/64 nat=10.99.0.250 nat=fd99::250"))
-	n := testNetwork("n", "10.99.0.0/24 fd99::/64 0.0.0.0/0", 0)
-	n.Probe, n.Routed = netip.MustParseAddrPort("[fd99::5]:0"), true
-	f.Add(n.encode())
+	f.Add([]byte("10.99.0.0/24 fd99::/64 0.0.0.0/0 probe=[fd99::5]:0 routed via=" + testNode(0).String()))
 	f.Fuzz(func(t *testing.T, value []byte) {
-		n := decodeNetwork("n", value)
-		if again := decodeNetwork("n", n.encode()); !reflect.DeepEqual(again, n) {
+		n := networkOfWords(string(value))
+		if again := decodedAgain(n); !reflect.DeepEqual(again, n) {
 			t.Errorf("%v becomes %v", n, again)
 		}
 		for _, p := range n.Prefixes {

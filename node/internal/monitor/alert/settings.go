@@ -123,8 +123,8 @@ func readSettings(store *cluster.Store) (*settings, error) {
 	}
 	for i, r := range s.rules {
 		var c api.AlertRuleChange
-		if json.Unmarshal(stored[rulePrefix+r.Name].Settings, &c) != nil {
-			continue
+		for setting := range ruleSettings(r.Name, c) {
+			_ = json.Unmarshal(stored[setting].Settings, &c) // a missing or malformed field keeps its default
 		}
 		if changed, err := r.with(c); err == nil {
 			s.rules[i] = changed
@@ -150,6 +150,18 @@ func readSettings(store *cluster.Store) (*settings, error) {
 // change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
 // the audit log.
 func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
+	return m.changeAll(ctx, func(s *settings) (map[string]cluster.Directory, error) {
+		setting, summary, value, err := f(s)
+		d := cluster.Directory{Summary: summary}
+		if err == nil && value != nil {
+			d.Settings, err = json.Marshal(value)
+		}
+		return map[string]cluster.Directory{setting: d}, err
+	})
+}
+
+// changeAll writes the settings that f returns.
+func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]cluster.Directory, error)) error {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.stale.Store(true) // force a reread: the store may not have signalled the previous change yet
@@ -157,16 +169,12 @@ func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summar
 	if err != nil {
 		return err
 	}
-	setting, summary, value, err := f(s)
-	d := cluster.Directory{Summary: summary}
-	if err == nil && value != nil {
-		d.Settings, err = json.Marshal(value)
-	}
+	values, err := f(s)
 	if err != nil {
 		return err
 	}
 	defer m.stale.Store(true)
-	return m.cfg.Store.SetDirectories(ctx, map[string]cluster.Directory{setting: d})
+	return m.cfg.Store.SetDirectories(ctx, values)
 }
 
 // Rules implements [api.ListAlertRules].
@@ -195,26 +203,39 @@ func (m *Manager) Threshold(k *problem.Kind) (int, bool) {
 // follow the defaults of later versions.
 func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
 	var r rule
-	err := m.change(ctx, func(s *settings) (string, string, any, error) {
+	err := m.changeAll(ctx, func(s *settings) (_ map[string]cluster.Directory, err error) {
 		if err := checkRule(name); err != nil {
-			return "", "", nil, err
+			return nil, err
 		}
 		was, usual := s.rules.named(name), rules(catalogue).named(name)
 		if c.Reset {
 			was = usual
 		}
-		var err error
-		if r, err = was.with(c); err != nil || !r.Changed {
-			return rulePrefix + name, "", nil, err
-		}
-		stored := api.AlertRuleChange{
+		r, err = was.with(c)
+		return ruleSettings(name, api.AlertRuleChange{
 			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity), Wait: unless(r.Wait, usual.Wait),
 			Settle: unless(r.Settle, usual.Settle), Threshold: unless(r.Threshold, usual.Threshold),
-		}
-		summary, err := json.Marshal(stored)
-		return rulePrefix + name, string(summary), stored, err
+		}), err
 	})
 	return r.AlertRule, err
+}
+
+// ruleSettings returns a setting for each field of a rule, so that concurrent changes of different fields all stay. Each value is an
+// api.AlertRuleChange of one field, or empty if that field is nil.
+func ruleSettings(name string, c api.AlertRuleChange) map[string]cluster.Directory {
+	all := map[string]cluster.Directory{}
+	for field, part := range map[string]api.AlertRuleChange{
+		"enabled": {Enabled: c.Enabled}, "severity": {Severity: c.Severity}, "wait": {Wait: c.Wait}, "settle": {Settle: c.Settle},
+		"threshold": {Threshold: c.Threshold},
+	} {
+		var d cluster.Directory
+		if part != (api.AlertRuleChange{}) {
+			d.Settings, _ = json.Marshal(part) // cannot fail
+			d.Summary = string(d.Settings)
+		}
+		all[rulePrefix+name+":"+field] = d
+	}
+	return all
 }
 
 func unless[T comparable](v, usual T) *T {
