@@ -300,3 +300,16 @@ func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
 		sound(t, s)
 	}
 }
+
+func TestCodesUsedAtTwoGatewaysStayUsed(t *testing.T) {
+	a, b := openReplica(t, 0), openReplica(t, 1)
+	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	converge(t, a, b)
+	check(t, errors.Join(a.UseCode(t.Context(), Account{Name: "anna"}, 7, 6), b.UseCode(t.Context(), Account{Name: "anna"}, 8, 6)))
+	converge(t, a, b)
+	for _, step := range []uint64{7, 8} {
+		if err := a.UseCode(t.Context(), Account{Name: "anna"}, step, 6); !errors.Is(err, ErrCodeUsed) {
+			t.Errorf("step %d: %v", step, err)
+		}
+	}
+}

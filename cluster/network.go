@@ -22,8 +22,12 @@ const KindNetwork = "network"
 var networkKind = declare(kind{
 	name: KindNetwork, idText: nameID,
 	fields: []field{
-		{name: fieldPrefixes, flags: networkFlags}, {name: fieldVia, flags: networkFlags}, {name: fieldProbe, flags: networkFlags},
-		{name: fieldRouted, flags: networkFlags}, {name: fieldNAT, flags: networkFlags}, {name: "*", flags: revokes},
+		{name: fieldPrefixes, flags: networkFlags},
+		{name: fieldVia, flags: networkFlags},
+		{name: fieldProbe, flags: networkFlags},
+		{name: fieldRouted, flags: networkFlags},
+		{name: fieldNAT, flags: networkFlags},
+		{name: "*", flags: revokes},
 	},
 })
 

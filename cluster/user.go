@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -21,7 +20,7 @@ const (
 	fieldRole     = "role"
 	fieldPassword = "password"
 	fieldTOTP     = "totp"       // the secret of one-time codes; empty: none
-	fieldUsedTOTP = "used-codes" // time steps of recent codes, 8 bytes each
+	fieldUsedTOTP = "used-codes" // a set: the time steps of recent codes, decimal
 	fieldDisabled = "disabled"   // "yes", or empty
 
 	maxVerifier = 255 // bytes
@@ -62,12 +61,12 @@ type User struct {
 
 var userTable = declareTable(
 	kind{
-		name: kindUser, idText: nameID, audit: dropIfUnchanged,
-		fields: []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: fieldGroup + "*", flags: public | revokes}, {name: "*", flags: revokes}},
+		name: kindUser, idText: nameID, audit: auditUser,
+		fields: append(userRestrictions, []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: fieldGroup + "*", flags: public | revokes}, {name: "*", flags: revokes}}...),
 	},
 	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
-	columnOf(fieldRole, public|conflicts|revokes, asText, func(u *User) *string { return &u.Role }),
-	columnOf(fieldDisabled, public|conflicts|revokes, asFlag, func(u *User) *bool { return &u.Disabled }),
+	columnOf(fieldRole, public|revokes, asText, func(u *User) *string { return &u.Role }),
+	columnOf(fieldDisabled, public|revokes, asFlag, func(u *User) *bool { return &u.Disabled }),
 	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see passwordValue
 	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
 )
@@ -78,8 +77,6 @@ func userRef(name string) ref { return crdt.RefOf(kindUser, []byte(name)) }
 func userID(name string, e *entity) string {
 	return name + "/" + strconv.FormatUint(e.Generation(), 16)
 }
-
-func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 }
 
 // AddUser adds a user. It returns an *ExistsError with the field "user", a *NameError or a *GroupError.
 func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups ...string) error {
@@ -165,20 +162,20 @@ func (s *Store) ChangeAccount(ctx context.Context, a Account, c UserChange) erro
 
 func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	if c.Role != nil {
-		if err := t.Put(r, fieldRole, []byte(*c.Role)); err != nil {
+		if err := t.putRole(r, *c.Role); err != nil {
 			return err
 		}
 	}
 	if err := t.changeGroups(r, c.GroupChange); err != nil {
 		return err
 	}
-	if c.Disabled != nil && *c.Disabled != userDisabled(e) {
-		if err := t.Put(r, fieldDisabled, []byte(flagText(*c.Disabled))); err != nil {
+	if c.Disabled != nil {
+		if err := t.putDisabled(r, *c.Disabled); err != nil {
 			return err
 		}
 	}
 	if c.TOTP != nil && (*c.TOTP != "" || e.Get(fieldTOTP) != nil) {
-		if err := cmp.Or(t.Put(r, fieldTOTP, []byte(*c.TOTP)), t.Put(r, fieldUsedTOTP, nil)); err != nil {
+		if err := cmp.Or(t.Put(r, fieldTOTP, []byte(*c.TOTP)), t.PutElements(r, fieldUsedTOTP)); err != nil {
 			return err
 		}
 	}
@@ -223,16 +220,12 @@ func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) err
 		if err != nil {
 			return err
 		}
-		used := crdt.Number(step)
-		for b := e.Value(fieldUsedTOTP); len(b) >= 8; b = b[8:] {
-			switch n := binary.BigEndian.Uint64(b); {
-			case n == step:
-				return ErrCodeUsed
-			case n >= oldest && len(used) < maxNote:
-				used = append(used, b[:8]...)
-			}
+		used := strconv.FormatUint(step, 10)
+		if e.Has(fieldUsedTOTP, used) {
+			return ErrCodeUsed
 		}
-		return t.Put(a.ref(), fieldUsedTOTP, used)
+		recent := filter(e.Elements(fieldUsedTOTP), func(text string) bool { n, _ := strconv.ParseUint(text, 10, 64); return n >= oldest })
+		return t.PutElements(a.ref(), fieldUsedTOTP, append(recent, used)...)
 	})
 }
 
@@ -297,6 +290,7 @@ func (s *Store) Users() (all []User, err error) {
 
 func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error) {
 	u := userTable.decode(e)
+	u.Role, u.Disabled = userRole(e), userDisabled(e)
 	u.Name, u.ID, u.Seal = name, userID(name, e), sealOf(e)
 	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP, fieldDisabled} {
 		ignored, err := v.ignored(s, e.Get(field))

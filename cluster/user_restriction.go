@@ -1,0 +1,66 @@
+package cluster
+
+import (
+	"cmp"
+	"slices"
+)
+
+// A change of a user's role or Disabled field writes the field, and also records the value in a set of restrictions. The field has the
+// latest value, and its stamp goes into User.Seal. The set has the values that no later write has seen. The strictest value applies.
+//
+// The sets are fieldRoleLimits, whose elements are roles, and fieldOff.
+const fieldRoleLimits = "role-limits"
+
+// userRestrictions declares the sets. auditUser logs their effect.
+var userRestrictions = []field{
+	{name: fieldRoleLimits, flags: public | restricts | unaudited, label: fieldRole},
+	{name: fieldOff, flags: public | restricts | unaudited, label: "enabled", text: enabledText},
+}
+
+func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 || !enabled(e) }
+
+// userRole returns the role that has no more permissions than any of the roles that a user was given concurrently.
+func userRole(e *entity) string {
+	role := string(e.Value(fieldRole))
+	for _, limit := range e.Elements(fieldRoleLimits) {
+		if role == RoleAdmin {
+			role = limit
+		} else if limit != role {
+			role = roleLeast // operators and viewers each have permissions that the others lack
+		}
+	}
+	return role
+}
+
+func (t *tx) putRole(r ref, role string) error {
+	err := cmp.Or(t.Put(r, fieldRole, []byte(role)), t.PutElements(r, fieldRoleLimits))
+	if err != nil || role == RoleAdmin {
+		return err
+	}
+	return t.Add(r, fieldRoleLimits, role)
+}
+
+// putDisabled disables or enables a user whom the transaction has read. Like tx.disable, it writes even if the user is disabled.
+func (t *tx) putDisabled(r ref, disabled bool) error {
+	switch {
+	case disabled:
+		return cmp.Or(t.Put(r, fieldDisabled, []byte(flagText(true))), t.Add(r, fieldOff, offDisabled))
+	case userDisabled(t.Stored(r)):
+		return cmp.Or(t.Put(r, fieldDisabled, nil), t.PutElements(r, fieldOff))
+	}
+	return nil
+}
+
+// auditUser logs the role and the Disabled field as they apply.
+func auditUser(rec *AuditRecord, id []byte, was, is *entity) {
+	for _, c := range []FieldChange{
+		{fieldDisabled, flagText(userDisabled(was)), flagText(userDisabled(is))}, {fieldRole, userRole(was), userRole(is)},
+	} {
+		rec.Changes = slices.DeleteFunc(rec.Changes, func(o FieldChange) bool { return o.Field == c.Field })
+		if c.Before != c.After && isPrintable(c.Before+c.After) {
+			rec.Changes = append(rec.Changes, c)
+		}
+	}
+	slices.SortStableFunc(rec.Changes, func(a, b FieldChange) int { return cmp.Compare(a.Field, b.Field) })
+	dropIfUnchanged(rec, id, was, is)
+}
