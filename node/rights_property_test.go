@@ -69,7 +69,7 @@ type rightsWorld struct {
 	tokens   map[string]string                     // login tokens, by name
 	words    map[string][]string                   // values for text fields, by JSON name
 	answers  map[reflect.Type]reflect.Value        // the last value of each struct type in an answer
-	original map[cluster.Key]*cluster.DeviceRecord // the administrator's devices
+	original map[cluster.Key]*cluster.DeviceRecord // the administrator's devices that still exist
 	granted  map[string]bool                       // the access that these devices had
 	digest   []byte                                // of the store at the last check
 	sent     []string                              // the successful requests
@@ -171,6 +171,10 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 		}
 	}
 	w.granted = now // what was taken away must not come back
+	maps.DeleteFunc(w.original, func(key cluster.Key, _ *cluster.DeviceRecord) bool { // a plain device may get the key later
+		_, err := w.store.DeviceRecord(key)
+		return err != nil
+	})
 	for _, d := range w.store.Devices() {
 		i := slices.IndexFunc(before, func(b *cluster.DeviceRecord) bool { return b.Key == d.Key })
 		if i >= 0 && onlyDisabled(before[i], d) {
@@ -178,9 +182,9 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 		}
 		original := w.original[d.Key]
 		switch {
-		case i >= 0 && original != nil && original.Created.Equal(d.Created) && slices.Contains(privilegedDevices, original.Name):
+		case original != nil && slices.Contains(privilegedDevices, original.Name):
 			w.fail("the privileged device %s was changed", original.Name)
-		case d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0:
+		case d.Tags.Has("admins") || d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0:
 			w.fail("%s has a privilege: %+v", d.Name, d.Device)
 		case i >= 0 && before[i].Tags.Has("laptop") && (!d.Tags.Has("laptop") || d.OwnerID != before[i].OwnerID):
 			w.fail("%s needs its owner's login no more", d.Name)
