@@ -202,6 +202,22 @@ func TestBrowserOpenID(t *testing.T) {
 
 	anna.click("Users", "End login of oscar", "End login")
 	oscar.see("Log in with Lab")
+
+	g.CLI("cluster", "set", "totp-roles", "user")
+	ursula := logIn("ursula")
+	ursula.click("Set up codes")
+	key, err := otp.NewKeyFromURL(ursula.scan())
+	check(t, err)
+	code, err := totp.GenerateCode(key.Secret(), time.Now())
+	check(t, err)
+	ursula.fill("One-time code", code)
+	ursula.click("Switch on")
+	recovery := strings.Fields(ursula.copyable("Copy recovery codes"))
+	again := logIn("ursula")
+	again.inspect("Enter your one-time code")
+	again.fill("One-time code", recovery[0])
+	again.click("Log in")
+	again.see("You have no devices yet")
 }
 
 func TestBrowserInvitation(t *testing.T) {
