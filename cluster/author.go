@@ -114,11 +114,12 @@ func wrote(was, is *entity, field string) bool {
 	return after != nil && (before == nil || before.Stamp != after.Stamp || before.Rank != after.Rank)
 }
 
-// recordNamer writes fieldNamedBy if the transaction has written a device's name. If the transaction has also written
-// fieldNamedBy, as a restore does, the value with less trust counts.
+// recordNamer writes fieldNamedBy if the transaction has written a device's name, or has given the name to the holder of another key.
+// A new key alone confirms no name. If the transaction has also written fieldNamedBy, as a restore does, the value with less trust counts.
 func (t *tx) recordNamer(r ref, by Namer) error {
 	was, is := t.Before(r), t.Stored(r)
-	if !wrote(was, is, fieldName) {
+	named := wrote(was, is, fieldName)
+	if !named && (!wrote(was, is, fieldKey) || by <= namerOf(is)) {
 		return nil
 	}
 	if wrote(was, is, fieldNamedBy) {

@@ -91,7 +91,7 @@ func detailFields() (all []field) {
 		case DetailTags:
 			f.flags, f.text = f.flags|revokes, nil
 		case DetailExpires:
-			f.flags, f.text = f.flags|restricts, nil
+			f.flags, f.text = f.flags|restricts&^crdt.Unbounded, nil // each time is another element
 		}
 		all = append(all, f)
 	}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -26,6 +27,22 @@ func TestExpiryInTheStore(t *testing.T) {
 		}
 	}
 	sound(t, s)
+}
+
+// Each expiry leaves a cell until all members have acknowledged its removal. However many there are, a device can be disabled.
+func TestExpiriesAreBounded(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	add(t, s, "guest", testKey(0))
+	var err error
+	for i := 0; err == nil && i < 400; i++ { // longer than real expiries, so that few are needed
+		err = s.update(t.Context(), func(t *tx) error {
+			return t.PutElements(deviceRef(testKey(0)), DetailExpires, fmt.Sprintf("%2000d", i))
+		})
+	}
+	if !errors.Is(err, ErrTooLarge) {
+		t.Errorf("the last expiry: %v", err)
+	}
+	check(t, s.ChangeDevices(t.Context(), []Key{testKey(0)}, DeviceChange{Enabled: new(false)}))
 }
 
 // Another gateway can write anything.

@@ -64,7 +64,7 @@ const (
 
 	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
 	// restricts marks a set whose elements take access away. Only a write that has seen an element can remove it.
-	restricts = crdt.Restricts | revokes
+	restricts = crdt.Restricts | crdt.Unbounded | revokes
 )
 
 // kinds has the declared kinds by name. It does not change after initialisation.

@@ -45,6 +45,8 @@ func TestChosenNamesInDNS(t *testing.T) {
 		}
 		confirmName(t, g, "intranet")
 		want("intranet.corp.example", intranet.Addresses[0])
+		succeeds(g.RekeyDevice(operator, "intranet", api.NewKey{PublicKey: newPublicKey()}))
+		want("intranet.corp.example", company)
 
 		changeSettings(t, g, map[string]string{"dns-domain": "vpn.example"})
 		want("wpad.vpn.example", "NXDOMAIN")

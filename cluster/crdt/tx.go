@@ -299,6 +299,7 @@ func (t *Tx) Write(r Ref, c Cell) error {
 		c.Generation = e.Generation()
 	}
 	c.Stamp = Stamp{t.Time, t.Replica}
+	copied := c.InSet() && len(c.Supersedes) > 0 // by a merge, which must not fail; see settleLostElement
 	if c.Field == "" { // creating or deleting the entity supersedes all its fields
 		for i := range e.Cells {
 			c.Supersedes = newestPerNode(c.Supersedes, e.Cells[i].History())
@@ -319,7 +320,7 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	}
 	c.Seq = t.seq
 	c = c.Encoded()
-	exempt := c.Field == "" || c.IsRemoval() || t.schema.Kinds.Of(r).has(c.Field, Unbounded|Restricts)
+	exempt := c.Field == "" || c.IsRemoval() || copied || t.schema.Kinds.Of(r).has(c.Field, Unbounded)
 	if n := e.size() + len(c.Raw); n > maxEntity && !exempt {
 		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
 	}
