@@ -295,11 +295,11 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	if err != nil {
 		return err
 	}
+	copied := c.InSet() && len(c.Supersedes) > 0 // by a merge, which must not fail; see settleLostElement
 	if c.Generation == 0 {
 		c.Generation = e.Generation()
 	}
 	c.Stamp = Stamp{t.Time, t.Replica}
-	copied := c.InSet() && len(c.Supersedes) > 0 // by a merge, which must not fail; see settleLostElement
 	if c.Field == "" { // creating or deleting the entity supersedes all its fields
 		for i := range e.Cells {
 			c.Supersedes = newestPerNode(c.Supersedes, e.Cells[i].History())
