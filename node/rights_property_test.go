@@ -170,7 +170,7 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 			w.fail("%s", access)
 		}
 	}
-	w.granted = now // what was taken away must not come back
+	w.granted = now                                                                   // what was taken away must not come back
 	maps.DeleteFunc(w.original, func(key cluster.Key, _ *cluster.DeviceRecord) bool { // a plain device may get the key later
 		_, err := w.store.DeviceRecord(key)
 		return err != nil
