@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -74,10 +75,11 @@ func (a Author) runs(transaction step) step {
 		if err := transaction(t); err != nil {
 			return err
 		}
-		for _, r := range t.Changed() {
-			if !isDevice(r) || !t.Stored(r).Alive() {
-				continue
-			}
+		devices := slices.DeleteFunc(t.Changed(), func(r ref) bool { return !isDevice(r) || !t.Stored(r).Alive() })
+		slices.SortStableFunc(devices, func(a, b ref) int { // so that a refusal names the first device of a listing
+			return bytes.Compare(t.Stored(a).Value(fieldName), t.Stored(b).Value(fieldName))
+		})
+		for _, r := range devices {
 			if err := a.check(r, t.Before(r), t.Stored(r)); err != nil {
 				return err
 			}

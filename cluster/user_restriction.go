@@ -40,7 +40,7 @@ func (t *tx) putRole(r ref, role string) error {
 	return t.Add(r, fieldRoleLimits, role)
 }
 
-// putDisabled disables or enables a user whom the transaction has read. Like tx.disable, it writes even if the user is disabled.
+// putDisabled disables or enables a user that the transaction has read. Like tx.disable, it writes even if the user is disabled.
 func (t *tx) putDisabled(r ref, disabled bool) error {
 	switch {
 	case disabled:

@@ -133,7 +133,7 @@ func TestDeviceSelection(t *testing.T) {
 
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Tag: []string{"admins"}, Force: true})), "may not assign")
-		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Enabled: new(true)})), "may not assign the tag") // of any of the three
+		f.wantRefusal(errorOf(g.SetDetails(operator, api.DetailChange{Filter: all, Enabled: new(true)})), "may not change boss")
 		for csv, want := range map[string]string{
 			"name,tags\nplain,\nmine,admins":                   "f:3: the role operator may not add mine: it may not assign the tag admins",
 			"name,networks\nplain,\nmine,10.20.0.0/16":         "f:3: ",
@@ -145,7 +145,7 @@ func TestDeviceSelection(t *testing.T) {
 		}
 		f.wantFound(api.DeviceQuery{Tag: "admins", State: "disabled"}, "boss")
 		succeeds(g.RemoveDevices(operator, api.DeviceRemoval{DeviceSelection: named("*"), Force: true}))
-		f.wantRefusal(errorOf(g.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not assign the tag")
+		f.wantRefusal(errorOf(g.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not add boss")
 		f.wantFound(*all, "")
 	})
 }
