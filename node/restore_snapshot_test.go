@@ -2,11 +2,13 @@ package node_test
 
 import (
 	"encoding/binary"
+	"fmt"
 	"net/netip"
 	"slices"
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -75,6 +77,40 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 		got := initiationsTo(seen)
 		if slices.ContainsFunc(f.devices, func(d *nodetest.Device) bool { return got[d.Addr] != 1 }) {
 			f.t.Errorf("initiations: %v", got)
+		}
+	})
+}
+
+// The devices do not roam, so most of them reach their owner through a proxy. The corrected clock is that of their entry gateway, and
+// then that of each other gateway.
+func TestClockStepKeepsConnections(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "non-roaming devices", nil, nil, func(o *office) {
+		var phones []*nodetest.Device
+		for i := range testenv.Size(6, 300) {
+			phones = append(phones, o.Device(i+2, fmt.Sprint("phone", i), o.gateways[0], o.gateways[0], nodetest.Roaming(vpntest.FixedEndpoint)))
+		}
+		time.Sleep(12 * time.Second)
+		var conns []*tcpClient
+		for _, d := range phones[:6] {
+			conns = append(conns, o.clients.dial(d, officeServer))
+		}
+		for i, g := range o.gateways {
+			if slices.Contains(conns, nil) || status(o.t, g).Sessions == 0 {
+				o.t.Fatalf("a connection has failed, or %s serves no device", g.Name)
+			}
+			stop := steadily(phones)
+			g.Skew(time.Minute)
+			time.Sleep(1500 * time.Millisecond)
+			_, gap := stop()
+			o.t.Logf("longest silence at the step of %s: %v", g.Name, gap)
+			if gap > time.Second || o.Logged("replacing all session keys") != i+1 {
+				o.t.Errorf("step at %s: a device was silent for %v; keys were replaced %d times", g.Name, gap, o.Logged("replacing all session keys"))
+			}
+			if slices.ContainsFunc(conns, func(c *tcpClient) bool { return !c.works() }) ||
+				slices.ContainsFunc(phones, func(d *nodetest.Device) bool { return !d.Ping(nodetest.Inner, 50*time.Millisecond) }) {
+				o.t.Errorf("step at %s: a connection or a device does not work", g.Name)
+			}
 		}
 	})
 }
