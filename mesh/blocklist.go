@@ -15,12 +15,29 @@ import (
 )
 
 // Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be admitted
-// again. ErrRemoved wraps ErrEvicted and means that the gateway was removed as dead, not as compromised.
+// again. ErrRemoved wraps ErrEvicted and means that the gateway was removed as dead, not as compromised. ErrLeft is permanent,
+// too, and means that a process with the gateway's key has left the cluster.
 var (
 	ErrRemoved   = fmt.Errorf("%w: %s", ErrEvicted, refusedRemoved)
 	ErrEvicted   = errors.New("evicted")
 	ErrSuspended = errors.New("suspended after an eviction")
+	ErrLeft      = errors.New("the gateway has left the cluster")
 )
+
+// reasonOf returns the refusal for an error of Config.Admit.
+func reasonOf(err error) reason {
+	switch {
+	case errors.Is(err, ErrRemoved):
+		return refusedRemoved
+	case errors.Is(err, ErrEvicted):
+		return refusedEvicted
+	case errors.Is(err, ErrSuspended):
+		return refusedSuspended
+	case errors.Is(err, ErrLeft):
+		return refusedLeft
+	}
+	return refusedAdmission
+}
 
 // Block disconnects the given members and refuses them from now on. Each blocked member is sent the reason, is removed from
 // gossip and is no longer dialed. It is reported as Left, even if it was Down. Data received from it but not yet merged is
@@ -78,18 +95,16 @@ const leaveGrace = 10 * time.Second
 // recheckLink closes l if its peer is no longer admitted.
 func (m *Mesh) recheckLink(l *link) {
 	switch err := m.checkAdmitted(l); {
-	case errors.Is(err, ErrEvicted):
-		m.expel(l, refusedEvicted)
-	case errors.Is(err, ErrSuspended):
-		m.expel(l, refusedSuspended)
+	case errors.Is(err, ErrEvicted), errors.Is(err, ErrSuspended):
+		m.expel(l, reasonOf(err))
 	case err != nil && !l.expiring.Swap(true):
 		time.AfterFunc(leaveGrace, func() {
 			l.expiring.Store(false)
 			select {
 			case <-l.done:
 			default:
-				if m.checkAdmitted(l) != nil {
-					m.expel(l, refusedAdmission)
+				if err := m.checkAdmitted(l); err != nil {
+					m.expel(l, reasonOf(err))
 				}
 			}
 		})
@@ -162,15 +177,19 @@ func (m *Mesh) checkAdmitted(l *link) error {
 }
 
 // onRefusal decodes a refusal from a peer that has proven its key, and returns it as an error. If the refusal says that this gateway
-// was evicted, removed or suspended, onRefusal also queues a RefusedByPeer event. It does so only if the peer is a member, because
+// is excluded or a copy, onRefusal also queues a RefusedByPeer or Copied event. It does so only if the peer is a member, because
 // anybody else could make that claim falsely.
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	err := parseRefusal(body)
 	var no *RefusedError
-	if !errors.As(err, &no) || !no.code.excludes() {
+	if !errors.As(err, &no) || (!no.code.excludes() && no.code != refusedCopy) {
 		return err
 	}
 	if m.cfg.Admit == nil || m.cfg.Admit(peer, nil) != nil {
+		return err
+	}
+	if no.code == refusedCopy {
+		m.becomeCopy(no.original)
 		return err
 	}
 	m.mu.Lock()
@@ -178,8 +197,8 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
 		member := Member{ID: gateway.IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
-			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved,
-			Cause: no.cause,
+			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved || no.code == refusedLeft,
+			Left: no.code == refusedLeft, Cause: no.cause,
 		})
 		loop.Wake(m.eventsReady)
 	}
@@ -196,31 +215,37 @@ type Refusal struct {
 	Reason string     // human-readable
 	ByUs   bool
 	At     time.Time // time of the latest refusal
+	isCopy bool      // see Copies
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.
 func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bool) {
 	var no *RefusedError
 	if !errors.As(err, &no) || no.code == refusedDuplicate || no.code == refusedSelf || no.code == refusedLeaving ||
-		no.code == refusedLink || !a.IsValid() {
+		no.code == refusedLink || no.code == refusedCopy || !a.IsValid() {
 		return
 	}
+	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now()})
+}
+
+// addRefusal replaces the refusal of the same host and key.
+func (m *Mesh) addRefusal(next Refusal) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool { return r.Addr.Addr() == a.Addr() && r.ID == id })
+	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool { return r.Addr.Addr() == next.Addr.Addr() && r.ID == next.ID })
 	if len(m.refusals) == maxRefusals {
 		m.refusals = m.refusals[1:]
 	}
-	m.refusals = append(m.refusals, Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now()})
+	m.refusals = append(m.refusals, next)
 }
 
-// Refusals returns the latest refusal for each address and key, oldest first. Peers that are linked now are omitted.
+// Refusals returns the latest refusal for each address and key, oldest first. Copies and linked peers are omitted.
 func (m *Mesh) Refusals() []Refusal {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	out := slices.DeleteFunc(slices.Clone(m.refusals), func(r Refusal) bool {
 		p := m.peers[r.ID]
-		return p != nil && p.link != nil
+		return r.isCopy || (p != nil && p.link != nil)
 	})
 	slices.SortFunc(out, func(a, b Refusal) int { return cmp.Compare(a.At.UnixNano(), b.At.UnixNano()) })
 	return out

@@ -137,10 +137,12 @@ func (m *Mesh) unlockDial(id gateway.ID) {
 
 // ownHello returns the hello of this gateway.
 func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
-	addr, gossip := m.currentAddr()
+	m.mu.Lock()
+	addr, gossip, started := m.addr, m.gossipBoot, m.started
+	m.mu.Unlock()
 	return hello{
 		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
-		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher,
+		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher, Started: started, Copy: m.isCopy.Load(),
 		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
 	}
 }
@@ -184,7 +186,12 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		e.Reason += fmt.Sprintf(": the peer supports protocol version %s, this gateway %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
-	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(gateway.IDOf(w.key), code)})
+	id := gateway.IDOf(w.key)
+	r := refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(id, code)}
+	if code == refusedCopy {
+		r.Original = m.linkTo(id).processAddr()
+	}
+	w.refuseWith(r)
 	return e
 }
 
@@ -202,19 +209,10 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 	if m.cfg.Admit != nil {
 		if err := m.cfg.Admit(w.key, theirs.Voucher); err != nil {
 			m.limitedLog.Warn("peer not admitted", "peer", gateway.IDOf(w.key), "name", theirs.Name, "err", err)
-			if errors.Is(err, ErrRemoved) {
-				return refusedRemoved
-			}
-			if errors.Is(err, ErrEvicted) {
-				return refusedEvicted
-			}
-			if errors.Is(err, ErrSuspended) {
-				return refusedSuspended
-			}
-			return refusedAdmission
+			return reasonOf(err)
 		}
 	}
-	return 0
+	return m.checkCopy(w, theirs)
 }
 
 // keepBulk redials the bulk connection until the link closes.
@@ -364,7 +362,7 @@ func (m *Mesh) redial(ctx context.Context) error {
 		}
 		now := time.Now()
 		if !now.Before(rejoin) {
-			m.dialKnownAddrs(ctx, seeds, dialed, first)
+			m.dialKnownAddrs(ctx, seeds, dialed, first || m.isCopy.Load())
 			first = false
 			m.joinMissing()
 			rejoin = now.Add(rejoinMin + mrand.N(rejoinMax-rejoinMin))

@@ -42,6 +42,8 @@ type hello struct {
 	Class    class          `cbor:"7,keyasint"`
 	Addr     netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
 	Boot     uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
+	Started  int64          `cbor:"14,keyasint,omitempty"` // orders the processes that have the sender's key, see copies.go
+	Copy     bool           `cbor:"15,keyasint,omitempty"` // a member has refused the sender as a copy
 	Link     []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
 	States   []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
 	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
@@ -90,6 +92,8 @@ const (
 	refusedEvicted   reason = 20 // the key was evicted permanently
 	refusedSuspended reason = 21 // the key is suspended and may be admitted again
 	refusedRemoved   reason = 22 // the gateway was removed as dead; final, like refusedEvicted
+	refusedLeft      reason = 23 // the gateway has left the cluster; final, like refusedEvicted
+	refusedCopy      reason = 24 // an earlier process with the same key still runs
 	refusedFailed    reason = 11 // authenticated, but an error occurred; the text has the details
 )
 
@@ -119,6 +123,10 @@ func (r reason) String() string {
 		return "evicted"
 	case refusedRemoved:
 		return "removed as dead"
+	case refusedLeft:
+		return "has left the cluster"
+	case refusedCopy:
+		return "a copy of another gateway"
 	case refusedSuspended:
 		return "admission suspended"
 	case refusedFailed:
@@ -133,11 +141,13 @@ type refusal struct {
 	Text  string `cbor:"2,keyasint,omitempty"`
 	Hint  string `cbor:"3,keyasint,omitempty"`
 	Cause []byte `cbor:"4,keyasint,omitempty"` // see Config.ExclusionCause
+
+	Original netip.AddrPort `cbor:"5,keyasint,omitzero"` // for refusedCopy, see Copy
 }
 
-// excludes reports whether the reason says that the refused gateway was evicted, removed or suspended.
+// excludes reports whether the reason says that the refused gateway has left, or was evicted, removed or suspended.
 func (r reason) excludes() bool {
-	return r == refusedEvicted || r == refusedRemoved || r == refusedSuspended
+	return r == refusedEvicted || r == refusedRemoved || r == refusedLeft || r == refusedSuspended
 }
 
 // RefusedError means that the other gateway refused this gateway. If Config.Secrets, Config.Accept, Config.Login or an Adoptee
@@ -150,6 +160,8 @@ type RefusedError struct {
 	code  reason
 	cause []byte
 	byUs  bool
+
+	original netip.AddrPort
 }
 
 // Error implements error.
@@ -164,7 +176,7 @@ func parseRefusal(body []byte) error {
 	if err := decode(body, &r); err != nil {
 		return err
 	}
-	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason {
+	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
 	printable := func(c rune) rune { // the text may be unauthenticated, and may be printed to a terminal
@@ -174,7 +186,7 @@ func parseRefusal(body []byte) error {
 		return c
 	}
 	r.Text, r.Hint = strings.Map(printable, r.Text), strings.Map(printable, r.Hint)
-	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause}
+	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text

@@ -241,7 +241,7 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 		return refusedVersion
 	case theirs.Class != classControl && m.linkFor(w, theirs) == nil:
 		return refusedLink
-	case theirs.Class == classControl && l != nil && l.hello.Boot == theirs.Boot && !l.yieldsTo(w, id):
+	case theirs.Class == classControl && l != nil && l.hello.gossip() == theirs.gossip() && !l.yieldsTo(w, id):
 		return refusedDuplicate
 	}
 	return 0

@@ -76,6 +76,10 @@ type Config struct {
 	Name    string             // for display; truncated to 64 bytes
 	Version string             // program version, for display; truncated to 64 bytes
 
+	// Started is when this process started; zero means now. Of two running processes with the same Key, members link the earlier
+	// one and refuse the other, see [Copied].
+	Started time.Time
+
 	Cluster   [16]byte // the cluster that this gateway belongs to
 	GossipKey [32]byte // encrypts gossip; see SetGossipKeys
 
@@ -105,8 +109,8 @@ type Config struct {
 	ExclusionCause func(peer gateway.ID) []byte
 
 	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer. The peer is
-	// notified if the reason is ErrEvicted or ErrSuspended. The voucher is the peer's Config.Voucher: its proof of admission, which
-	// it received when it joined. A voucher has at most 4 KiB and may be nil. If Admit is nil, every key is admitted.
+	// notified if the reason is ErrEvicted, ErrLeft or ErrSuspended. The voucher is the peer's Config.Voucher: its proof of
+	// admission, which it received when it joined. A voucher has at most 4 KiB and may be nil. If Admit is nil, every key is admitted.
 	Admit   func(peer ed25519.PublicKey, voucher []byte) error
 	Voucher []byte // sent to peers, which pass it to their Admit function; at most 4 KiB
 
@@ -176,6 +180,9 @@ func (c Config) withDefaults() (Config, error) {
 	if c.AddrsChanged == nil {
 		c.AddrsChanged = func() {}
 	}
+	if c.Started.IsZero() {
+		c.Started = time.Now()
+	}
 	if c.Log == nil {
 		c.Log = slog.Default()
 	}
@@ -218,6 +225,7 @@ type Mesh struct {
 	pruneNames    chan string              // names that serf shall forget
 	keyring       *memberlist.Keyring      // serf's encryption keys
 	singleMode    *singleMode
+	isCopy        atomic.Bool // see becomeCopy; set with mu held
 
 	connects     chan []netip.AddrPort // addresses to dial now
 	sightings    chan netip.AddrPort   // addresses to dial once
@@ -239,6 +247,8 @@ type Mesh struct {
 	own         Addrs
 	tags        map[string]string // see SetTags
 	gossipBoot  uint64            // boot number in our serf name; equals boot until addr changes
+	started     int64             // see hello.Started
+	clones      []uint64          // see onCloned
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
@@ -297,6 +307,9 @@ func New(cfg Config) (*Mesh, error) {
 		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
 		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),
 	}
+	m.started = cfg.Started.UnixMicro()
+	m.Handle(kindWhichProcess, m.onWhichProcess)
+	m.Handle(kindCloned, m.onCloned)
 	for _, name := range m.stateNames {
 		m.mergeSlots[name] = make(chan struct{}, maxMerges)
 	}

@@ -424,6 +424,7 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	}
 	m.mu.Lock()
 	m.addr, m.gossipBoot = to, boot
+	m.started++ // if this machine is a clone, the original is the earlier process
 	m.mu.Unlock()
 	loop.Wake(m.addrChanged) // if a restart is already pending, it uses the new address
 	for _, l := range m.links() {

@@ -76,12 +76,15 @@ const (
 	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so every
 	// peer gets another Synced event, or a Down event.
 	Stalled EventKind = 6
-	// RefusedByPeer means that a member refuses this gateway, because this gateway was evicted or is suspended until it is
+	// RefusedByPeer means that a member refuses this gateway, because its membership has ended or is suspended until it is
 	// admitted again.
 	RefusedByPeer EventKind = 7
 	// Restored means that a member has received heartbeats that this process has not sent yet. So this process was restored from
-	// a snapshot of its memory.
+	// a snapshot of its memory. The event is also sent if a member has met a clone of this process.
 	Restored EventKind = 10
+	// Copied means that a member refuses this process, because an earlier process with the same key still runs. This Mesh has no
+	// links from then on.
+	Copied EventKind = 11
 
 	// Only Config.Observe receives the following kinds.
 	Changed   EventKind = 8 // a field of the member may have changed
@@ -107,6 +110,8 @@ func (k EventKind) String() string {
 		return "refused by peer"
 	case Restored:
 		return "restored"
+	case Copied:
+		return "copied"
 	case Changed:
 		return "changed"
 	case Forgotten:
@@ -118,12 +123,14 @@ func (k EventKind) String() string {
 // Event reports a change of a member, or of this gateway.
 type Event struct {
 	Kind     EventKind
-	Member   Member        // zero for Stalled and Restored; only ID and Key for RefusedByPeer
-	Returned bool          // for Synced: the member has been down since its previous Synced event
-	Gap      time.Duration // for Stalled: how long this process did not run
-	Evicted  bool          // for RefusedByPeer: evicted permanently
-	Removed  bool          // set together with Evicted if this gateway was removed as dead, see ErrRemoved
-	Cause    []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
+	Member   Member         // zero for Stalled, Restored and Copied; only ID and Key for RefusedByPeer
+	Returned bool           // for Synced: the member has been down since its previous Synced event
+	Gap      time.Duration  // for Stalled: how long this process did not run
+	Evicted  bool           // for RefusedByPeer: evicted permanently
+	Removed  bool           // set together with Evicted if this gateway was removed as dead, see ErrRemoved
+	Left     bool           // set together with Evicted and Removed if this gateway has left, see ErrLeft
+	Original netip.AddrPort // for Copied: where the earlier process runs; may be zero
+	Cause    []byte         // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
 // maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped, and all peers are watched so that
@@ -347,14 +354,14 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 }
 
 // installLink makes l the current link to its peer. The parameter ours is the hello that this gateway sent on l. installLink
-// returns false if the existing link is preferred or this gateway is leaving; the caller must then close l.
+// returns false if the existing link is preferred, or if this gateway is leaving or a copy; the caller must then close l.
 func (m *Mesh) installLink(l *link, ours hello) bool {
 	m.EndSingleGateway()
 	<-m.singleMode.firstHeartbeat // Config.Heartbeat must see the end of single-gateway mode before a link starts
 	now := time.Now()
 	m.mu.Lock()
 	p := m.peer(l.id)
-	if p == nil || m.leaving {
+	if p == nil || m.leaving || m.isCopy.Load() {
 		m.mu.Unlock()
 		return false
 	}
@@ -362,7 +369,7 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 		p.dialLocked = false
 	}
 	old := p.link
-	if old != nil && old.hello.Boot == l.hello.Boot && !old.yieldsTo(l.control, l.dialer) && p.isFresh(now) {
+	if old != nil && old.hello.gossip() == l.hello.gossip() && !old.yieldsTo(l.control, l.dialer) && p.isFresh(now) {
 		m.mu.Unlock()
 		return false
 	}

@@ -38,7 +38,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve,
-		Routable: owners.SetRoutable,
+		Routable: owners.SetRoutable, IsCopy: peers.IsCopy,
 	})
 	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.paths.Run, n.host.Run, n.host.Announce, n.natSync.Run}
 }

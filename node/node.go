@@ -304,6 +304,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	peers, err := mesh.New(mesh.Config{
 		Key: n.key, Name: n.membership.Self().Name, Cluster: joined.ID, GossipKey: gossip[0],
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
+		Started:   n.store.Now(), // not before the store's last write, so a copy is later than its original even if its clock is behind
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
@@ -394,7 +395,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck, n.uplink.Check, n.paths.Check,
 		n.host.Check, n.natSync.Check, names.Check, web.check, tcp.check, n.access.CheckDirectories, n.alerts.Checks, n.history.Check,
-		n.host.CheckAnnounced, func() []api.Check { return n.checkRestart(setup) })
+		n.host.CheckAnnounced, n.membership.CheckCopies, func() []api.Check { return n.checkRestart(setup) })
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers)
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,

@@ -206,6 +206,9 @@ type ResetDone struct {
 	Moved    int    `json:"moved"`    // devices that other gateways have reached
 	Left     int    `json:"left"`     // devices that have not moved yet
 	Notified int    `json:"notified"` // other gateways that were notified
+
+	// CopyOf is set if this host ran a refused copy: the address of the original, which stays a member.
+	CopyOf string `json:"copy_of,omitempty"`
 }
 
 // These operations manage join tokens. In a path, {ref} is at least the first 6 digits of a token's ID.

@@ -303,6 +303,9 @@ func gatewayResetCommand() *cli.Command {
 
 func printReset(o *output, r api.ResetDone) error {
 	err := o.printf("left   cluster %s\nmoved  %s\ncopy   %s\n", r.Cluster, count(r.Moved, "device"), r.Saved)
+	if r.CopyOf != "" {
+		o.notef("This host ran a copy of the gateway at %s, which stays a member.\n", r.CopyOf)
+	}
 	o.notef("The gateway stops. `gatemesh up` creates a new cluster; with --join or --key it joins one.\n")
 	if r.Left > 0 {
 		o.notef("%d devices have not connected to another gateway yet.\n", r.Left)

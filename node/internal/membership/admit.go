@@ -44,7 +44,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return cmp.Or(err, mesh.ErrRemoved)
 	}
 	if left, err := m.store.Departed(gateway.IDOf(key)); err != nil || left {
-		return cmp.Or(err, errors.New("the gateway has left the cluster"))
+		return cmp.Or(err, mesh.ErrLeft)
 	}
 	newcomer, sponsor, at, err := cluster.VerifyAdmission(statement, m.cluster.ID)
 	if err != nil {

@@ -386,6 +386,9 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	if err := o.checkDeviceLoss(info.Devices); err != nil {
 		return JoinToken{}, err
 	}
+	if _, isCopy := h.m.CopyOf(); isCopy {
+		return refuse("run `gatemesh gateway reset` there first", "it is a copy of another gateway")
+	}
 	if err := h.m.store.Refusal(); err != nil {
 		return refuse("free disk space on that gateway", "%v", err)
 	}

@@ -53,6 +53,7 @@ type evictionWatch struct {
 
 	mu       sync.Mutex             // guards the fields below
 	removed  bool                   // a member reported a removal, not an eviction
+	left     bool                   // a member reported that this gateway has left
 	refusals map[gateway.ID]refusal // refusals from members that have not connected since they refused
 }
 
@@ -111,8 +112,8 @@ func (m *Manager) isCredible(cause []byte) bool {
 	return err1 == nil && err2 == nil && member && !known
 }
 
-// Silenced reports whether this gateway appears to be evicted or suspended. A silenced gateway must not send to devices or take
-// over devices.
+// Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not send to
+// devices or take over devices.
 func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
 
 // OnMeshEvent handles a mesh event. It does not block.
@@ -120,7 +121,13 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	id := e.Member.ID
 	m.eviction.mu.Lock()
 	switch e.Kind {
+	case mesh.Copied:
+		m.becomeCopy(e.Original)
 	case mesh.RefusedByPeer:
+		if e.Left && m.Phase() == datadir.Resetting {
+			break // this process has left, and is about to stop
+		}
+		m.eviction.left = m.eviction.left || e.Left
 		r, known := m.eviction.refusals[id]
 		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now(), e.Cause}
 		m.eviction.removed = m.eviction.removed || e.Removed
@@ -159,8 +166,14 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
 		silenced = true
 	}
+	if _, isCopy := m.CopyOf(); isCopy {
+		silenced = true
+	}
 	if e, known, err := m.storedEviction(); err == nil && known {
 		m.eviction.removed = e.Removed
+		silenced, evicted = true, true
+	} else if gone, err := m.store.Departed(m.self); err == nil && gone && m.Phase() != datadir.Resetting { // a copy has left
+		m.eviction.removed, m.eviction.left = true, true
 		silenced, evicted = true, true
 	}
 	if silenced && evicted {
@@ -218,7 +231,7 @@ func (m *Manager) stopEvicted() error {
 		m.log.Error("read gateways", "err", err)
 	}
 	m.eviction.mu.Lock()
-	e.Removed = m.eviction.removed
+	e.Removed, e.Left = m.eviction.removed, m.eviction.left
 	for id := range m.eviction.refusals {
 		e.By = append(e.By, cmp.Or(api.OneLine(names[id]), id.String()))
 	}
@@ -261,7 +274,10 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 		text = "this gateway was removed from its cluster"
 		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a token"
 	}
-	if !e.At.IsZero() {
+	if e.Left {
+		text = "another host with this gateway's data has left the cluster, so this gateway's membership ended"
+	}
+	if !e.At.IsZero() && !e.Left { // the time at which this gateway was told
 		text += " on " + e.At.Format(time.RFC3339)
 	}
 	if len(e.By) > 0 {

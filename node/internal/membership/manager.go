@@ -143,6 +143,7 @@ type Manager struct {
 	unauthenticated *mesh.LimitedLog // for warnings that unauthenticated clients can cause
 
 	eviction   *evictionWatch
+	original   atomic.Pointer[netip.AddrPort] // see CopyOf; nil unless this process is a copy
 	duplicates duplicateClusters
 
 	resetMu sync.Mutex // held while a reset is scheduled

@@ -35,7 +35,8 @@ func (m *Manager) Outcome() error {
 }
 
 // Reset permanently removes this gateway from its cluster and returns the directory to which its old data will be moved. The
-// caller must then stop the gateway. Even if the process exits before that, the next start completes the reset.
+// caller must then stop the gateway. Even if the process exits before that, the next start completes the reset. The reset of a
+// copy does not end the membership, which stays with the original.
 func (m *Manager) Reset(ctx context.Context) (saved string, err error) { return m.leave(ctx, "") }
 
 // savedAtStop is the directory that holds an ephemeral gateway's data from before its last stop.
@@ -55,6 +56,9 @@ func (m *Manager) ResetAtStop(ctx context.Context) error {
 func (m *Manager) leave(ctx context.Context, name string) (saved string, err error) {
 	if saved, err = m.scheduleReset(datadir.Reset{Saved: name}, nil); err != nil {
 		return "", err
+	}
+	if _, isCopy := m.CopyOf(); isCopy {
+		return saved, nil
 	}
 	if err := m.store.Leave(context.WithoutCancel(ctx)); err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		m.log.Error("cannot notify the cluster that this gateway leaves; remove it at another gateway", "err", err)

@@ -214,7 +214,20 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 		if err := m.applyOwnEntry(); err != nil {
 			m.log.Error("apply own entry", "err", err)
 		}
+		m.reclaimOwnEntry(ctx)
 	}
+}
+
+// reclaimOwnEntry publishes this gateway's entry again if another process with its identity has written it. It then pauses, because
+// that process may do the same until members refuse it.
+func (m *Manager) reclaimOwnEntry(ctx context.Context) {
+	if g, err := m.store.Gateway(m.self); err != nil || g.Started.Unix() == m.started.Unix() || m.store.Refusal() != nil {
+		return
+	}
+	if err := m.publishSelf(ctx); err != nil && ctx.Err() == nil {
+		m.log.Warn("this gateway's entry still describes another host", "err", err)
+	}
+	_ = loop.Sleep(ctx, roomCheckInterval) // the caller notices the end of ctx
 }
 
 // followRename makes the preferences follow a change of --name. It does nothing before the first sync: the preferences are one

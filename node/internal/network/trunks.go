@@ -56,6 +56,9 @@ type TrunksConfig struct {
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	// Routable receives the gateways to which packets can be routed. It must not block.
 	Routable func([]gateway.ID)
+	// IsCopy reports whether another process has this gateway's key. A copy has no trunks, because they would displace those of
+	// the original. IsCopy must not block.
+	IsCopy func() bool
 }
 
 // Trunks configures the engine's trunks to other gateways, and runs the mesh fallback for trunks that are down.
@@ -93,7 +96,7 @@ func (t *Trunks) onChange(refs []cluster.Ref) {
 	}
 }
 
-// OnPeers must be called when the view has changed. It does not block.
+// OnPeers must be called when the view or the result of IsCopy has changed. It does not block.
 func (t *Trunks) OnPeers() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -104,6 +107,9 @@ func (t *Trunks) OnPeers() {
 		}
 	}
 	t.view = view
+	if t.cfg.IsCopy() {
+		loop.Wake(t.changed)
+	}
 }
 
 // trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
@@ -188,6 +194,9 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	var routable []gateway.ID
 	wait := 2 * downGrace
 	t.mu.Lock()
+	if t.cfg.IsCopy() {
+		ends = nil
+	}
 	for id, end := range ends {
 		g := t.view.Of(id)
 		trunks = append(trunks, vpn.Trunk{

@@ -32,6 +32,10 @@ var (
 		Code: "gateway-excluded", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "cluster", AlertAfter: 5 * time.Minute,
 		Summary: "the cluster does not let a gateway serve devices",
 	})
+	GatewayCopied = declare(Kind{
+		Code: "gateway-copied", Scope: Gateway, Critical: true, Category: "cluster",
+		Summary: "a second host runs a copy of a gateway's data directory",
+	})
 	GatewaysSuspended = declare(Kind{
 		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "an eviction has suspended gateways, which receive no changes",

@@ -1,16 +1,21 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
 )
 
 // AdoptionCode implements [api.ShowAdoptionCode].
@@ -135,27 +140,57 @@ const (
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r := s.running.Load()
 	others := len(s.peers.View().Where(peers.Gateway.Alive))
-	if others > 0 && !q.Force {
+	original, isCopy := s.membership.CopyOf()
+	if others > 0 && !q.Force && !isCopy {
 		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
 	}
-	if err := s.store.Refusal(); err != nil {
+	if err := cmp.Or(s.store.Refusal(), s.refuseIfCopied()); err != nil && !isCopy {
 		return out, err
 	}
 	if !s.resetting.TryLock() {
 		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")
 	}
 	out.Cluster = membership.ClusterName(r.Cluster.ID)
-	out.Moved, out.Left = s.sessions.Evacuate(ctx)
+	if isCopy {
+		out.CopyOf = original.String()
+	} else {
+		out.Moved, out.Left = s.sessions.Evacuate(ctx)
+	}
 	if out.Saved, err = s.membership.Reset(ctx); err != nil {
 		s.resetting.Unlock()
 		return out, err
 	}
 	ctx = context.WithoutCancel(ctx) // the reset is irreversible, so finish even if the caller is gone
-	out.Notified = s.leaveMesh(ctx, r, others)
+	if !isCopy {
+		out.Notified = s.leaveMesh(ctx, r, others)
+	}
 	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "notified", out.Notified, "saved", out.Saved)
 	time.AfterFunc(answerGrace, s.cfg.Stop)
 	return out, nil
+}
+
+// checkCopied repeats another gateway's report that a second host runs this gateway.
+func (s *Service) checkCopied() []api.Check {
+	others := s.cfg.Problems.Peers()
+	for _, id := range slices.SortedFunc(maps.Keys(others), gateway.ID.Compare) {
+		for _, c := range others[id] {
+			if problem.GatewayCopied.Is(c) && c.Subject == s.self.String() {
+				return []api.Check{c}
+			}
+		}
+	}
+	return nil
+}
+
+// refuseIfCopied keeps this gateway from ending its membership while a copy runs. Members choose the earlier process, so the
+// administrator may regard this host as the copy.
+func (s *Service) refuseIfCopied() error {
+	if found := s.checkCopied(); len(found) > 0 {
+		return api.Errorf(api.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway and restart that one",
+			"this would end the membership of both hosts: %s", found[0].Text)
+	}
+	return nil
 }
 
 // LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway leaves only if another gateway that
@@ -163,7 +198,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 // changes.
 func (s *Service) LeaveAtStop(ctx context.Context) {
 	r, err := s.started()
-	if err != nil || s.store.Refusal() != nil || loop.Sleep(ctx, stopNotice) != nil {
+	if err != nil || s.store.Refusal() != nil || s.refuseIfCopied() != nil || loop.Sleep(ctx, stopNotice) != nil {
 		return
 	}
 	others, staying := 0, 0

@@ -58,6 +58,8 @@ type Eviction struct {
 	By []string  `json:"by,omitempty"` // names of the members that reported it; at most 64
 	// Removed is set if the gateway was removed as dead, not evicted as compromised.
 	Removed bool `json:"removed,omitempty"`
+	// Left is set together with Removed if a copy of the gateway has left the cluster.
+	Left bool `json:"left,omitempty"`
 }
 
 // Kept holds the settings that a gateway keeps through a reset although its flags do not give them.

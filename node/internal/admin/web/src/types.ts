@@ -1511,6 +1511,7 @@ export interface ResetDone {
   moved: number
   left: number
   notified: number
+  copy_of?: string
 }
 
 export interface Resolution {

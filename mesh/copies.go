@@ -1,0 +1,148 @@
+package mesh
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/internal/gateway"
+)
+
+// Two processes have the same key if a data directory or a virtual machine was copied. The process that started later is the
+// copy. All members apply that order to the same hellos, so they choose the same process.
+//
+//	hello of another process ─┬─ started earlier ─────────────────────────────────► replaces the link
+//	than the linked process   └─ started later ─► call the linked one ─┬─ silent ─► replaces the link: a restart
+//	                                                                   └─ answers ► refused as a copy
+//
+// A refused copy stays out until it is restarted. Otherwise it would take the original's place at the original's next restart. It
+// keeps dialing, with hello.Copy set, so that the members can report it for as long as it runs.
+//
+// A machine that was cloned with its memory has the original's boot number. It differs once it has taken another address, which
+// counts as a later start, see changeAddr.
+
+// Kinds of messages.
+const (
+	kindWhichProcess = "mesh/process" // a call; the answer is the receiver's hello.gossip
+	kindCloned       = "mesh/cloned"  // the payload is the hello.gossip of a refused copy that has the receiver's boot number
+)
+
+// copyExpiry is how long a copy is listed after its last hello. A copy dials every member at least once in rejoinMax.
+const copyExpiry = 20 * time.Second
+
+// maxClones bounds Mesh.clones.
+const maxClones = 64
+
+var errCopy = errors.New("another process has this gateway's key")
+
+// Copy is a second process with a member's key, which this gateway refuses.
+type Copy struct {
+	ID       gateway.ID
+	Addr     netip.AddrPort
+	Original netip.AddrPort // of the process that is linked; zero if none is
+}
+
+// Copies returns the copies that this gateway has refused in the last 20 seconds, ordered by ID and address.
+func (m *Mesh) Copies() (all []Copy) {
+	m.mu.Lock()
+	refusals := slices.Clone(m.refusals)
+	m.mu.Unlock()
+	for _, r := range refusals {
+		c := Copy{r.ID, r.Addr, m.linkTo(r.ID).processAddr()}
+		if r.isCopy && time.Since(r.At) < copyExpiry && c.Original != c.Addr { // equal if the copy was restarted and is linked now
+			all = append(all, c)
+		}
+	}
+	slices.SortFunc(all, func(a, b Copy) int { return cmp.Or(a.ID.Compare(b.ID), a.Addr.Compare(b.Addr)) })
+	return all
+}
+
+// processAddr returns the address by which people can find the sender of a hello: the host that the connection leads to, and the
+// port that it advertises. A copy may advertise the original's host.
+func processAddr(w *wire, theirs hello) netip.AddrPort {
+	if w.via != nil {
+		return theirs.Addr
+	}
+	return netip.AddrPortFrom(addrOf(w.raw.RemoteAddr()).Addr(), theirs.Addr.Port())
+}
+
+// processAddr returns the address of the peer's process, or zero if l is nil.
+func (l *link) processAddr() netip.AddrPort {
+	if l == nil {
+		return netip.AddrPort{}
+	}
+	return processAddr(l.control, l.hello)
+}
+
+// startedAfter reports whether the sender of h is another process than the sender of o, and the later one.
+func (h hello) startedAfter(o hello) bool {
+	return h.gossip() != o.gossip() && cmp.Or(cmp.Compare(h.Started, o.Started), cmp.Compare(h.gossip(), o.gossip())) > 0
+}
+
+// checkCopy returns refusedCopy if a member's hello comes from a copy, and otherwise 0. It may wait for the linked process.
+func (m *Mesh) checkCopy(w *wire, theirs hello) reason {
+	id := gateway.IDOf(w.key)
+	l := m.linkTo(id)
+	if !theirs.Copy && (l == nil || !theirs.startedAfter(l.hello) || !m.stillRuns(l, theirs)) {
+		return 0
+	}
+	at := processAddr(w, theirs)
+	m.limitedLog.Warn("refused a copy of a gateway", "gateway", theirs.Name, "id", id, "copy", at, "original", l.processAddr())
+	m.addRefusal(Refusal{Addr: at, ID: id, Reason: refusedCopy.String(), ByUs: true, At: time.Now(), isCopy: true})
+	if theirs.Copy && l != nil && l.hello.Boot == theirs.Boot {
+		_ = m.Send(id, kindCloned, binary.BigEndian.AppendUint64(nil, theirs.gossip())) // repeated at the copy's next hello
+	}
+	return refusedCopy
+}
+
+// stillRuns reports whether the peer of l answers as the process that began l, although a later hello has arrived. A wrong
+// "no" is corrected when that process dials again.
+func (m *Mesh) stillRuns(l *link, later hello) bool {
+	wait := suspectAfter(l.rtt)
+	if later.Boot == l.hello.Boot { // probably a change of address, which must be over before the peer is declared down
+		wait = HeartbeatInterval/2 + 2*l.rtt
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), wait)
+	defer cancel()
+	answer, err := m.Call(ctx, l.id, kindWhichProcess, nil)
+	return err == nil && bytes.Equal(answer, binary.BigEndian.AppendUint64(nil, l.hello.gossip()))
+}
+
+func (m *Mesh) onWhichProcess(context.Context, gateway.ID, []byte) ([]byte, error) {
+	_, boot := m.currentAddr()
+	return binary.BigEndian.AppendUint64(nil, boot), nil
+}
+
+// onCloned reports Restored once for each clone of this process, because the clone has used this process's keys and counters.
+func (m *Mesh) onCloned(_ context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
+	if len(payload) != 8 {
+		return nil, ErrMalformed
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if clone := binary.BigEndian.Uint64(payload); !slices.Contains(m.clones, clone) && len(m.clones) < maxClones {
+		m.clones = append(m.clones, clone)
+		m.queueOwnEvent(Event{Kind: Restored})
+	}
+	return nil, nil
+}
+
+// IsCopy reports whether a member has refused this process as a copy, see [Copied]. It does not block.
+func (m *Mesh) IsCopy() bool { return m.isCopy.Load() }
+
+// becomeCopy ends all links for good, after a member has refused this process as a copy of the process at the given address.
+func (m *Mesh) becomeCopy(original netip.AddrPort) {
+	m.mu.Lock()
+	if !m.isCopy.Swap(true) {
+		m.queueOwnEvent(Event{Kind: Copied, Original: original})
+	}
+	m.mu.Unlock()
+	for _, l := range m.links() {
+		l.close(errCopy)
+	}
+}
