@@ -234,7 +234,8 @@ func (m *Mesh) addRefusal(next Refusal) {
 	defer m.mu.Unlock()
 	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool { return r.Addr.Addr() == next.Addr.Addr() && r.ID == next.ID })
 	if len(m.refusals) == maxRefusals {
-		m.refusals = m.refusals[1:]
+		oldest := max(0, slices.IndexFunc(m.refusals, func(r Refusal) bool { return !r.isCopy })) // strangers must not hide a copy
+		m.refusals = slices.Delete(m.refusals, oldest, oldest+1)
 	}
 	m.refusals = append(m.refusals, next)
 }

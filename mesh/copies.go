@@ -13,15 +13,15 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Two processes have the same key if a data directory or a virtual machine was copied. The process that started later is the
-// copy. All members apply that order to the same hellos, so they choose the same process.
+// Two processes have the same key if a data directory or a virtual machine was copied. A member keeps the process to which it has
+// a settled link. Otherwise it keeps the one that started earlier, so that members which met different processes first agree.
 //
-//	hello of another process ─┬─ started earlier ─────────────────────────────────► replaces the link
-//	than the linked process   └─ started later ─► call the linked one ─┬─ silent ─► replaces the link: a restart
-//	                                                                   └─ answers ► refused as a copy
+//	hello of another process ─┬─ started earlier, and the link is new ─► replaces the link
+//	than the linked process   └─ call the linked one ─┬─ silent ───────► replaces the link: a restart
+//	                                                  └─ answers ──────► refused as a copy
 //
-// A refused copy stays out until it is restarted. Otherwise it would take the original's place at the original's next restart. It
-// keeps dialing, with hello.Copy set, so that the members can report it for as long as it runs.
+// A refused copy stays out, or it would take the original's place at the original's next restart. It keeps dialing, with hello.Copy
+// set. So the members can report it, and it learns when the original is gone.
 //
 // A machine that was cloned with its memory has the original's boot number. It differs once it has taken another address, which
 // counts as a later start, see changeAddr.
@@ -34,6 +34,11 @@ const (
 
 // copyExpiry is how long a copy is listed after its last hello. A copy dials every member at least once in rejoinMax.
 const copyExpiry = 20 * time.Second
+
+const (
+	linkSettled  = 30 * time.Second // the age of a link by which a running process has dialed every member
+	originalWait = time.Minute      // how long the original may be absent before OriginalGone; longer than a restart
+)
 
 // maxClones bounds Mesh.clones.
 const maxClones = 64
@@ -79,16 +84,17 @@ func (l *link) processAddr() netip.AddrPort {
 	return processAddr(l.control, l.hello)
 }
 
-// startedAfter reports whether the sender of h is another process than the sender of o, and the later one.
-func (h hello) startedAfter(o hello) bool {
-	return h.gossip() != o.gossip() && cmp.Or(cmp.Compare(h.Started, o.Started), cmp.Compare(h.gossip(), o.gossip())) > 0
+// outranks reports whether h comes from another process than the peer of l, and that peer is to be kept if it still runs.
+func (l *link) outranks(h hello) bool {
+	later := cmp.Or(cmp.Compare(h.Started, l.hello.Started), cmp.Compare(h.gossip(), l.hello.gossip())) > 0
+	return h.gossip() != l.hello.gossip() && (later || time.Since(l.began) >= linkSettled)
 }
 
 // checkCopy returns refusedCopy if a member's hello comes from a copy, and otherwise 0. It may wait for the linked process.
 func (m *Mesh) checkCopy(w *wire, theirs hello) reason {
 	id := gateway.IDOf(w.key)
 	l := m.linkTo(id)
-	if !theirs.Copy && (l == nil || !theirs.startedAfter(l.hello) || !m.stillRuns(l, theirs)) {
+	if !theirs.Copy && (l == nil || !l.outranks(theirs) || !m.stillRuns(l, theirs)) {
 		return 0
 	}
 	at := processAddr(w, theirs)
@@ -136,10 +142,18 @@ func (m *Mesh) onCloned(_ context.Context, _ gateway.ID, payload []byte) ([]byte
 func (m *Mesh) IsCopy() bool { return m.isCopy.Load() }
 
 // becomeCopy ends all links for good, after a member has refused this process as a copy of the process at the given address.
+// The address is zero if the member is linked to no such process.
 func (m *Mesh) becomeCopy(original netip.AddrPort) {
 	m.mu.Lock()
-	if !m.isCopy.Swap(true) {
+	switch {
+	case !m.isCopy.Swap(true):
+		m.originalSeen = time.Now()
 		m.queueOwnEvent(Event{Kind: Copied, Original: original})
+	case original.IsValid():
+		m.originalSeen = time.Now()
+	case time.Since(m.originalSeen) > originalWait:
+		m.originalSeen = time.Now()
+		m.queueOwnEvent(Event{Kind: OriginalGone})
 	}
 	m.mu.Unlock()
 	for _, l := range m.links() {

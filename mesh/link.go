@@ -49,6 +49,7 @@ type link struct {
 	dialer  gateway.ID
 	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
 	control *wire
+	began   time.Time
 	rtt     time.Duration // measured by the handshake; 0 if not measured
 
 	out        chan []byte    // queued frames
@@ -91,8 +92,8 @@ type sentHeartbeat struct {
 func newLink(m *Mesh, w *wire, theirs hello, dialer gateway.ID, addr netip.AddrPort) *link {
 	proto, _ := commonVersion(theirs.ProtoMin, theirs.ProtoMax)
 	return &link{
-		proto: proto,
-		mesh:  m, id: gateway.IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
+		proto: proto, began: time.Now(),
+		mesh: m, id: gateway.IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
 		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
 		inbox: make(chan *message, inboxLen), done: make(chan struct{}),
 		calls: map[uint64]chan answer{}, calledBack: make(chan *relayConn),

@@ -82,9 +82,11 @@ const (
 	// Restored means that a member has received heartbeats that this process has not sent yet. So this process was restored from
 	// a snapshot of its memory. The event is also sent if a member has met a clone of this process.
 	Restored EventKind = 10
-	// Copied means that a member refuses this process, because an earlier process with the same key still runs. This Mesh has no
+	// Copied means that a member refuses this process, because another process with the same key still runs. This Mesh has no
 	// links from then on.
 	Copied EventKind = 11
+	// OriginalGone follows Copied if, for a minute, no member has been linked to the other process. A new Mesh would be accepted.
+	OriginalGone EventKind = 12
 
 	// Only Config.Observe receives the following kinds.
 	Changed   EventKind = 8 // a field of the member may have changed
@@ -112,6 +114,8 @@ func (k EventKind) String() string {
 		return "restored"
 	case Copied:
 		return "copied"
+	case OriginalGone:
+		return "original gone"
 	case Changed:
 		return "changed"
 	case Forgotten:
@@ -123,13 +127,13 @@ func (k EventKind) String() string {
 // Event reports a change of a member, or of this gateway.
 type Event struct {
 	Kind     EventKind
-	Member   Member         // zero for Stalled, Restored and Copied; only ID and Key for RefusedByPeer
+	Member   Member         // zero for an event about this gateway; only ID and Key for RefusedByPeer
 	Returned bool           // for Synced: the member has been down since its previous Synced event
 	Gap      time.Duration  // for Stalled: how long this process did not run
 	Evicted  bool           // for RefusedByPeer: evicted permanently
 	Removed  bool           // set together with Evicted if this gateway was removed as dead, see ErrRemoved
 	Left     bool           // set together with Evicted and Removed if this gateway has left, see ErrLeft
-	Original netip.AddrPort // for Copied: where the earlier process runs; may be zero
+	Original netip.AddrPort // for Copied: where the other process runs; may be zero
 	Cause    []byte         // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 

@@ -112,6 +112,31 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 	})
 }
 
+// An old image whose clock is behind started earlier than the original, by its own account. It waits until the original is gone.
+func TestCopyWaitsForItsOriginal(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "old image", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.last()
+		second := f.copyOf(b)
+		time.Sleep(time.Second)
+		b.Stop()
+		b.Start()
+		time.Sleep(40 * time.Second)
+		second.Skew(-time.Hour)
+		second.Start()
+		f.staysAlone(second, 70*time.Second)
+		waitWarning(f.t, 0, 2, f.gateways, bothAddresses(b, second))
+
+		b.Stop()
+		stopped := time.Now()
+		if err := second.Ended(70 * time.Second); !errors.Is(err, node.ErrRestart) || time.Since(stopped) < 50*time.Second {
+			f.t.Fatalf("after %v: %v", time.Since(stopped), err)
+		}
+		second.Start()
+		f.WaitReady(10*time.Second, a, second)
+	})
+}
+
 func TestOneProcessIsNoCopy(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "restarts, a relay and a move", 3, 0, func(f *fleet) {

@@ -18,8 +18,8 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// ErrRestart is returned by [Node.Run] if an import has changed the gateway's port or MTU.
-var ErrRestart = errors.New("an import has changed the port or the MTU")
+// ErrRestart is returned by [Node.Run] if the gateway must be started again with the same flags.
+var ErrRestart = errors.New("an import has changed the port or the MTU, or a copy replaces its original")
 
 const hintStopServer = "nothing was imported; first stop the old server for good, as with `systemctl disable --now wg-quick@INTERFACE`"
 

@@ -304,7 +304,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	peers, err := mesh.New(mesh.Config{
 		Key: n.key, Name: n.membership.Self().Name, Cluster: joined.ID, GossipKey: gossip[0],
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
-		Started:   n.store.Now(), // not before the store's last write, so a copy is later than its original even if its clock is behind
+		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
@@ -512,6 +512,10 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 		n.log.Warn("gateway down", "gateway", e.Member.Name, "id", id)
 	case mesh.Left:
 		n.log.Info("gateway left", "gateway", e.Member.Name, "id", id)
+	case mesh.OriginalGone:
+		n.log.Warn("the other host of this gateway is gone; restarting to take its place")
+		n.restarts.Store(true)
+		n.endRun()
 	case mesh.Stalled:
 		n.log.Warn("process was suspended; waiting for peers before sending", "gap", e.Gap)
 	default:

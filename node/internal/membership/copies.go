@@ -17,7 +17,7 @@ var errCopy = &cluster.ReadOnlyReason{
 }
 
 // CopyOf reports whether members have refused this process because another process has this gateway's identity, and where that
-// process ran. A copy is silenced until it is restarted.
+// process ran. A copy is silenced for as long as it runs.
 func (m *Manager) CopyOf() (original netip.AddrPort, isCopy bool) {
 	if at := m.original.Load(); at != nil {
 		return *at, true
@@ -27,9 +27,8 @@ func (m *Manager) CopyOf() (original netip.AddrPort, isCopy bool) {
 
 // becomeCopy handles [mesh.Copied].
 func (m *Manager) becomeCopy(original netip.AddrPort) {
-	m.store.SetReadOnly(errCopy)
 	m.original.Store(&original)
-	m.log.Error("this gateway already runs on another host; this copy serves no devices until it is restarted", "original", original)
+	m.log.Error("this gateway already runs on another host; this copy serves no devices", "original", original)
 }
 
 // CheckCopies reports the copies of other gateways that this gateway refuses, and whether it is a copy itself. The subject of a
@@ -55,10 +54,11 @@ func (m *Manager) CheckCopies() (all []api.Check) {
 // describeCopies returns the problem of one gateway. original is zero if only copies are known to run.
 func describeCopies(id, name string, original netip.AddrPort, copies []string) api.Check {
 	at := api.NameFew(copies)
-	text := fmt.Sprintf("%s runs on more than one host: at %s, and as a refused copy at %s", name, original, at)
+	evict := fmt.Sprintf("if a host is not yours, run `gatemesh gateway evict %s` at another gateway", name)
 	if !original.IsValid() {
-		text = fmt.Sprintf("%s is not connected, and a refused copy of it runs at %s", name, at)
+		return problem.GatewayCopied.About(id, fmt.Sprintf("%s is not connected, and a refused copy of it runs at %s", name, at),
+			"the copy takes the gateway's place within a minute, unless you stop the copy; "+evict)
 	}
-	return problem.GatewayCopied.About(id, text, fmt.Sprintf("run `gatemesh gateway reset` at %s, or stop the original and restart "+
-		"the copy; if the copy is not yours, run `gatemesh gateway evict %s` at another gateway", at, name))
+	return problem.GatewayCopied.About(id, fmt.Sprintf("%s runs on more than one host: at %s, and as a refused copy at %s", name, original, at),
+		fmt.Sprintf("to keep the first host, run `gatemesh gateway reset` at %s; to keep the copy, stop the first host; %s", at, evict))
 }

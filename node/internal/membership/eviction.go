@@ -166,9 +166,8 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
 		silenced = true
 	}
-	if _, isCopy := m.CopyOf(); isCopy {
-		silenced = true
-	}
+	_, isCopy := m.CopyOf()
+	silenced = silenced || isCopy
 	if e, known, err := m.storedEviction(); err == nil && known {
 		m.eviction.removed = e.Removed
 		silenced, evicted = true, true
@@ -180,6 +179,9 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 		m.store.SetReadOnly(errEvicted)
 	} else {
 		m.store.ClearReadOnly(errEvicted)
+	}
+	if isCopy {
+		m.store.SetReadOnly(errCopy) // at every call, because another reason may have been cleared
 	}
 	if was := m.eviction.silenced.Swap(silenced); was != silenced {
 		if silenced {

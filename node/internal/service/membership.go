@@ -152,9 +152,10 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")
 	}
 	out.Cluster = membership.ClusterName(r.Cluster.ID)
-	if isCopy {
+	if original.IsValid() {
 		out.CopyOf = original.String()
-	} else {
+	}
+	if !isCopy {
 		out.Moved, out.Left = s.sessions.Evacuate(ctx)
 	}
 	if out.Saved, err = s.membership.Reset(ctx); err != nil {
@@ -183,11 +184,11 @@ func (s *Service) checkCopied() []api.Check {
 	return nil
 }
 
-// refuseIfCopied keeps this gateway from ending its membership while a copy runs. Members choose the earlier process, so the
-// administrator may regard this host as the copy.
+// refuseIfCopied keeps this gateway from ending its membership while a copy runs. Members cannot know which host is the
+// original, so the administrator may regard this host as the copy.
 func (s *Service) refuseIfCopied() error {
 	if found := s.checkCopied(); len(found) > 0 {
-		return api.Errorf(api.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway and restart that one",
+		return api.Errorf(api.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway",
 			"this would end the membership of both hosts: %s", found[0].Text)
 	}
 	return nil
