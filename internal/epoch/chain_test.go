@@ -1,0 +1,237 @@
+package epoch
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"errors"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
+)
+
+func identity(i int) ed25519.PrivateKey { return Secret{0: 1, 1: byte(i)}.SigningKey() }
+
+func node(i int) gateway.ID { return gateway.IDOf(identity(i).Public().(ed25519.PublicKey)) }
+
+var offline, spare, thiefs = identity(100), identity(101), identity(102)
+
+const members = 6
+
+// next returns the epoch that gateway i would issue. It signs with the given keys.
+func next(c Chain, i int, t Terms, keys ...ed25519.PrivateKey) *Epoch {
+	t.Issuer = KeyOf(identity(i))
+	t = c.Draft(t, secretAfter(c, i))
+	var signatures []Signature
+	for _, k := range keys {
+		signatures = append(signatures, t.Sign(k))
+	}
+	return Issue(t, Facts{}, identity(i), signatures...)
+}
+
+func secretAfter(c Chain, i int) Secret { return Secret(c.Hash()).Derive(string(rune(i))) }
+
+// renewal returns the terms with which gateway i evicts others, and lists the rest.
+func renewal(c Chain, i int, evicts ...int) Terms {
+	t := Terms{Renewal: secretAfter(c, i).Commitment(), WireGuard: Key(secretAfter(c, i).Derive("wireguard"))}
+	for n := range members {
+		if slices.Contains(evicts, n) {
+			t.Evicts = append(t.Evicts, node(n))
+		} else if c.Eviction(node(n)) == nil {
+			t.Members = append(t.Members, node(n))
+		}
+	}
+	return t
+}
+
+func evict(c Chain, i, n int, keys ...ed25519.PrivateKey) Chain {
+	return must(c.Append(next(c, i, renewal(c, i, n), keys...)))
+}
+
+// first returns the chain of a new cluster, and its signing key.
+func first() (Chain, ed25519.PrivateKey) {
+	var c Chain
+	return must(c.Append(next(c, 0, renewal(c, 0)))), secretAfter(c, 0).SigningKey()
+}
+
+func takeOffline(c Chain, i int, signer ed25519.PrivateKey, keys ...ed25519.PrivateKey) Chain {
+	t := Terms{Offline: true}
+	for _, k := range keys {
+		t.Signers = append(t.Signers, KeyOf(k))
+	}
+	return must(c.Append(next(c, i, t, signer)))
+}
+
+func union(a, b Chain) Chain {
+	c, _, err := a.Merge(b.Encode())
+	return must(c, err)
+}
+
+// However gateways issue epochs and exchange chains, a chain only grows, and takes no epoch of an issuer that it knows to be evicted
+// unless a later one vouches for it. As long as no issuer is evicted, merging is a union.
+func TestLaws(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		start, _ := first()
+		chains := slices.Repeat([]Chain{start}, members)
+		issuers := rapid.IntRange(0, 2)
+		victims := rapid.IntRange(rapid.SampledFrom([]int{0, 3}).Draw(t, "lowest victim"), members-1)
+		issuerEvicted := false
+		for range rapid.IntRange(1, 10).Draw(t, "steps") {
+			i, j, n := issuers.Draw(t, "at"), issuers.Draw(t, "from"), victims.Draw(t, "victim")
+			was := chains[i]
+			if i != j {
+				chains[i] = union(was, chains[j])
+			} else if n != i && was.Eviction(node(n)) == nil && was.Eviction(node(i)) == nil {
+				chains[i], issuerEvicted = evict(was, i, n), issuerEvicted || n < 3
+			}
+			for _, e := range was.All() {
+				if chains[i].Find(e.ID) == nil {
+					t.Fatalf("epoch %s is lost", e.ID)
+				}
+			}
+			for _, id := range chains[i].Heads() {
+				if e := chains[i].Find(id); was.Find(id) == nil && was.Eviction(e.IssuerID()) != nil {
+					t.Fatalf("epoch %s of an evicted issuer is taken", id)
+				}
+			}
+		}
+		a, b, c := chains[0], chains[1], chains[2]
+		equal := func(law string, x, y Chain) {
+			if !bytes.Equal(x.Encode(), y.Encode()) || x.Hash() != y.Hash() {
+				t.Fatalf("not %s", law)
+			}
+		}
+		equal("idempotent", union(a, a), a)
+		equal("idempotent after a merge", union(union(a, b), a), union(a, b))
+		equal("loaded as stored", must(Load(a.Encode())), a)
+		equal("taken whole by a newcomer", union(Chain{}, a), a)
+		if !issuerEvicted {
+			equal("commutative", union(a, b), union(b, a))
+			equal("associative", union(union(a, b), c), union(a, union(b, c)))
+		}
+	})
+}
+
+func TestConcurrentEvictionsBothStand(t *testing.T) {
+	start, _ := first()
+	both := union(evict(start, 0, 4), evict(start, 1, 5))
+	if both.Eviction(node(4)) == nil || both.Eviction(node(5)) == nil || len(both.Renewals()) != 2 || both.Disputed() != nil {
+		t.Errorf("%d renewals, disputed: %v", len(both.Renewals()), both.Disputed())
+	}
+	if later := evict(both, 2, 3); len(later.Renewals()) != 1 || len(later.WireGuardKeys()) != 1 || len(later.Heads()) != 1 {
+		t.Errorf("the next epoch does not join the branches")
+	}
+}
+
+// Two gateways evict each other. Each side ignores the other's epoch, and says so.
+func TestMutualEviction(t *testing.T) {
+	start, _ := first()
+	a, b := evict(start, 0, 1), evict(start, 1, 0)
+	for _, pair := range [][2]Chain{{a, b}, {b, a}} {
+		c, ignored, err := pair[0].Merge(pair[1].Encode())
+		if err != nil || c.Hash() != pair[0].Hash() || len(ignored) != 1 || !errors.Is(ignored[0].Reason, ErrIssuerEvicted) {
+			t.Errorf("%v, %v", ignored, err)
+		}
+	}
+}
+
+// A gateway evicts another while it is evicted itself. A chain with both epochs is disputed until a member issues the next.
+func TestDisputedEpoch(t *testing.T) {
+	start, _ := first()
+	honest, other := evict(start, 0, 1), evict(start, 1, 2)
+	both := union(other, honest)
+	if e := both.Disputed(); e == nil || e.IssuerID() != node(1) || union(honest, both).Hash() != honest.Hash() {
+		t.Fatalf("disputed: %v", e)
+	}
+	settled := must(both.Append(next(both, 3, renewal(both, 3))))
+	if settled.Disputed() != nil || union(honest, settled).Hash() != settled.Hash() {
+		t.Error("a member's epoch does not settle it")
+	}
+}
+
+// A thief has the first signing key and any number of identities. No branch of theirs gets into a chain that has the eviction, nor into
+// one that has only the offline key.
+func TestThiefSignsNothing(t *testing.T) {
+	start, stolen := first()
+	locked := takeOffline(start, 0, stolen, offline, spare)
+	const puppet = 50
+	asPuppet := func(c Chain, keys ...ed25519.PrivateKey) *Epoch {
+		t := renewal(c, puppet, 0)
+		t.Members = append(t.Members, node(puppet))
+		return next(c, puppet, t, keys...)
+	}
+	taken := takeOffline(start, 1, stolen, thiefs)
+	branches := map[string]Chain{
+		"as the evicted gateway": evict(start, 1, 0, stolen),
+		"as another identity":    must(start.Append(asPuppet(start, stolen))),
+		"under their own key":    must(taken.Append(asPuppet(taken, thiefs))),
+	}
+	for name, c := range map[string]Chain{"evicted": evict(start, 0, 1), "offline": locked, "both": evict(locked, 0, 1, spare)} {
+		for how, branch := range branches {
+			if got, ignored, err := c.Merge(branch.Encode()); err != nil || got.Hash() != c.Hash() || len(ignored) == 0 {
+				t.Errorf("%s, %s: %d epochs, %v", name, how, len(got.All()), err)
+			}
+		}
+		if _, err := c.Append(asPuppet(c, stolen, thiefs)); !errors.Is(err, ErrUnsigned) {
+			t.Errorf("%s, on top of the chain: %v", name, err)
+		}
+	}
+	if _, err := locked.Append(next(locked, 0, renewal(locked, 0, 1), stolen)); !errors.Is(err, ErrUnsigned) {
+		t.Errorf("a member signs with the old key: %v", err)
+	}
+	replaced := takeOffline(locked, 0, spare, thiefs)
+	if got := union(replaced, evict(locked, 2, 0, offline)); got.Hash() != replaced.Hash() {
+		t.Error("a replaced offline key signs")
+	}
+}
+
+func TestOtherCluster(t *testing.T) {
+	ours, _ := first()
+	theirs := must(Chain{}.Append(next(Chain{}, 1, renewal(Chain{}, 1))))
+	if _, _, err := ours.Merge(theirs.Encode()); !errors.Is(err, ErrOtherCluster) {
+		t.Error(err)
+	}
+}
+
+func TestNewest(t *testing.T) {
+	start, _ := first()
+	older := evict(start, 0, 1)
+	c := evict(older, 0, 2)
+	b := c.Newest(len(c.Encode()) / 2)
+	if got, _, err := older.Merge(b); err != nil || got.Hash() != c.Hash() || len(b) > len(c.Encode())/2 {
+		t.Errorf("%d bytes, %v", len(b), err)
+	}
+}
+
+// No change of a bit gives a chain with other epochs.
+func TestEveryByteIsSigned(t *testing.T) {
+	start, key := first()
+	locked := takeOffline(start, 0, key, offline)
+	c := evict(locked, 0, 1, offline)
+	b := c.Newest(len(c.Encode()) - len(locked.Encode()) + 8)
+	for i := range b {
+		b[i] ^= 1
+		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
+			t.Errorf("byte %d of %d can be changed", i, len(b))
+		}
+		b[i] ^= 1
+	}
+	if got, _, err := locked.Merge(b); err != nil || got.Hash() != c.Hash() {
+		t.Errorf("unchanged: %v", err)
+	}
+}
+
+func FuzzMerge(f *testing.F) {
+	start, key := first()
+	locked := takeOffline(start, 0, key, offline)
+	f.Add(evict(start, 0, 1).Encode())
+	f.Add(locked.Encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		_, _ = Load(b)
+		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
+			t.Error("an epoch is taken without the offline key")
+		}
+	})
+}
