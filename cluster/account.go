@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 
+	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
 )
 
@@ -20,13 +21,19 @@ type Codes struct {
 	Account
 	TOTP, Seal    string
 	RecoveryCodes int
+	// Stale says that the codes of a person in a directory predate a renewal, so a thief may know the secret, or may have chosen it. TOTP
+	// is then not empty, but must not be used. For a local user, User.Stale has the same effect.
+	Stale bool
 }
 
 // Codes returns the state of the user's one-time codes.
-func (u User) Codes() Codes { return Codes{Account{Name: u.Name}, u.TOTP, u.Seal, u.RecoveryCodes} }
+func (u User) Codes() Codes {
+	return Codes{Account: Account{Name: u.Name}, TOTP: u.TOTP, Seal: u.Seal, RecoveryCodes: u.RecoveryCodes}
+}
 
 var directoryAccountKind = declare(kind{
 	name: "directory-account", audit: dropIfUnchanged, // the ID is the PersonID, decoded
+	Kind: crdt.Kind{NeedsEpoch: func(_ []byte, c *cell) bool { return c.Field == fieldTOTP && len(c.Value) == 0 }},
 	fields: []field{
 		{name: fieldName, flags: public},
 		{name: fieldTOTP, flags: conflicts | revokes},
@@ -54,14 +61,16 @@ func (a Account) read(s source) (*entity, error) {
 
 // Codes returns the state of an account's one-time codes. For a local user that does not exist, the error wraps ErrNotFound.
 func (s *Store) Codes(a Account) (c Codes, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		e, err := a.read(txn)
 		if err != nil {
 			return err
 		}
-		u, err := v.userOf(txn, a.Name, e)
-		c = u.Codes()
-		return err
+		if c = v.userOf(a.Name, e).Codes(); a.Person != "" && c.TOTP != "" {
+			secret, valid := v.unmarked(c.TOTP)
+			c.TOTP, c.Stale = secret, !valid
+		}
+		return nil
 	})
 	c.Account = a
 	return c, err
@@ -73,6 +82,13 @@ func (t *tx) changeAccount(a Account, e *entity, c UserChange) error {
 		if err := cmp.Or(t.Create(a.ref()), t.PutChanged(a.ref(), map[string][]byte{fieldName: []byte(brief(a.Name))})); err != nil {
 			return err
 		}
+	}
+	if a.Person != "" && c.TOTP != nil && *c.TOTP != "" {
+		secret, err := t.marked(*c.TOTP)
+		if err != nil {
+			return err
+		}
+		c.TOTP = &secret
 	}
 	return t.changeUser(a.ref(), e, c)
 }

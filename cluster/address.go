@@ -188,7 +188,7 @@ func (t *tx) reservations() (reservations, error) {
 	if t.hostReservations != nil {
 		return t.hostReservations, nil
 	}
-	v, err := readEvictionEffects(t.Committed())
+	v, err := readMembership(t.Committed())
 	if err != nil {
 		return nil, err
 	}

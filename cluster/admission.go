@@ -19,7 +19,7 @@ import (
 // Fields of an admission.
 const (
 	fieldAdmission = "admission"
-	fieldEvicted   = "evicted/" // followed by the ID of the evicting gateway, the field's only writer
+	fieldEvicted   = "evicted"  // only for the audit log and MissingRevocations: the epoch evicts
 	fieldRemoved   = "removed/" // followed by the ID of the removing gateway
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
@@ -27,11 +27,11 @@ const (
 const kindAdmission = "admission" // the ID is the gateway's
 
 var _ = declare(kind{
-	name: kindAdmission, Kind: crdt.Kind{Membership: true, Rejects: isUnauthorized}, automatic: true,
+	name: kindAdmission, Kind: crdt.Kind{Membership: true, Rejects: isUnauthorized, NeedsEpoch: func(_ []byte, c *cell) bool { return isRemoval(c) }}, automatic: true,
 	fields: []field{
 		{name: fieldAdmission},
 		{name: fieldLeft},
-		{name: fieldEvicted + "*", flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
+		{name: fieldEvicted, flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
 		{name: "*", flags: revokes},
 	},
 	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
@@ -40,7 +40,9 @@ var _ = declare(kind{
 
 func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 	switch {
-	case hasEviction(is) && !hasEviction(was):
+	case slices.EqualFunc(was.Cells, is.Cells, func(a, b cell) bool { return a.Compare(&b) == 0 }):
+		rec.Action = "" // see epochsChanged
+	case is.Get(fieldEvicted) != nil:
 		rec.Action = "evict"
 	case hasRemoval(is) && !hasRemoval(was):
 		rec.Action = "remove"
@@ -60,24 +62,24 @@ type Admission struct {
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // the setting max-instances, as known to the admitting gateway; 0: no limit
 
-	knownEvictions []uint64 // hashes of the evictions known to the gateway that wrote the admission
+	marks [][]byte // of the renewals that the admitting gateway had entered, see membership
 }
 
 // wireAdmission is the value of fieldAdmission in CBOR.
 type wireAdmission struct {
-	Key            []byte   `cbor:"1,keyasint"`
-	Name           string   `cbor:"2,keyasint,omitempty"`
-	Sponsor        []byte   `cbor:"3,keyasint"`
-	At             int64    `cbor:"4,keyasint"` // Unix milliseconds
-	Statement      []byte   `cbor:"5,keyasint,omitempty"`
-	Limit          int      `cbor:"6,keyasint,omitempty"`
-	KnownEvictions []uint64 `cbor:"7,keyasint,omitempty"`
+	Key       []byte   `cbor:"1,keyasint"`
+	Name      string   `cbor:"2,keyasint,omitempty"`
+	Sponsor   []byte   `cbor:"3,keyasint"`
+	At        int64    `cbor:"4,keyasint"` // Unix milliseconds
+	Statement []byte   `cbor:"5,keyasint,omitempty"`
+	Limit     int      `cbor:"6,keyasint,omitempty"`
+	Marks     [][]byte `cbor:"7,keyasint,omitempty"`
 }
 
 func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
 // Admit records an admission and replaces an earlier one of the same key. It returns ErrEvicted if the gateway was
-// evicted.
+// evicted, or ErrAwaitingEpoch.
 func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), ErrInvalidKey)
@@ -90,14 +92,17 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 		Limit: max(a.Limit, 0),
 	}
 	return s.update(ctx, func(t *tx) error {
-		v, err := readEvictionEffects(t)
+		v, err := readMembership(t)
 		if err != nil {
 			return err
 		}
 		if _, evicted := v.evicted[n]; evicted {
 			return ErrEvicted
 		}
-		w.KnownEvictions = v.hashes
+		if len(v.awaited) > 0 {
+			return ErrAwaitingEpoch
+		}
+		w.Marks = v.allMarks()
 		value, err := encoder.Marshal(w)
 		if err != nil {
 			return fmt.Errorf("encode admission: %w", err)
@@ -117,21 +122,16 @@ func (t *tx) indexAdmission(r ref) error {
 // Admitted returns the admission of a gateway, and whether the admission is valid. For a suspended gateway, it returns the admission
 // with ok set to false; see Suspended.
 func (s *Store) Admitted(n gateway.ID) (a Admission, ok bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) (err error) {
 		a, ok, err = v.memberAdmission(txn, n)
 		return err
 	})
 	return a, ok, err
 }
 
-// hasEviction reports whether an admission entity holds an eviction, even an ignored one.
-func hasEviction(e *entity) bool {
-	return slices.ContainsFunc(e.Cells, func(c cell) bool { return strings.HasPrefix(c.Field, fieldEvicted) })
-}
-
 // Departed reports whether a gateway was a member and has left, or was removed or evicted.
 func (s *Store) Departed(n gateway.ID) (yes bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) (err error) {
 		yes, err = v.departed(txn, n)
 		return err
 	})
@@ -159,7 +159,7 @@ func (s *Store) Leave(ctx context.Context) error {
 // Admissions returns all valid admissions, by name, then node.
 func (s *Store) Admissions() ([]Admission, error) {
 	var as []Admission
-	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return v.each(txn, func(a Admission, valid bool) {
 			if valid {
 				as = append(as, a)
@@ -189,7 +189,7 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	return Admission{
 		Key: w.Key, Name: w.Name, Sponsor: gateway.ID(w.Sponsor),
 		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
-		knownEvictions: w.KnownEvictions,
+		marks: w.Marks,
 	}, true
 }
 
@@ -238,22 +238,19 @@ func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25
 }
 
 // isUnauthorized reports whether a cell of an admission must be dropped. It drops a cell from the wrong writer: only the admitted
-// gateway may write fieldLeft, and only the gateway in the field's name may write an eviction or a removal. It also drops every cell
+// gateway may write fieldLeft, and only the gateway in the field's name may write a removal. It also drops every cell
 // with a nonzero generation, because a new generation would delete what other gateways wrote.
 func isUnauthorized(id []byte, c *cell) bool {
 	by := c.Stamp.Replica.Node()
 	if c.Field == fieldLeft {
 		return c.Generation > 0 || string(id) != string(by[:])
 	}
-	of, ok := strings.CutPrefix(c.Field, fieldEvicted)
-	if !ok {
-		of, ok = strings.CutPrefix(c.Field, fieldRemoved)
-	}
+	of, ok := strings.CutPrefix(c.Field, fieldRemoved)
 	return c.Generation > 0 || (ok && of != by.String())
 }
 
 // A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead gateway. Unlike
-// an eviction, it does not invalidate keys, passwords, or the gateway's writes.
+// an eviction, it begins no epoch.
 
 // isRemoval reports whether a cell of an admission is a removal.
 func isRemoval(c *cell) bool {
@@ -261,27 +258,9 @@ func isRemoval(c *cell) bool {
 	return ok && by == c.Stamp.Replica.Node().String()
 }
 
-// hasRemoval reports whether an admission entity holds a removal, even an ignored one.
+// hasRemoval reports whether an admission entity holds a removal.
 func hasRemoval(e *entity) bool {
 	return slices.ContainsFunc(e.Cells, func(c cell) bool { return isRemoval(&c) })
-}
-
-// addRemovals records the effective removals. v must already hold all evictions, so that an evicted gateway cannot remove
-// others.
-func (v *evictionEffects) addRemovals(s source, cells map[gateway.ID][]cell) error {
-	v.removed = map[gateway.ID]crdt.Stamp{}
-	for n, all := range cells {
-		for i := range all {
-			ignored, err := v.ignored(s, &all[i])
-			if err != nil {
-				return err
-			}
-			if _, evicted := v.evicted[n]; !evicted && !ignored {
-				v.removed[n] = all[i].Stamp
-			}
-		}
-	}
-	return nil
 }
 
 // RemoveGateway permanently ends the membership of another gateway, so that no member waits for that gateway any more. A removed
@@ -303,7 +282,7 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 
 // Removals returns the removal time of each removed gateway. It omits gateways that were also evicted. The caller owns the map.
 func (s *Store) Removals() (all map[gateway.ID]time.Time, err error) {
-	err = s.viewMembership(func(_ snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(_ snapshot, v *membership) error {
 		all = make(map[gateway.ID]time.Time, len(v.removed))
 		for n, at := range v.removed {
 			all[n] = at.WallTime()

@@ -13,18 +13,17 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// authorityKey is the KeyKind of the certificate authority's key. The key is stored as a [SharedKey], because replication sends
-// shared keys after it has sent evictions. A gateway thus learns of an eviction before it receives the replacement key. The key is
-// not part of the [Keyring], because it is not rotated in stages.
+// authorityKey is the KeyKind of the certificate authority's key. The key is stored as a [SharedKey]. It is not part of the [Keyring],
+// because it is not rotated in stages.
 const authorityKey KeyKind = "authority"
 
-// ErrNotMember is returned if this gateway is evicted or suspended, so that the members would ignore the write.
+// ErrNotMember is returned if this gateway is evicted or suspended, so that no member would take the write.
 var ErrNotMember = errors.New("this gateway is not a valid member")
 
 // AuthorityKey returns a certificate authority key that is unknown to all evicted gateways. If there is no such key, it
-// generates one, which may fail with ErrReadOnly or ErrNotMember.
+// generates one, which may fail with ErrReadOnly, ErrNotMember or ErrAwaitingEpoch.
 func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		k, _, err = readAuthorityKey(txn, v)
 		return err
 	})
@@ -32,15 +31,18 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 		return k, err
 	}
 	err = s.update(ctx, func(t *tx) error {
-		v, err := readEvictionEffects(t)
+		v, err := readMembership(t)
 		if err != nil {
 			return err
 		}
 		if k, _, err = readAuthorityKey(t, &v); err != nil || k.Safe {
 			return err
 		}
-		if _, valid, err := v.memberAdmission(t, s.node); err != nil || (!valid && len(v.evicted) > 0) {
+		if _, valid, err := v.memberAdmission(t, s.node); err != nil || (!valid && len(v.renewals) > 0) {
 			return cmp.Or(err, ErrNotMember)
+		}
+		if len(v.awaited) > 0 {
+			return ErrAwaitingEpoch
 		}
 		if k, err = s.newKey(&v, &Keyring{}, authorityKey, true); err != nil {
 			return err
@@ -57,19 +59,18 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 // readAuthorityKey returns the oldest authority key that no evicted gateway knows, or the zero key if there is none. The oldest key
 // wins so that a key generated during a partition does not replace the key that browsers trust. The result "used" reports whether
 // the cluster has ever had an authority key.
-func readAuthorityKey(s source, v *evictionEffects) (oldest SharedKey, used bool, err error) {
+func readAuthorityKey(s source, v *membership) (oldest SharedKey, used bool, err error) {
 	err = crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind != authorityKey {
 			return nil
 		}
 		used = true
-		ignored, err := v.ignored(s, e.Get(fieldSecret))
-		k.Safe = !gone && !ignored && bytes.Equal(k.knownEvictions, v.hash())
+		k.Safe = !gone && bytes.Equal(k.mark, v.mark())
 		if k.Safe && (!oldest.Safe || cmp.Or(k.Made.Compare(oldest.Made), bytes.Compare(k.ID[:], oldest.ID[:])) < 0) {
 			oldest = k
 		}
-		return err
+		return nil
 	})
 	return oldest, used, err
 }

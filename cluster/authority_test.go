@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 )
 
 func authorityOf(t *testing.T, s *Store) SharedKey {
@@ -47,8 +46,8 @@ func TestAuthorityKey(t *testing.T) {
 	}
 
 	// Each side of a partition evicts a gateway, and the other evicted one gets that side's new key.
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
-	check(t, b.EvictAndRotateKeys(ctx, memberNode(3), time.Time{}))
+	check(t, a.Evict(ctx, memberNode(2)))
+	check(t, b.Evict(ctx, memberNode(3)))
 	for _, side := range [][]*Store{{y, a}, {x, b}} {
 		k := agree("eviction", side...)
 		if known[k.ID] || k.By != side[1].node {
@@ -65,19 +64,19 @@ func TestAuthorityKey(t *testing.T) {
 		t.Error("an evicted gateway has the key")
 	}
 
-	// An evicted gateway that has learnt everything writes a key that seems the oldest.
-	converge(t, a, x)
+	// An evicted gateway writes a key that seems the oldest.
 	check(t, x.update(ctx, func(t *tx) error {
 		k := last
 		k.Secret[0]++
 		k.ID, k.Made = KeyIDOf(authorityKey, k.Secret), k.Made.AddDate(-1, 0, 0)
 		return t.addKey(&k)
 	}))
-	if agree("forgery", a, b, x).ID != last.ID {
+	pull(t, storeState{a}, storeState{x})
+	if agree("forgery", a, b).ID != last.ID {
 		t.Error("an evicted gateway has chosen the key")
 	}
 	check(t, a.Evict(ctx, memberNode(1)))
-	converge(t, a, b)
+	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
 	if _, err := b.AuthorityKey(ctx); !errors.Is(err, ErrNotMember) {
 		t.Errorf("an evicted gateway makes a key: %v", err)
 	}

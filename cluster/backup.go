@@ -27,7 +27,7 @@ import (
 // A backup holds no disk-local data, such as the identity or device timestamps. It is not encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
-	backupFormat = 2        // 1 was never released
+	backupFormat = 3        // 1 and 2 were never released
 	maxBackup    = 16 << 30 // bytes
 
 	frameHead    = 'h'
@@ -252,7 +252,7 @@ func (r *backupReader) head() (Backup, error) {
 	if kind != frameHead || decoder.Unmarshal(body, &h) != nil {
 		return Backup{}, r.fault("has no header")
 	}
-	if h.Format == 1 {
+	if h.Format > 0 && h.Format < backupFormat {
 		return Backup{}, ErrOldBackup
 	}
 	if h.Format > backupFormat {

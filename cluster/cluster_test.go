@@ -71,6 +71,15 @@ func testSigner(i int) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(seed[:])
 }
 
+// identities has the keys of the first members.
+var identities = sync.OnceValue(func() map[gateway.ID]ed25519.PrivateKey {
+	all := map[gateway.ID]ed25519.PrivateKey{}
+	for i := range 12 {
+		all[memberNode(i)] = testSigner(i)
+	}
+	return all
+})
+
 // open opens a store and runs it until the test ends.
 func open(t testing.TB, cfg Config) *Store {
 	t.Helper()
@@ -85,6 +94,7 @@ func start(t testing.TB, cfg Config) (s *Store, stop func()) {
 	if cfg.Log == nil {
 		cfg.Log = quiet
 	}
+	cfg.Identity = identities()[cfg.Node]
 	s, err := Open(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -225,12 +235,15 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			if err != nil {
 				return err
 			}
-			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaAdmissionsVersion}
-			if k[0] == crdt.AtHead || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaAdmissionsVersion, crdt.MetaEpochs, crdt.MetaEpochSummary}
+			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {
 				continue // like a missing counter
+			}
+			if k[0] == crdt.AtDot {
+				v = []byte{} // only the writer marks a dot
 			}
 			all[string(k)] = v
 		}
@@ -408,10 +421,7 @@ func (s *Store) Network(name string) (Network, error) {
 	return Network{}, cmp.Or(err, fmt.Errorf("network %q: %w", name, ErrNotFound))
 }
 
-// Evict is EvictAndRotateKeys without new keys.
+// Evict evicts a gateway.
 func (s *Store) Evict(ctx context.Context, n gateway.ID) error {
-	return s.update(ctx, func(t *tx) error {
-		_, err := s.evict(t, n, time.Time{})
-		return err
-	})
+	return s.BeginEpoch(ctx, EpochRequest{Evict: n})
 }

@@ -11,7 +11,7 @@
 //	store.go         the store, local indexes, transactions
 //	user.go          a typical kind
 //	audit*.go        the audit log
-//	eviction.go      who is a member
+//	epoch.go         evictions and new keys begin an epoch; membership.go says who is a member
 //
 // docs/replication.md explains why this converges, what can be lost, and how
 // evictions, tokens and keys survive a partition.

@@ -72,7 +72,7 @@ func usesOf(e *entity) (n int) {
 }
 
 // enrolKeyEnded reports whether the cluster has retired the WireGuard key named in an enrol key's terms.
-func (v *evictionEffects) enrolKeyEnded(s source, g *Grant) (bool, error) {
+func (v *membership) enrolKeyEnded(s source, g *Grant) (bool, error) {
 	r, err := readKeyring(s, v)
 	return !slices.ContainsFunc(r.Of(WireGuardKey), func(k SharedKey) bool { return k.ID == g.Enrol.WireGuard }), err
 }
@@ -140,7 +140,7 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 
 // useEnrolKey counts one use of an enrol key, if the key allows it.
 func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
-	evictions, err := readEvictionEffects(t)
+	evictions, err := readMembership(t)
 	if err != nil {
 		return EnrolTerms{}, err
 	}

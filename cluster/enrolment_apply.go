@@ -50,7 +50,7 @@ func (t *tx) addEnrolKey(g Grant) error {
 }
 
 // changeEnrolKey replaces the expiry and the terms of a key. The key keeps its creator and its count of uses. It also keeps the
-// hash of the evictions that its creator knew, so a key that predates an eviction stays void.
+// mark of the renewals under which it was made, so a key that predates an eviction stays void.
 func (t *tx) changeEnrolKey(g Grant) error {
 	r := grantRef(GrantEnrolKey, g.ID)
 	e, err := t.Entity(r)

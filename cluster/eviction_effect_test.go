@@ -45,8 +45,8 @@ func has(keys []SharedKey, k SharedKey) bool {
 	return slices.ContainsFunc(keys, func(o SharedKey) bool { return o.ID == k.ID })
 }
 
-// Keys created by an evicted gateway, or by one that did not know of the eviction, are not valid. Gossip keys of that
-// sort are the last choice.
+// Cluster keys created before an eviction, or by a member that did not know of it, are not valid. Gossip keys of that
+// sort are the last choice. The evicted gateway's later keys are gone.
 func TestKeysOfTheEvicted(t *testing.T) {
 	c := newCrew(t, 4)
 	c.keyed()
@@ -67,7 +67,7 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	converge(t, b, e)
 	both("unknowing", b) // newer than those that a creates
 	both("unknowing again", b)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, a.Evict(ctx, memberNode(2)))
 	converge(t, a, b, c.all[3])
 	join := holding(t, JoinKey, a, b, c.all[3])
 	gossip := holding(t, GossipKey, a, b, c.all[3])
@@ -78,8 +78,8 @@ func TestKeysOfTheEvicted(t *testing.T) {
 		if has(gossip, k[0]) == (name == "unknown") || has(join, k[1]) {
 			t.Errorf("%s: among %v or %v", name, gossip, join)
 		}
-		if ring(t, b).Former[k[1].ID] != JoinKey {
-			t.Errorf("%s: never was a key", name)
+		if was := ring(t, b).Former[k[1].ID] == JoinKey; was == (name == "unknown") {
+			t.Errorf("%s: was a key: %v", name, was)
 		}
 	}
 	if made, err := a.ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
@@ -102,8 +102,8 @@ func TestTwoEvictionsApart(t *testing.T) {
 	c.keyed()
 	ctx := context.Background()
 	a, b := c.all[0], c.all[1]
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
-	check(t, b.EvictAndRotateKeys(ctx, memberNode(3), time.Time{}))
+	check(t, a.Evict(ctx, memberNode(2)))
+	check(t, b.Evict(ctx, memberNode(3)))
 	old := slices.Concat(ring(t, a).Keys, ring(t, b).Keys)
 	converge(t, a, b)
 	for _, kind := range KeyKinds {
@@ -111,6 +111,9 @@ func TestTwoEvictionsApart(t *testing.T) {
 	}
 	if kinds := ring(t, a).UnsafeKinds(); len(kinds) != 2 {
 		t.Errorf("uncovered: %v", kinds)
+	}
+	if keys := ring(t, a).ClusterKeys(); len(keys) > 0 {
+		t.Errorf("%d keys that an evicted gateway knows admit gateways", len(keys))
 	}
 	made, err := b.ReplaceUnsafeKeys(ctx)
 	if err != nil || len(made) != 2 {
@@ -160,7 +163,7 @@ func TestGenerations(t *testing.T) {
 	if _, err := a.RotateKey(ctx, JoinKey, false); !errors.As(err, &limit) {
 		t.Errorf("beyond the last generation: %v", err)
 	}
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, a.Evict(ctx, memberNode(2)))
 	if keys := ring(t, a).Of(JoinKey); len(keys) != 1 || keys[0].By != memberNode(0) {
 		t.Errorf("after the eviction: %v", keys)
 	}
@@ -182,109 +185,74 @@ func TestNoKeyIsLeft(t *testing.T) {
 	}
 }
 
-// An evicted gateway cannot evict in return, nor can gateways that it admitted, and it cannot undo an eviction.
+// A member that knows of an eviction ignores the epochs of the evicted gateway, whatever that gateway's clock says. A member that has
+// taken such an epoch first is split off, and does not pass the epoch on.
 func TestRevenge(t *testing.T) {
-	c := newCrew(t, 5)
-	ctx := context.Background()
-	a, b, e := c.all[0], c.all[1], c.all[2]
-	check(t, a.Evict(ctx, memberNode(2)))
-	check(t, a.Evict(ctx, memberNode(4)))
-	c.clock.move(time.Second)
-	for _, n := range []int{0, 3, 4} {
-		check(t, e.Evict(ctx, memberNode(n)))
+	c, ctx := newCrew(t, 5), t.Context()
+	a, b, away, other := c.all[0], c.all[1], c.all[3], c.all[4]
+	thief := open(t, Config{Node: memberNode(2), Now: func() time.Time { return wallStart.Add(-time.Hour) }})
+	converge(t, a, thief)
+	check(t, a.Evict(ctx, thief.node))
+	converge(t, a, b)
+	check(t, thief.Evict(ctx, b.node))
+	converge(t, other, thief)
+	check(t, thief.Evict(ctx, a.node))
+	converge(t, away, thief)
+	for _, s := range []*Store{away, other} {
+		meet(t, a, s)
 	}
-	// A field that belongs to one gateway is accepted only from that one.
-	for _, by := range []gateway.ID{memberNode(0), memberNode(1)} {
-		check(t, e.update(ctx, func(t *tx) error {
-			return t.Put(admissionRef(memberNode(2)), fieldEvicted+by.String(), nil)
-		}))
+	must(other.ReplaceUnsafeKeys(ctx))
+	if err := other.BeginEpoch(ctx, EpochRequest{WireGuard: true}); !errors.Is(err, ErrDisputed) {
+		t.Errorf("an epoch on top of the thief's: %v", err)
 	}
-	check(t, e.update(ctx, func(t *tx) error {
-		return t.Write(admissionRef(memberNode(2)), cell{Field: fieldEvicted + memberNode(2).String(), Rank: 2})
-	}))
-	pull(t, storeState{b}, storeState{e})
-	converge(t, a, b, c.all[3])
-	three := []*Store{a, b, c.all[3]}
-	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false}, three...)
-	for i, s := range three {
-		v, err := s.Evictions()
-		if err != nil || len(v) != 2 || v[0].By != memberNode(0) || v[1].By != memberNode(0) {
-			t.Errorf("at %d: %+v, %v", i, v, err)
-		}
-		if gone, err := s.Departed(memberNode(3)); err != nil || gone {
-			t.Errorf("at %d: departed %v, %v", i, gone, err)
+	meet(t, a, other)
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: true}, a, b)
+	admittedAt(t, map[int]bool{2: false}, other)
+	for _, s := range []*Store{a, away} {
+		if ignored := must(s.Ignored()); len(ignored) == 0 {
+			t.Error("the split is not reported")
 		}
 	}
 }
 
-// If two gateways evict each other, the one whose eviction has the earlier stamp stays, on all replicas. The other
-// does not return when that one is evicted later.
-func TestRevengeBySlowClock(t *testing.T) {
-	c := newCrew(t, 3)
-	ctx := context.Background()
-	a, b := c.all[0], c.all[1]
-	e := open(t, Config{Node: memberNode(7), Now: func() time.Time { return c.clock.now().Add(-30 * time.Second) }})
-	check(t, a.Admit(ctx, memberAdmission(7)))
-	c.clock.move(time.Minute)
-	converge(t, e, a, b, c.all[2])
-	check(t, a.Evict(ctx, memberNode(7)))
-	c.clock.move(20 * time.Second)
-	check(t, e.Evict(ctx, memberNode(0)))
-	converge(t, b, e)
-	three := []*Store{a, b, c.all[2]}
-	converge(t, three...)
-	admittedAt(t, map[int]bool{0: false, 1: true, 2: true, 7: true}, three...)
-	check(t, b.Evict(ctx, memberNode(7)))
-	converge(t, three...)
-	admittedAt(t, map[int]bool{0: false, 1: true, 2: true, 7: false}, three...)
+// One gateway evicts a second while a third evicts the first. Both evictions stand once a member that has both renews the keys.
+func TestEvictorIsEvicted(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, b, d := c.all[0], c.all[1], c.all[2]
+	check(t, b.Evict(ctx, memberNode(3)))
+	converge(t, a, b)
+	check(t, d.Evict(ctx, b.node))
+	add(t, d, "kept", testKey(0))
+	meet(t, a, d)
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, d)
+	admittedAt(t, map[int]bool{0: true, 1: false, 2: true, 3: false}, a, d)
+	if got := deviceStates(a); got != "kept" {
+		t.Error(got)
+	}
 }
 
-// A gateway that was admitted by an evicted one cannot evict, admit, or create keys and users, and cannot validate
-// its own admission by evicting its sponsor or by leaving. All of it counts once a member admits the gateway.
+// Nothing remains of a gateway that an evicted one has admitted, and its epochs are ignored.
 func TestBroughtAlong(t *testing.T) {
-	c := newCrew(t, 4)
+	c, ctx := newCrew(t, 3), t.Context()
 	c.keyed()
-	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
-	var brought []*Store
 	check(t, a.Evict(ctx, memberNode(2)))
-	for _, i := range []int{7, 8} {
-		check(t, e.Admit(ctx, memberAdmission(i)))
-		x := open(t, Config{Node: memberNode(i), Now: c.clock.now})
-		converge(t, e, x)
-		brought = append(brought, x)
-	}
-	c.clock.move(time.Second)
-	x, y := brought[0], brought[1]
-	made, err := x.RotateKey(ctx, JoinKey, false)
-	check(t, err)
+	check(t, e.Admit(ctx, memberAdmission(7)))
+	x := open(t, Config{Node: memberNode(7), Now: c.clock.now})
+	converge(t, e, x)
+	made := must(x.RotateKey(ctx, JoinKey, false))
 	check(t, x.AddUser(ctx, "eve", RoleAdmin, "new"))
+	converge(t, b, e, x)
+	converge(t, a, b)
 	check(t, x.Evict(ctx, memberNode(0)))
-	check(t, x.Evict(ctx, memberNode(2)))
-	check(t, y.Evict(ctx, memberNode(3)))
-	check(t, y.Leave(ctx))
-	converge(t, b, e, x, y)
-	three := []*Store{a, b, c.all[3]}
-	converge(t, three...)
-	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 7: false, 8: false}, three...)
-	for i, s := range three {
-		if u, err := s.User("eve"); err != nil || !u.Suspended {
-			t.Errorf("at %d: %+v, %v", i, u, err)
-		}
-		if r := ring(t, s); has(r.Keys, made) {
-			t.Errorf("at %d: keys %v", i, r.Keys)
-		}
-		if v, err := s.Evictions(); err != nil || len(v) != 1 || v[0].By != memberNode(0) {
-			t.Errorf("at %d: evictions %v, %v", i, v, err)
-		}
-		ws, err := s.WritesBy(memberNode(7), c.clock.now().Add(time.Hour))
-		if err != nil || len(ws) < 4 || !ws[0].Suspect {
-			t.Errorf("at %d: writings %v, %v", i, ws, err)
-		}
+	pull(t, storeState{b}, storeState{x})
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 7: false}, a, b)
+	if _, err := b.User("eve"); !errors.Is(err, ErrNotFound) || has(ring(t, b).Keys, made) || len(must(b.Evictions())) != 1 {
+		t.Errorf("eve: %v, keys %v", err, ring(t, b).Keys)
 	}
-	check(t, b.Admit(ctx, memberAdmission(7)))
-	converge(t, three...)
-	admittedAt(t, map[int]bool{0: false, 1: true, 2: false, 3: true, 7: true}, three...)
 }
 
 // Two gateways that only admitted each other are not members.
@@ -373,7 +341,7 @@ func TestAdmittedByItself(t *testing.T) {
 	all := []*Store{a, b, c.all[3], y}
 	admittedAt(t, map[int]bool{0: true, 1: true, 3: true, 5: true, 6: true}, all...)
 	admittedAt(t, map[int]bool{2: false, 7: false, 8: false, 9: false}, all...)
-	if list, err := a.Suspended(); err != nil || len(list) != 3 {
+	if list, err := a.Suspended(); err != nil || len(list) != 0 { // their admissions are gone
 		t.Errorf("suspended: %v, %v", list, err)
 	}
 	check(t, b.Admit(ctx, memberAdmission(7)))
@@ -381,8 +349,7 @@ func TestAdmittedByItself(t *testing.T) {
 	admittedAt(t, map[int]bool{7: true, 8: false, 9: false}, all...) // each needs its own admission
 }
 
-// A password, role or user that an evicted gateway wrote without the others' knowledge is ignored until a member sets
-// a password.
+// A password or user that an evicted gateway wrote afterwards is gone. A password that it may know is stale.
 func TestUsersOfTheEvicted(t *testing.T) {
 	c := newCrew(t, 3)
 	ctx := context.Background()
@@ -406,14 +373,14 @@ func TestUsersOfTheEvicted(t *testing.T) {
 		check(t, err)
 		out := map[string]string{}
 		for _, u := range users {
-			out[u.Name] = map[bool]string{true: "unknown"}[u.Suspended] + map[bool]string{true: "stale"}[u.Stale]
+			out[u.Name] = map[bool]string{true: "stale"}[u.Stale]
 			if one, err := a.User(u.Name); err != nil || !reflect.DeepEqual(one, u) {
 				t.Errorf("%+v, %+v, %v", u, one, err)
 			}
 		}
 		return out
 	}
-	want := map[string]string{"anna": "unknown", "bob": "stale", "carl": "", "dora": "", "eve": "unknown"}
+	want := map[string]string{"anna": "stale", "bob": "stale", "carl": "", "dora": ""}
 	if got := states(); !maps.Equal(got, want) {
 		t.Errorf("got %v", got)
 	}
@@ -421,7 +388,7 @@ func TestUsersOfTheEvicted(t *testing.T) {
 	for name := range want {
 		check(t, a.SetPassword(ctx, name, "newest"))
 	}
-	want = map[string]string{"anna": "", "bob": "", "carl": "", "dora": "", "eve": ""}
+	want = map[string]string{"anna": "", "bob": "", "carl": "", "dora": ""}
 	if got := states(); !maps.Equal(got, want) {
 		t.Errorf("with new passwords: %v", got)
 	}
@@ -429,7 +396,7 @@ func TestUsersOfTheEvicted(t *testing.T) {
 
 // A reader of a commit gets the effects of the evictions in it, even before the committer has processed it.
 func TestEffectsOfTheStateRead(t *testing.T) {
-	s, err := Open(Config{Node: memberNode(0), Log: quiet})
+	s, err := Open(Config{Node: memberNode(0), Identity: testSigner(0), Log: quiet})
 	check(t, err)
 	read, told := make(chan struct{}), make(chan struct{})
 	evicting := false
@@ -448,12 +415,13 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 	for i := range 2 {
 		check(t, s.Admit(t.Context(), memberAdmission(i)))
 	}
+	check(t, s.CreateCluster(t.Context(), nil))
 	admittedAt(t, map[int]bool{0: true, 1: true}, s)
 	done := make(chan error, 1)
 	go func() {
 		done <- s.update(t.Context(), func(t *tx) error {
 			evicting = true // in the committer
-			_, err := s.evict(t, memberNode(1), time.Time{})
+			_, err := s.beginEpoch(t, &EpochRequest{Evict: memberNode(1)})
 			return err
 		})
 	}()
@@ -476,7 +444,7 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 	check(t, b.Evict(t.Context(), memberNode(2)))
 	c.clock.move(time.Second)
 	check(t, e.Evict(t.Context(), memberNode(0)))
-	pull(t, storeState{a}, storeState{e})
+	pull(t, storeState{b}, storeState{e})
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false}, a, b)
 	add(t, b, "laptop", testKey(0))
@@ -531,11 +499,11 @@ func TestEvictionSince(t *testing.T) {
 	admit(a, 6, c.clock.now())
 	converge(t, a, evicting)
 
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), since))
+	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(2), Since: since}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
-	for setting, want := range map[string]bool{SettingLDAP: false, SettingOIDC: true} {
-		if d, err := b.Directory(setting); err != nil || d.Suspended != want {
+	for _, setting := range []string{SettingLDAP, SettingOIDC} {
+		if d, err := b.Directory(setting); err != nil || !d.Suspended {
 			t.Errorf("%s: %+v, %v", setting, d, err)
 		}
 	}
@@ -547,7 +515,7 @@ func TestEvictionSince(t *testing.T) {
 		t.Errorf("set again: %+v, %v", d, err)
 	}
 
-	check(t, evicting.EvictAndRotateKeys(ctx, memberNode(2), since))
+	check(t, evicting.BeginEpoch(ctx, EpochRequest{Evict: memberNode(2), Since: since}))
 	admittedAt(t, map[int]bool{0: false, 4: false, 5: false, 6: true}, evicting) // it is too young to tell
 }
 
@@ -561,7 +529,7 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	check(t, b.SetDirectories(t.Context(), map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
-	if d, err := a.Directory(SettingOIDC); err != nil || !d.Suspended {
+	if d, err := a.Directory(SettingOIDC); err != nil || len(d.Settings) > 0 {
 		t.Errorf("a directory that was set there: %+v, %v", d, err)
 	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))
@@ -569,39 +537,19 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	admittedAt(t, map[int]bool{3: false, 4: true}, a, b)
 }
 
-// What a suspended gateway has written stays ignored when that gateway is evicted, too.
+// A receiver that a suspended gateway has written is suspended, also when that gateway is evicted, too.
 func TestEvictSuspendedGateway(t *testing.T) {
 	c := newCrew(t, 2)
 	a, ctx := c.all[0], t.Context()
 	c.clock.move(time.Hour)
 	thief := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 	check(t, a.Admit(ctx, memberAdmission(2)))
+	converge(t, a, thief)
 	check(t, thief.SetDirectories(ctx, map[string]Directory{AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
 	converge(t, a, thief)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(1), wallStart.Add(time.Minute)))
+	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(time.Minute)}))
 	check(t, a.Evict(ctx, memberNode(2)))
 	if d, err := a.Directory(AlertPrefix + "receiver"); err != nil || !d.Suspended {
 		t.Errorf("%+v, %v", d, err)
-	}
-}
-
-// An eviction begins to count when its writer is admitted again. The keys that its target has got meanwhile are unsafe then.
-func TestEvictionThatCountsLater(t *testing.T) {
-	c := newCrew(t, 3)
-	a, ctx := c.all[0], t.Context()
-	c.clock.move(time.Hour)
-	late := open(t, Config{Node: memberNode(3), Now: c.clock.now})
-	check(t, a.Admit(ctx, memberAdmission(3)))
-	converge(t, a, late)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(1), wallStart.Add(time.Minute)))
-	c.clock.move(time.Second)
-	check(t, late.Evict(ctx, memberNode(2)))
-	converge(t, a, late)
-	admittedAt(t, map[int]bool{2: true, 3: false}, a)
-	addGrant(t, a, GrantAPIToken, "seen-by-2")
-	check(t, a.Admit(ctx, memberAdmission(3)))
-	admittedAt(t, map[int]bool{2: false, 3: true}, a)
-	if valid := validGrants(t, a); valid != "" {
-		t.Errorf("still valid: %s", valid)
 	}
 }

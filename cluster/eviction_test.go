@@ -89,7 +89,7 @@ func TestRotateKeys(t *testing.T) {
 	}
 }
 
-// An evicted gateway is not a member on any replica. Its writes stay and are listed. A gateway that it admitted
+// An evicted gateway is not a member on any replica. Its earlier writes stay and are listed. A gateway that it admitted
 // without the evicting one's knowledge is not a member until another one admits it.
 func TestEvictAndRotateKeys(t *testing.T) {
 	c := newCrew(t, 4)
@@ -103,8 +103,10 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	check(t, e.Admit(ctx, memberAdmission(9))) // only b knows of it before the eviction
 	put(t, e, "beyond", 11)
 	converge(t, b, e)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, a.Evict(ctx, memberNode(2)))
+	if err := a.Evict(ctx, memberNode(2)); !errors.Is(err, ErrEvicted) {
+		t.Errorf("evicted twice: %v", err)
+	}
 	converge(t, a, b, c.all[3])
 	for i, s := range []*Store{a, b, c.all[3]} {
 		for n, want := range map[int]bool{0: true, 1: true, 2: false, 3: true, 8: true, 9: false} {
@@ -115,7 +117,7 @@ func TestEvictAndRotateKeys(t *testing.T) {
 		if as, err := s.Admissions(); err != nil || len(as) != 4 {
 			t.Errorf("at %d: %d admissions, %v", i, len(as), err)
 		}
-		if list, err := s.Suspended(); err != nil || len(list) != 1 || gateway.IDOf(list[0].Key) != memberNode(9) {
+		if list, err := s.Suspended(); err != nil || len(list) != 0 {
 			t.Errorf("at %d: suspended %v, %v", i, list, err)
 		}
 		v, err := s.Evictions()
@@ -126,15 +128,8 @@ func TestEvictAndRotateKeys(t *testing.T) {
 		if join := r.Of(JoinKey); len(join) != 1 || !join[0].Urgent || len(r.Of(GossipKey)) != 2 {
 			t.Errorf("at %d: keys %v", i, r.Keys)
 		}
-		ws, err := s.WritesBy(memberNode(2), wallStart.Add(-time.Hour))
-		beyond := 0
-		for _, w := range ws {
-			if w.Suspect {
-				beyond++
-			}
-		}
-		if err != nil || len(ws) != 4 || beyond != 2 {
-			t.Errorf("at %d: writings %+v, %v", i, ws, err)
+		if r, err := s.Review(v[0], wallStart.Add(-time.Hour)); err != nil || len(r.Written) != 2 || deviceStates(s) != "known" {
+			t.Errorf("at %d: %+v, %v", i, r, err)
 		}
 		if err := s.Admit(ctx, memberAdmission(2)); !errors.Is(err, ErrEvicted) {
 			t.Errorf("at %d: admitted again: %v", i, err)
@@ -150,7 +145,7 @@ func TestEvictAndRotateKeys(t *testing.T) {
 		check(t, err)
 		said[r.Action+" "+strings.Fields(r.Object)[0]] = true
 	}
-	if !said["evict admission"] || !said["rotate key"] {
+	if !said["evict admission"] || !said["rotate key"] || !said["begin epoch"] {
 		t.Errorf("audit: %v", said)
 	}
 }
@@ -164,22 +159,15 @@ func put(t *testing.T, s *Store, name string, i int) {
 func FuzzKeyring(f *testing.F) {
 	k, _ := encoder.Marshal(wireKey{Kind: "gossip", Secret: make([]byte, 32), Generation: 1, By: make([]byte, 16)})
 	h, _ := encoder.Marshal([]wireKeyStatus{{"gossip", [][]byte{make([]byte, 16)}, make([]byte, 16)}})
-	v, _ := encoder.Marshal(wireEviction{At: 1, KnownWrites: crdt.Vector{crdt.ReplicaID{1}: 2}.Wire(0), Trusted: [][]byte{make([]byte, 16)}})
 	f.Add(k)
 	f.Add(h)
-	f.Add(v)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		by := crdt.ReplicaID{1}
-		c := cell{Field: fieldEvicted + by.Node().String(), Value: b, Stamp: crdt.Stamp{Replica: by}}
-		e := &entity{Cells: []cell{c, {Field: fieldKeyStatus, Value: b}, {Field: fieldSecret, Value: b}}}
+		e := &entity{Cells: []cell{{Field: fieldKeyStatus, Value: b}, {Field: fieldSecret, Value: b}}}
 		k, gone, ok := decodeSharedKey(make([]byte, 16), e)
 		if ok && (gone || k.ID != KeyIDOf(k.Kind, k.Secret)) {
 			t.Errorf("read %v", k)
 		}
 		decodeKeyStatus(e)
-		if _, ok := decodeEviction(gateway.ID{}, &c); !ok {
-			t.Error("an eviction that cannot be read is none")
-		}
 	})
 }
 
@@ -245,7 +233,7 @@ func TestEvictWithFilledToken(t *testing.T) {
 		}
 	}
 	converge(t, c.all...)
-	check(t, a.EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
+	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, a.RevokeTokensOf(t.Context(), memberNode(2)))
 	converge(t, a, c.all[1])
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false}, a, c.all[1])
@@ -272,7 +260,7 @@ func TestEvictWithManyKeys(t *testing.T) {
 		}))
 	}
 	converge(t, c.all...)
-	check(t, a.EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
+	check(t, a.Evict(t.Context(), memberNode(2)))
 	r := ring(t, a)
 	if join := r.Of(JoinKey); len(join) != 1 || join[0].By != memberNode(0) || len(r.Undeleted) != 0 {
 		t.Errorf("%d keys, %d spent", len(join), len(r.Undeleted))

@@ -38,6 +38,6 @@ func TestFormatGate(t *testing.T) {
 	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 2}))
 	check(t, put())
 	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 1}))
-	check(t, s.Evict(ctx, old))
+	check(t, s.RemoveGateway(ctx, old))
 	check(t, put())
 }

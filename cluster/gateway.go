@@ -289,7 +289,7 @@ func (s *Store) Gateway(n gateway.ID) (g Gateway, err error) {
 // Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID.
 func (s *Store) Gateways() ([]Gateway, error) {
 	var gs []Gateway
-	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, kindGateway, func(id []byte, e *entity) error {
 			if len(id) != len(gateway.ID{}) {
 				return nil
@@ -314,7 +314,7 @@ func (s *Store) Gateways() ([]Gateway, error) {
 // AdmittedGateways returns all gateways that were ever admitted and not evicted, sorted by ID. A gateway that never wrote its
 // record gets the name from its admission.
 func (s *Store) AdmittedGateways() (all []Gateway, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, kindAdmission, func(id []byte, e *entity) error {
 			a, ok := decodeAdmission(id, e)
 			if !ok {

@@ -33,6 +33,7 @@ func newCrew(t *testing.T, n int) *crew {
 		c.all = append(c.all, open(t, Config{Node: memberNode(i), Now: c.clock.now}))
 		check(t, c.all[0].Admit(context.Background(), memberAdmission(i)))
 	}
+	check(t, c.all[0].CreateCluster(context.Background(), nil))
 	withPool(t, c.all[0], "10.0.0.0/24")
 	converge(t, c.all...)
 	c.round(c.all...)

@@ -97,9 +97,8 @@ type Grant struct {
 	Used             int               // how many devices have enrolled with it, as far as this gateway knows
 	GrantState
 
-	// Void is set if an evicted gateway wrote the grant, or if the grant predates an eviction. An older grant is unsafe because the
-	// evicted gateway may have seen the secret in a request, or made another gateway create the grant. An enrol key is also void once
-	// its WireGuard key is retired.
+	// Void is set if the grant predates a renewal, such as an eviction: the thief may have seen the secret in a request, or have had the
+	// grant created. An enrol key is also void once its WireGuard key is retired.
 	Void bool
 }
 
@@ -120,21 +119,21 @@ type GrantState struct {
 
 // wireTerms is the value of fieldTerms in CBOR. It never changes; see changeableTerms.
 type wireTerms struct {
-	Created   int64             `cbor:"1,keyasint"` // Unix milliseconds
-	Expires   int64             `cbor:"2,keyasint"`
-	Method    string            `cbor:"3,keyasint,omitempty"`
-	Person    []byte            `cbor:"4,keyasint,omitempty"`
-	From      string            `cbor:"5,keyasint,omitempty"`
-	Details   map[string]string `cbor:"6,keyasint,omitempty"`
-	Evictions []byte            `cbor:"7,keyasint,omitempty"` // hash of the evictions known to the writer
-	Enrol     EnrolTerms        `cbor:"8,keyasint,omitzero"`
-	Parent    Parent            `cbor:"9,keyasint,omitzero"`
+	Created int64             `cbor:"1,keyasint"` // Unix milliseconds
+	Expires int64             `cbor:"2,keyasint"`
+	Method  string            `cbor:"3,keyasint,omitempty"`
+	Person  []byte            `cbor:"4,keyasint,omitempty"`
+	From    string            `cbor:"5,keyasint,omitempty"`
+	Details map[string]string `cbor:"6,keyasint,omitempty"`
+	Mark    []byte            `cbor:"7,keyasint,omitempty"` // see membership.mark
+	Enrol   EnrolTerms        `cbor:"8,keyasint,omitzero"`
+	Parent  Parent            `cbor:"9,keyasint,omitzero"`
 }
 
 func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
 // AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *NameError if the grant's name
-// is invalid. The name of a login is not checked, because it may come from a directory.
+// is invalid. The name of a login is not checked, because it may come from a directory. It may return ErrAwaitingEpoch.
 func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) error {
 	if err := checkName(g.Name); err != nil && !g.Kind.IsLogin() {
 		return err
@@ -143,13 +142,13 @@ func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) erro
 }
 
 func (t *tx) addGrant(g Grant) error {
-	v, err := readEvictionEffects(t)
+	mark, err := t.currentMark()
 	if err != nil {
 		return err
 	}
 	fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
 	fields[fieldTerms], err = encoder.Marshal(wireTerms{
-		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol, g.Parent,
+		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, mark, g.Enrol, g.Parent,
 	})
 	if err != nil {
 		return fmt.Errorf("encode %s: %w", g.Kind, err)
@@ -196,7 +195,7 @@ func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 // same clock that set its expiry.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []GrantID
-	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
 			if !ok || w.Expires >= before.UnixMilli() {
@@ -220,7 +219,7 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 
 // Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point reads.
 func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		g, err = v.readGrant(txn, kind, id)
 		return err
 	})
@@ -228,7 +227,7 @@ func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
 }
 
 // readGrant returns a grant, or an error that wraps ErrNotFound.
-func (v *evictionEffects) readGrant(s source, kind GrantKind, id GrantID) (Grant, error) {
+func (v *membership) readGrant(s source, kind GrantKind, id GrantID) (Grant, error) {
 	e, err := s.Entity(grantRef(kind, id))
 	if err != nil {
 		return Grant{}, err
@@ -242,7 +241,7 @@ func (v *evictionEffects) readGrant(s source, kind GrantKind, id GrantID) (Grant
 
 // Grants returns all grants of a kind, the oldest first.
 func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
 			if !ok {
@@ -264,19 +263,11 @@ func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 	return w, ok
 }
 
-func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireTerms, e *entity) (Grant, error) {
+func (v *membership) grantOf(s source, kind GrantKind, id GrantID, w *wireTerms, e *entity) (Grant, error) {
 	g := Grant{
 		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), Parent: w.Parent, From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
-		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Evictions, v.hash()), Enrol: w.Enrol, Used: usesOf(e),
-	}
-	for i := range e.Cells {
-		_, evicted := v.evicted[e.Cells[i].Stamp.Replica.Node()]
-		ignored, err := v.ignored(s, &e.Cells[i])
-		if err != nil {
-			return g, err
-		}
-		g.Void = g.Void || evicted || ignored
+		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Mark, v.mark()), Enrol: w.Enrol, Used: usesOf(e),
 	}
 	if kind != GrantEnrolKey || g.Void {
 		return g, nil

@@ -57,11 +57,11 @@ func TestGrantsOfTheEvicted(t *testing.T) {
 	if got := validGrants(t, b); got != "new-login new-token" {
 		t.Error(got)
 	}
-	if u, err := a.User("anna"); err != nil || !u.Suspended {
+	if u, err := a.User("anna"); err != nil || !u.Stale || u.TOTP != "" {
 		t.Errorf("%+v, %v", u, err)
 	}
 	check(t, a.SetPassword(t.Context(), "anna", "w"))
-	if u, err := a.User("anna"); err != nil || u.Suspended || u.TOTP != "" {
+	if u, err := a.User("anna"); err != nil || u.Stale || u.TOTP != "" {
 		t.Errorf("with a new password: %+v, %v", u, err)
 	}
 }
@@ -146,9 +146,9 @@ func TestRoleFromTheEvicted(t *testing.T) {
 	check(t, e.ChangeUser(t.Context(), "eve", UserChange{Role: new(RoleAdmin)}))
 	converge(t, b, e)
 	converge(t, a, b)
-	for name, want := range map[string]string{"anna": RoleAdmin, "eve": "user"} {
+	for name, want := range map[string]string{"anna": RoleAdmin, "eve": "viewer"} {
 		check(t, a.SetPassword(t.Context(), name, "w"))
-		if u, err := a.User(name); err != nil || u.Suspended || u.Role != want {
+		if u, err := a.User(name); err != nil || u.Stale || u.Role != want {
 			t.Errorf("%+v, %v; want the role %s", u, err, want)
 		}
 	}

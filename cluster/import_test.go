@@ -99,7 +99,8 @@ func TestImportRefused(t *testing.T) {
 		"a retired key": {func(s *Store, im *Import) {
 			empty := testImport(s, 0)
 			check(t, s.Import(t.Context(), empty))
-			must(s.RotateKey(t.Context(), WireGuardKey, false))
+			check(t, errors.Join(s.Admit(t.Context(), memberAdmission(0)), s.CreateCluster(t.Context(), nil)))
+			check(t, s.BeginEpoch(t.Context(), EpochRequest{WireGuard: true}))
 			check(t, s.RetireWireGuardKeys(t.Context(), KeyIDOf(WireGuardKey, im.PrivateKey)))
 		}, func(err error) bool { return errors.Is(err, ErrRetiredKey) }},
 		"an address twice": {
@@ -107,7 +108,7 @@ func TestImportRefused(t *testing.T) {
 			func(err error) bool { return errors.As(err, &address) },
 		},
 	} {
-		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+		s := withPool(t, open(t, Config{Node: memberNode(0)}), "10.0.0.0/24")
 		im := testImport(s, 2)
 		x.prepare(s, im)
 		before := s.Mark()

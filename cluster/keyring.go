@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
@@ -39,11 +38,10 @@ type SharedKey struct {
 	// Urgent is set if an older key has leaked. The older key is then removed without waiting for absent members.
 	Urgent  bool
 	Skipped []gateway.ID // older keys may be removed without waiting for these members; sorted
-	// Safe says that the key's creator knew all current evictions, so no evicted gateway has the key.
+	// Safe says that the key was made under the renewals in force, so no evicted gateway has the key.
 	Safe bool
 
-	knownEvictions []byte // hash of the evictions that its creator knew
-	suspect        bool   // created by an evicted or suspended gateway
+	mark []byte // see membership.mark
 }
 
 // newer reports whether k takes precedence over o, a key of the same kind. Safe keys come first. The ID breaks ties between keys
@@ -51,9 +49,6 @@ type SharedKey struct {
 func (k *SharedKey) newer(o *SharedKey) bool {
 	if k.Safe != o.Safe {
 		return k.Safe
-	}
-	if k.suspect != o.suspect {
-		return o.suspect
 	}
 	return cmp.Or(cmp.Compare(k.Generation, o.Generation), bytes.Compare(k.ID[:], o.ID[:])) > 0
 }
@@ -66,15 +61,23 @@ type KeyStatus struct {
 
 // Keyring is the shared keys and what each member reports about them.
 type Keyring struct {
-	Keys      []SharedKey       // valid keys, newest first
-	Former    map[KeyID]KeyKind // keys that are no longer valid
-	Undeleted []SharedKey       // former keys whose secrets are not deleted yet
-	Status    map[gateway.ID]map[KeyKind]KeyStatus
+	Keys       []SharedKey       // valid keys, newest first
+	Former     map[KeyID]KeyKind // keys that are no longer valid
+	Undeleted  []SharedKey       // former keys whose secrets are not deleted yet
+	Status     map[gateway.ID]map[KeyKind]KeyStatus
+	Awaiting   bool // the keys of the newest epoch have not arrived yet
+	NeedsAdmin bool // gateways begin no epoch on their own: the signing key is offline, or an epoch is disputed
 }
 
 // Of returns the keys of a kind, newest first.
 func (r *Keyring) Of(kind KeyKind) []SharedKey {
 	return filter(r.Keys, func(k SharedKey) bool { return k.Kind == kind })
+}
+
+// ClusterKeys returns the keys with which a gateway may join, newest first. There are none while this gateway awaits a renewal, nor
+// after concurrent renewals until a member has made a new key.
+func (r *Keyring) ClusterKeys() []SharedKey {
+	return filter(r.Of(JoinKey), func(k SharedKey) bool { return k.Safe })
 }
 
 // HasSafeKey reports whether there is a safe key of a kind.
@@ -193,10 +196,8 @@ const (
 )
 
 var (
-	// A delta sends keys last, so that they arrive after any evictions. If a gateway received a new key before the eviction that
-	// caused the rotation, it could pass the new key on to the evicted gateway.
 	_ = declare(kind{
-		name: kindKey, Kind: crdt.Kind{SendLast: true}, automatic: true, audit: auditKey,
+		name: kindKey, Kind: crdt.Kind{NotSetAside: true}, automatic: true, audit: auditKey,
 		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
 	})
 	_ = declare(kind{name: kindKeyStatus, flags: unaudited | unreviewed, automatic: true})
@@ -235,13 +236,13 @@ func keyStatusRef(n gateway.ID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
 
 // wireKey is the value of fieldSecret in CBOR. A deleted key has only the kind.
 type wireKey struct {
-	Kind           string `cbor:"1,keyasint"`
-	Secret         []byte `cbor:"2,keyasint,omitempty"`
-	Generation     uint64 `cbor:"3,keyasint,omitempty"`
-	Made           int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds
-	By             []byte `cbor:"5,keyasint,omitempty"`
-	Urgent         bool   `cbor:"6,keyasint,omitempty"`
-	KnownEvictions []byte `cbor:"7,keyasint,omitempty"` // hash of the evictions that its creator knew
+	Kind       string `cbor:"1,keyasint"`
+	Secret     []byte `cbor:"2,keyasint,omitempty"`
+	Generation uint64 `cbor:"3,keyasint,omitempty"`
+	Made       int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds
+	By         []byte `cbor:"5,keyasint,omitempty"`
+	Urgent     bool   `cbor:"6,keyasint,omitempty"`
+	Mark       []byte `cbor:"7,keyasint,omitempty"`
 }
 
 // wireKeyStatus is a KeyStatus in CBOR.
@@ -266,7 +267,7 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 		return k, false, false
 	}
 	k.Secret, k.By = [32]byte(w.Secret), gateway.ID(w.By)
-	k.Generation, k.Made, k.Urgent, k.knownEvictions = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.KnownEvictions
+	k.Generation, k.Made, k.Urgent, k.mark = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.Mark
 	for i := range e.Cells {
 		text, cut := strings.CutPrefix(e.Cells[i].Field, fieldSkipped)
 		if n, err := gateway.ParseID(text); cut && err == nil {
@@ -300,36 +301,26 @@ func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 
 // Keyring returns the shared keys and what the members report about them.
 func (s *Store) Keyring() (r Keyring, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		r, err = readKeyring(txn, v)
 		return err
 	})
 	return r, err
 }
 
-// readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members (see
-// evictionEffects.ignored). Once there is a safe cluster key, it also ignores unsafe cluster keys.
-func readKeyring(s source, v *evictionEffects) (Keyring, error) {
+// readKeyring reads the valid keys. Once there is a safe cluster key, it ignores unsafe cluster keys.
+func readKeyring(s source, v *membership) (Keyring, error) {
 	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
+	r.Awaiting, r.NeedsAdmin = len(v.awaited) > 0, v.Chain.OfflineKeys() != nil || v.Chain.Disputed() != nil
 	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind == authorityKey {
 			return nil
 		}
-		ignored, err := v.ignored(s, e.Get(fieldSecret))
-		if err != nil {
-			return err
-		}
-		switch {
-		case gone:
+		if gone {
 			r.Former[k.ID] = k.Kind
-		case ignored && k.Kind == WireGuardKey: // keep the key: configuration files may use it, and it grants no access
-			k.suspect = true
-			r.Keys = append(r.Keys, k)
-		case ignored:
-			r.retire(k)
-		default:
-			k.Safe = bytes.Equal(k.knownEvictions, v.hash())
+		} else {
+			k.Safe = bytes.Equal(k.mark, v.mark())
 			r.Keys = append(r.Keys, k)
 		}
 		return nil
@@ -345,7 +336,7 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 		if !ok || len(b) != 32 {
 			continue
 		}
-		k := SharedKey{ID: KeyIDOf(kind, [32]byte(b)), Kind: kind, Secret: [32]byte(b), Safe: v.hash() == nil}
+		k := SharedKey{ID: KeyIDOf(kind, [32]byte(b)), Kind: kind, Secret: [32]byte(b), Safe: v.mark() == nil}
 		if _, gone := r.Former[k.ID]; !gone {
 			r.Keys = append(r.Keys, k)
 		}
@@ -420,12 +411,19 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 const maxDeletedKeys = 100
 
 // RotateKey creates a key that replaces all existing keys of its kind. The parameter urgent sets [SharedKey.Urgent], and the
-// parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys.
+// parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys, or
+// ErrAwaitingEpoch. A WireGuard key is replaced by BeginEpoch instead, because clients must be able to verify it.
 func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...gateway.ID) (k SharedKey, err error) {
+	if !slices.Contains(KeyKinds, kind) {
+		return k, fmt.Errorf("%s key: %w", kind, ErrNotFound)
+	}
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
 		if err != nil {
 			return err
+		}
+		if len(v.awaited) > 0 {
+			return ErrAwaitingEpoch
 		}
 		if n := len(r.Of(kind)); n >= MaxKeys {
 			return &LimitError{What: "number of " + string(kind) + " keys", Got: n + 1, Max: MaxKeys}
@@ -443,15 +441,21 @@ func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind
 }
 
 // ReplaceUnsafeKeys creates a key of each kind that has no safe one, for example after both sides of a partition
-// evicted a gateway. It returns the new keys.
+// evicted a gateway. It returns the new gossip and cluster keys. A new WireGuard key begins an epoch, so it is made only if the
+// gateways hold the signing key. While this gateway awaits a renewal, nothing is made.
 func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err error) {
 	var ended []SharedKey
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
-		if err != nil {
+		if err != nil || len(v.awaited) > 0 {
 			return err
 		}
-		made, ended, err = s.replaceKeys(t, &v, &r, r.KindsToReplace()...)
+		if slices.Contains(r.KindsToReplace(), WireGuardKey) {
+			if _, err := s.beginEpoch(t, &EpochRequest{WireGuard: true}); err != nil {
+				return err
+			}
+		}
+		made, ended, err = s.replaceKeys(t, &v, &r, r.UnsafeKinds()...)
 		return err
 	})
 	if err == nil {
@@ -460,9 +464,9 @@ func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err er
 	return made, err
 }
 
-// keyring reads the valid keys, and the evictions that they depend on.
-func (t *tx) keyring() (v evictionEffects, r Keyring, err error) {
-	if v, err = readEvictionEffects(t); err == nil {
+// keyring reads the valid keys, and the membership that they depend on.
+func (t *tx) keyring() (v membership, r Keyring, err error) {
+	if v, err = readMembership(t); err == nil {
 		r, err = readKeyring(t, &v)
 	}
 	return v, r, err
@@ -470,7 +474,7 @@ func (t *tx) keyring() (v evictionEffects, r Keyring, err error) {
 
 // replaceKeys creates an urgent key of each kind. It also returns the keys that are no longer valid; cluster keys are
 // invalid at once.
-func (s *Store) replaceKeys(t *tx, v *evictionEffects, r *Keyring, kinds ...KeyKind) (made, ended []SharedKey, err error) {
+func (s *Store) replaceKeys(t *tx, v *membership, r *Keyring, kinds ...KeyKind) (made, ended []SharedKey, err error) {
 	for _, kind := range kinds {
 		k, err := s.newKey(v, r, kind, true)
 		if err != nil {
@@ -495,8 +499,8 @@ func (s *Store) deleteSecrets(ctx context.Context, keys []SharedKey) {
 }
 
 // newKey generates a key that is newer than all others of its kind.
-func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool) (SharedKey, error) {
-	k := SharedKey{Kind: kind, Made: s.now(), By: s.node, Urgent: urgent, Safe: true, knownEvictions: v.hash()}
+func (s *Store) newKey(v *membership, r *Keyring, kind KeyKind, urgent bool) (SharedKey, error) {
+	k := SharedKey{Kind: kind, Made: s.now(), By: s.node, Urgent: urgent, Safe: true, mark: v.mark()}
 	for _, o := range r.Of(kind) {
 		k.Generation = max(k.Generation, o.Generation)
 	}
@@ -507,7 +511,7 @@ func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool
 	if k.Generation > maxGeneration {
 		return k, &LimitError{What: "generation of " + string(kind) + " keys", Got: maxGeneration + 1, Max: maxGeneration}
 	}
-	_, _ = rand.Read(k.Secret[:]) // never fails, crypto/rand
+	k.Secret = randomSecret(s.random)
 	k.ID = KeyIDOf(kind, k.Secret)
 	return k, nil
 }
@@ -515,7 +519,7 @@ func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool
 func (t *tx) addKey(k *SharedKey) error {
 	value, err := encoder.Marshal(wireKey{
 		Kind: string(k.Kind), Secret: k.Secret[:], Generation: k.Generation, Made: k.Made.UnixMilli(), By: k.By[:],
-		Urgent: k.Urgent, KnownEvictions: k.knownEvictions,
+		Urgent: k.Urgent, Mark: k.mark,
 	})
 	if err != nil {
 		return fmt.Errorf("encode key: %w", err)

@@ -18,7 +18,7 @@ import (
 // A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the review of
 // an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and writes it.
 type kind struct {
-	crdt.Kind // replication rules; the function declare sets their Flags field
+	crdt.Kind // replication rules; the function declare completes Flags and NotSetAside
 
 	name   string
 	fields []field    // the first matching entry applies; an undeclared field has no flags, so it is secret
@@ -60,7 +60,7 @@ const (
 	public     = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
 	revokes                                 // a change may revoke access, see MissingRevocations
 	unaudited                               // the audit log leaves out changes
-	unreviewed                              // WritesBy leaves out changes
+	unreviewed                              // Review leaves out changes
 
 	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
 	// restricts marks a set whose elements take access away. Only a write that has seen an element can remove it.
@@ -76,6 +76,7 @@ var unknownKind kind
 // declare adds a kind to kinds.
 func declare(k kind) *kind {
 	k.Flags = func(name string) crdt.Flags { return k.field(name).flags }
+	k.NotSetAside = k.NotSetAside || k.flags&unreviewed != 0
 	kinds[k.name] = &k
 	return &k
 }

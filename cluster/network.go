@@ -144,7 +144,7 @@ func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
 // networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is at least
 // one network, it also returns the pool in use.
 func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		all, err = v.networks(txn)
 		return err
 	})
@@ -198,7 +198,7 @@ func route(networks []Network, pool Pool, branches *branchTable, gateways []Gate
 }
 
 // networks returns the networks as they were written, oldest first. Departed gateways are removed from each network's Via field.
-func (v *evictionEffects) networks(s source) (all []Network, err error) {
+func (v *membership) networks(s source) (all []Network, err error) {
 	created := map[string]uint64{}
 	err = crdt.EachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
 		if !e.Alive() || checkName(string(id)) != nil {
@@ -244,9 +244,9 @@ func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overl
 	return Overlap{}, false
 }
 
-// networks is like evictionEffects.networks, but includes this transaction's changes.
+// networks is like membership.networks, but includes this transaction's changes.
 func (t *tx) networks() ([]Network, error) {
-	v, err := readEvictionEffects(t)
+	v, err := readMembership(t)
 	if err != nil {
 		return nil, err
 	}

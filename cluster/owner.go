@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -37,9 +36,6 @@ type Owner struct {
 	// Groups are the person's groups in the directory, sorted and not qualified. They are empty while the directory does not
 	// confirm the person. See User for local groups.
 	Groups []string `cbor:"6,keyasint,omitempty"`
-	// Unverified is set by ChangeOwner if it finds an ignored write of an evicted gateway. The caller clears the field when the
-	// directory confirms the person. Until then, rules treat the person as disabled.
-	Unverified bool `cbor:"7,keyasint,omitempty"`
 }
 
 // PersonID returns 32 hex digits that identify a person across all login methods.
@@ -137,14 +133,6 @@ func (s *Store) ChangeOwner(ctx context.Context, method, person string, change f
 		if err != nil {
 			return err
 		}
-		r := ownerRef(PersonID(method, person))
-		ignored, err := t.isIgnored(r, fieldValue)
-		if err != nil {
-			return err
-		}
-		if ignored { // this write must not validate what an evicted gateway wrote
-			o.Groups, o.Unverified = nil, true
-		}
 		change(&o)
 		o.Method, o.Person = method, person
 		return t.putOwner(o)
@@ -157,7 +145,7 @@ func (t *tx) putOwner(o Owner) error {
 		return fmt.Errorf("encode owner: %w", err)
 	}
 	r := ownerRef(PersonID(o.Method, o.Person))
-	return cmp.Or(t.replaceIgnored(r, fieldValue, value), t.PutChanged(r, map[string][]byte{fieldValue: value}))
+	return t.PutChanged(r, map[string][]byte{fieldValue: value})
 }
 
 // SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has

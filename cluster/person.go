@@ -97,39 +97,32 @@ func (all People) Selector(p Person) Selector {
 	return Selector{Kind: SelectUser, Name: Qualify(p.Source, p.Name), Person: p.ID}
 }
 
-// People returns the local users, and the people in directories who have an [Owner] record. Ignored writes of an evicted
-// gateway grant nothing: such a group membership is left out, and a person enabled by such a write counts as disabled.
+// People returns the local users, and the people in directories who have an [Owner] record.
 func (s *Store) People() (People, error) {
 	all := People{}
-	return all, s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	return all, s.View(func(txn snapshot) error {
 		users := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
 			id := PersonID(MethodPassword, userID(string(name), e))
-			groups, err1 := v.groupsOf(txn, e)
-			ignored, err2 := v.ignored(txn, e.Get(fieldDisabled))
-			all[id] = Person{ID: id, Source: SourceLocal, Name: string(name), Groups: groups, Disabled: ignored || userDisabled(e)}
-			return cmp.Or(err1, err2)
+			all[id] = Person{ID: id, Source: SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e)}
+			return nil
 		})
 		return cmp.Or(users, crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
 			if (o.Method != SourceLDAP && o.Method != SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
 				return nil
 			}
-			ignored, err := v.ignored(txn, e.Get(fieldValue))
-			if ignored {
-				o.Groups, o.Unverified = nil, true
-			}
 			all[o.ID] = o.AsPerson()
-			return err
+			return nil
 		}))
 	})
 }
 
 // AsPerson converts the record of a person in a directory.
 func (o Owner) AsPerson() Person {
-	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled || o.Unverified}
+	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled}
 	for _, group := range o.Groups {
 		p.Groups = append(p.Groups, Qualify(o.Method, group))
 	}
@@ -137,7 +130,7 @@ func (o Owner) AsPerson() Person {
 }
 
 const (
-	// fieldGroup, followed by the name of a local group, is a field of a user that is not empty while the user is a member. Each
+	// fieldGroup, followed by the name of a local group, is a field of a user that is "yes" while the user is a member. Each
 	// membership has its own cell, so concurrent edits of different groups all take effect, and adding a user to one group never
 	// undoes their removal from another.
 	fieldGroup = "group/"
@@ -176,21 +169,13 @@ func NormalGroups(groups []string) ([]string, error) {
 }
 
 // groupsOf returns User.Groups.
-func (v *evictionEffects) groupsOf(s source, user *entity) (groups []string, err error) {
-	for i := range user.Cells {
-		c := &user.Cells[i]
-		name, ok := strings.CutPrefix(c.Field, fieldGroup)
-		if !ok || len(c.Value) == 0 || checkGroup(name) != nil {
-			continue
-		}
-		if ignored, err := v.ignored(s, c); err != nil {
-			return nil, err
-		} else if !ignored {
+func groupsOf(user *entity) (groups []string) {
+	for _, c := range user.Cells { // sorted by field
+		if name, ok := strings.CutPrefix(c.Field, fieldGroup); ok && string(c.Value) == flagText(true) && checkGroup(name) == nil {
 			groups = append(groups, name)
 		}
 	}
-	slices.Sort(groups)
-	return groups, nil
+	return groups
 }
 
 // GroupChange is a change of a user's local groups. The zero value changes nothing.
@@ -216,14 +201,12 @@ func (t *tx) changeGroups(user ref, c GroupChange) error {
 	if c.IsZero() {
 		return nil
 	}
-	e, err1 := t.Entity(user)
-	v, err2 := readEvictionEffects(t)
-	if err := cmp.Or(err1, err2); err != nil {
+	e, err := t.Entity(user)
+	if err != nil {
 		return err
 	}
-	was, err1 := v.groupsOf(t, e)
-	is, err2 := c.Apply(was)
-	err := cmp.Or(err1, err2)
+	was := groupsOf(e)
+	is, err := c.Apply(was)
 	for _, name := range slices.Concat(was, is) {
 		if member := slices.Contains(is, name); err == nil && member != slices.Contains(was, name) {
 			err = t.Put(user, fieldGroup+name, []byte(flagText(member)))

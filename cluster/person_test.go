@@ -61,15 +61,7 @@ func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 	check(t, evicted.ChangeOwner(ctx, SourceLDAP, "carl", func(o *Owner) { o.Name, o.Groups = "carl", []string{"cn=ops"} }))
 	converge(t, b, evicted)
 	converge(t, a, b)
-	wantPeople(t, a, "anna[staff] bob[]disabled carl[]disabled")
-
-	// Other changes by a member validate neither the groups nor the person.
-	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"dev"}}}))
-	check(t, a.ChangeOwner(ctx, SourceLDAP, "carl", func(*Owner) {}))
-	wantPeople(t, a, "anna[dev staff] bob[]disabled carl[]disabled")
-
-	check(t, a.ChangeUser(ctx, "anna", joinOps))
-	wantPeople(t, a, "anna[dev ops staff] bob[]disabled carl[]disabled")
+	wantPeople(t, a, "anna[staff] bob[]disabled")
 }
 
 // A person chooses their name at some providers. No name may be read as the ID of another person, or as ports.

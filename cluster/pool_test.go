@@ -91,8 +91,8 @@ func TestPoolPrefixesOverlap(t *testing.T) {
 
 func TestPoolSparesReservedAddresses(t *testing.T) {
 	member := memberAdmission(1)
-	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/29"), open(t, Config{Node: gateway.IDOf(member.Key)})
-	check(t, a.Admit(t.Context(), member))
+	a, b := withPool(t, open(t, Config{Node: memberNode(0)}), "10.0.0.0/29"), open(t, Config{Node: gateway.IDOf(member.Key)})
+	check(t, errors.Join(a.Admit(t.Context(), memberAdmission(0)), a.CreateCluster(t.Context(), nil), a.Admit(t.Context(), member)))
 	check(t, b.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.2/32"), netip.MustParsePrefix("10.0.0.4/31")}))
 	check(t, b.PutGateway(t.Context(), Gateway{Node: b.node, Name: "b"}))
 	converge(t, a, b)

@@ -48,7 +48,6 @@ func TestReservationsOfMembersOnly(t *testing.T) {
 	converge(t, c.all...)
 	check(t, a.RemoveGateway(t.Context(), removed.node))
 	check(t, a.Evict(t.Context(), evicted.node))
-	pull(t, storeState{evicted}, storeState{a})
 	check(t, evicted.Evict(t.Context(), kept.node))
 	pull(t, storeState{a}, storeState{evicted})
 	if given := fillPool(t, a, 0); given["10.0.0.2"] || !given["10.0.0.130"] {

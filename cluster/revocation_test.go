@@ -37,7 +37,7 @@ func TestMissingRevocations(t *testing.T) {
 		{"add an API token", func() error { addGrant(t, s, GrantAPIToken, "ci"); return nil }, 0},
 		{"revoke it", func() error { return s.RevokeGrants(ctx, GrantAPIToken, GrantIDOf("ci")) }, 1},
 		{"admit a gateway", func() error { return s.Admit(ctx, memberAdmission(2)) }, 0},
-		{"evict it", func() error { return s.Evict(ctx, memberNode(2)) }, 1},
+		{"evict it", func() error { return s.Evict(ctx, memberNode(2)) }, 2}, // the admission, and the epoch
 	} {
 		before := s.Digest()
 		check(t, step.change())

@@ -1,11 +1,9 @@
 package cluster
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -20,8 +18,9 @@ const (
 )
 
 var _ = declare(kind{
-	name: kindSetting, Kind: crdt.Kind{OwnStamps: true}, idText: nameID, flagsOf: settingFlags, audit: auditSetting,
-	fields: []field{{name: fieldValue, flags: conflicts, text: settingText}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
+	name: kindSetting, Kind: crdt.Kind{OwnStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) }},
+	idText: nameID, flagsOf: settingFlags, audit: auditSetting,
+	fields: []field{{name: fieldValue, flags: conflicts | crdt.Unbounded, text: settingText}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
 })
 
 // settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public count as
@@ -30,7 +29,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
 		flags |= public
 	}
-	if isDefault(name) || name == SettingLDAP || name == SettingOIDC || name == SettingTagRoles || isLoginPolicy(name) {
+	if isDefault(name) || isLoginDirectory(name) || name == SettingTagRoles || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags
@@ -423,67 +422,47 @@ const (
 // AlertPrefix is the name prefix of alert settings. Their values are also encoded as a Directory.
 const AlertPrefix = "alert-"
 
+func isLoginDirectory(setting string) bool { return setting == SettingLDAP || setting == SettingOIDC }
+
 func isDirectory(setting string) bool {
-	return setting == SettingLDAP || setting == SettingOIDC || strings.HasPrefix(setting, AlertPrefix)
+	return isLoginDirectory(setting) || strings.HasPrefix(setting, AlertPrefix)
 }
 
 // Directory is the value of SettingLDAP or SettingOIDC.
 type Directory struct {
 	Summary  string // one line without secrets, for the audit log
 	Settings []byte // in the caller's encoding; nil: there is no such directory
-	// Suspended means that an evicted or invalid gateway wrote the setting, or that it was written while an evicted gateway was
-	// compromised. The other fields are then empty.
+	// Suspended means that a renewal has ended the setting, because a thief may have written it. Settings is then nil. Every renewal
+	// ends SettingLDAP and SettingOIDC: they let people log in as administrators, and a thief can forge their writer and their time.
 	Suspended bool
 }
 
-// encodeDirectory returns the stored value of a directory setting. The first line is the summary. The second line lists the
-// hashes of the evictions that the writer knows. The settings follow.
-func encodeDirectory(d Directory, known []uint64) []byte {
+// encodeDirectory returns the stored value of a directory setting. The first line is the summary. The settings follow.
+func encodeDirectory(d Directory) []byte {
 	if d.Settings == nil {
 		return nil
 	}
-	b := []byte(brief(d.Summary) + "\n")
-	for _, hash := range known {
-		b = fmt.Appendf(b, "%x ", hash)
-	}
-	return append(append(b, '\n'), d.Settings...)
-}
-
-func decodeDirectory(value []byte) (d Directory, known []uint64) {
-	summary, rest, _ := bytes.Cut(value, []byte("\n"))
-	hashes, settings, _ := bytes.Cut(rest, []byte("\n"))
-	for text := range strings.FieldsSeq(string(hashes)) {
-		if hash, err := strconv.ParseUint(text, 16, 64); err == nil {
-			known = append(known, hash)
-		}
-	}
-	return Directory{Summary: string(summary), Settings: settings}, known
+	return append([]byte(brief(d.Summary)+"\n"), d.Settings...)
 }
 
 // Directory returns the value of SettingLDAP or SettingOIDC.
 func (s *Store) Directory(setting string) (d Directory, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
-		e, err := crdt.ReadEntity(txn, settingRef(setting))
-		if err != nil {
-			return err
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		stored, _, err := readSetting(txn, setting)
+		value, valid := string(stored), !isUndone(stored)
+		if isLoginDirectory(setting) && value != "" {
+			value, valid = v.unmarked(value)
 		}
-		if d.Suspended, err = v.suspendsDirectory(txn, setting, e.Get(fieldValue)); err == nil && !d.Suspended {
-			d, _ = decodeDirectory(e.Value(fieldValue))
+		summary, settings, ok := strings.Cut(value, "\n")
+		if d.Suspended = !valid; ok && isPrintable(summary) {
+			d.Summary = summary
+		}
+		if ok && valid {
+			d.Settings = []byte(settings)
 		}
 		return err
 	})
 	return d, err
-}
-
-// suspendsDirectory computes Directory.Suspended. Without this check, an attacker could point the setting at their own directory from
-// a compromised gateway, and still log in after that gateway's eviction. The cell may be nil.
-func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
-	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.Value) > 0 {
-		if _, known := decodeDirectory(c.Value); v.inCompromisedPeriod(c, known) {
-			return true, nil
-		}
-	}
-	return v.ignored(s, c)
 }
 
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
@@ -503,27 +482,23 @@ func (s *Store) AlertSettings() (map[string]Directory, error) {
 	return all, err
 }
 
-// SetDirectories writes the settings that differ or are suspended. It may return an error that wraps ErrTooLarge.
+// SetDirectories writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that wraps
+// ErrTooLarge.
 func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directory) error {
 	return s.update(ctx, func(t *tx) error { return t.setDirectories(bySetting) })
 }
 
 func (t *tx) setDirectories(bySetting map[string]Directory) error {
-	v, err := readEvictionEffects(t)
-	if err != nil {
-		return err
-	}
-	for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
-		r, value := settingRef(setting), encodeDirectory(bySetting[setting], v.hashes)
-		e, err := t.Entity(r)
-		if err != nil {
-			return err
+	for _, setting := range sortedKeys(bySetting) {
+		value := encodeDirectory(bySetting[setting])
+		if isLoginDirectory(setting) && value != nil {
+			marked, err := t.marked(string(value))
+			if err != nil {
+				return err
+			}
+			value = []byte(marked)
 		}
-		ignored, err := v.suspendsDirectory(t, setting, e.Get(fieldValue))
-		if err == nil && (ignored || !t.IsUnchanged(r, fieldValue, value)) {
-			err = t.Put(r, fieldValue, value)
-		}
-		if err != nil {
+		if err := t.PutChanged(settingRef(setting), map[string][]byte{fieldValue: value}); err != nil {
 			return err
 		}
 	}

@@ -87,6 +87,10 @@ func (w *world) excuse() {
 
 // examine checks the invariants that must always hold for a gateway.
 func (w *world) examine(g *testGateway) {
+	if w.crime != nil {
+		w.crime.examine(g)
+		return
+	}
 	w.known(g)
 	w.bury()
 	w.vector(g)
@@ -114,13 +118,13 @@ func (w *world) examine(g *testGateway) {
 // cells.
 func (w *world) known(g *testGateway) {
 	own := map[crdt.ReplicaID]uint64{} // heads before
-	for k, v := range g.disk {
+	for k := range g.disk {
 		if k[0] != crdt.AtDot {
 			continue
 		}
 		a, seq, r, field, _ := crdt.CutDot([]byte(k))
 		c := g.entity(r).Get(field)
-		if c == nil || c.Stamp.Replica != a || c.Seq != seq || len(v) > 0 {
+		if c == nil || c.Stamp.Replica != a || c.Seq != seq {
 			w.fail("gateway %d: the dot %q is of no cell", g.i, k)
 		}
 		by := w.journal.of(a)

@@ -105,7 +105,7 @@ func (g *testGateway) now() time.Time { return g.w.now().Add(time.Duration(g.ske
 
 // start opens the store from the disk.
 func (g *testGateway) start() {
-	s, err := Open(Config{Node: g.node, Now: g.now, Log: quiet, Random: g})
+	s, err := Open(Config{Node: g.node, Identity: testSigner(g.i), Now: g.now, Log: quiet, Random: g})
 	g.w.check(err)
 	hooks(s).SetPartSize(g.w.weather.part)
 	if len(g.disk) > 0 {
@@ -283,6 +283,7 @@ func (w *world) begin() {
 	for _, g := range w.all {
 		w.check(w.all[0].store.Admit(ctx, Admission{Key: testSigner(g.i).Public().(ed25519.PublicKey), At: w.now()}))
 	}
+	w.check(w.all[0].store.CreateCluster(ctx, nil))
 	w.check(w.all[0].store.SetSettings(ctx, map[string][]byte{
 		SettingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
 	}))
@@ -347,7 +348,7 @@ func (w *world) die(g *testGateway) {
 	g.halt()
 	g.dead, g.disk, g.cells = true, image{}, nil
 	w.excuse()
-	w.evict(g)
+	w.remove(g)
 }
 
 func (w *world) living() (left []*testGateway) {

@@ -17,13 +17,13 @@ func (w *world) collect(g *testGateway) {
 	w.note("gateway %d collects", g.i)
 }
 
-// evict ends the membership of a gateway that is gone for good.
-func (w *world) evict(dead *testGateway) {
+// remove ends the membership of a gateway that is gone for good.
+func (w *world) remove(dead *testGateway) {
 	for _, g := range w.living() {
 		if g.store == nil || g.full {
 			continue
 		}
-		if err := g.store.Evict(context.Background(), dead.node); !errors.Is(err, ErrNotFound) {
+		if err := g.store.RemoveGateway(context.Background(), dead.node); !errors.Is(err, ErrNotFound) {
 			w.check(err)
 		}
 		g.look()

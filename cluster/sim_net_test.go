@@ -7,7 +7,7 @@ import (
 )
 
 func (w *world) linked(a, b *testGateway) bool {
-	return a != b && a.store != nil && b.store != nil && a.side == b.side
+	return a != b && a.store != nil && b.store != nil && a.side == b.side && (w.crime == nil || !(a.refuses(b) || b.refuses(a)))
 }
 
 // lag returns the delay of a message.
@@ -79,7 +79,7 @@ func (w *world) post(g, to *testGateway, part []byte, what string, lag time.Dura
 }
 
 func (w *world) deliver(from, to *testGateway, part []byte, what string) {
-	if to.store == nil || to.side != from.side || to.full {
+	if to.store == nil || to.side != from.side || to.full || (w.crime != nil && to.refuses(from)) {
 		return
 	}
 	var behind bool

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"container/heap"
 	"errors"
 	"flag"
@@ -20,25 +21,28 @@ import (
 )
 
 var (
-	simSeeds = flag.Int("cluster.seeds", testenv.Size(8, 300), "how many seeds TestSimulator runs")
+	simSeeds = flag.Int("cluster.seeds", 0, "how many seeds each simulation runs; 0: a few, or 300 in a long run")
 	simFirst = flag.Int("cluster.first", 0, "the first of them")
-	simSeed  = flag.Int("cluster.seed", -1, "the one seed that TestSimulator runs; with -v it prints every event")
+	simSeed  = flag.Int("cluster.seed", -1, "the one seed to run; with -v it prints every event")
 )
 
 // TestSimulator runs whole replicas through random histories: edits; a network that loses, repeats, delays and cuts
 // off data; partitions of up to 48 hours; clocks that are wrong and jump; crashes at any commit; disks that are full,
 // rolled back, replaced by older copies, or lost. After each event the invariants in sim_check_test.go must hold for
 // the gateway concerned, and after a quiet period for all.
-func TestSimulator(t *testing.T) {
+func TestSimulator(t *testing.T) { runSeeds(t, 8, (*world).history) }
+
+// runSeeds runs a story with the seeds that the flags name. Without flags a short run has few seeds.
+func runSeeds(t *testing.T, few int, story func(*world)) {
 	if *simSeed >= 0 {
 		w := newWorld(uint64(*simSeed))
 		w.say = t.Log
-		if err := w.simulate(); err != nil {
+		if err := w.run(func() { story(w) }); err != nil {
 			t.Fatal(err)
 		}
 		return
 	}
-	n := *simSeeds
+	n := cmp.Or(*simSeeds, testenv.Size(few, 300))
 	var next atomic.Int64
 	next.Store(int64(*simFirst))
 	var failed atomic.Bool
@@ -53,7 +57,8 @@ func TestSimulator(t *testing.T) {
 				if seed%1000 == 0 && seed > int64(*simFirst) {
 					t.Logf("%d seeds without a violation", seed-int64(*simFirst))
 				}
-				if err := newWorld(uint64(seed)).simulate(); err != nil {
+				w := newWorld(uint64(seed))
+				if err := w.run(func() { story(w) }); err != nil {
 					failed.Store(true)
 					t.Error(err)
 				}
@@ -112,6 +117,7 @@ type world struct {
 	weather weather
 	all     []*testGateway
 	journal annals
+	crime   *crime // nil unless a gateway is evicted
 	acked   []acknowledged
 	gone    map[ref][]crdt.PlacedCell // tombstones that were on all disks at some time
 }

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"io"
@@ -36,6 +37,7 @@ const (
 
 // See package crdt.
 var (
+	SameEpochs       = crdt.SameEpochs
 	SameVector       = crdt.SameVector
 	ErrClosed        = crdt.ErrClosed
 	ErrInvalidPart   = crdt.ErrInvalidPart
@@ -67,6 +69,7 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	t key                      last TAI64N received from a device, see device_table.go
 //	r key                      last route of a connected device, see device_contact.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
+//	j ref field                the same for a user's membership in a group
 const (
 	atKey             = 'k'
 	atSharedKey       = 'y'
@@ -81,8 +84,9 @@ const (
 )
 
 var (
-	metaDevices           = []byte("mdevices") // number of devices
-	metaAdmissionsVersion = []byte("mepoch")   // raised when an admission changes
+	metaDevices           = []byte("mdevices")    // number of devices
+	metaAdmissionsVersion = []byte("madmissions") // raised when an admission changes
+	metaUnfinished        = []byte("munfinished") // IDs of the epochs for which FinishEpoch is due
 )
 
 // Ref identifies an entity.
@@ -123,6 +127,9 @@ type Store struct {
 	now    func() time.Time // wall clock
 	random io.Reader
 
+	identity ed25519.PrivateKey
+	drafted  atomic.Pointer[epochSeed] // of the last result of DraftEpoch; nil once an epoch has begun
+
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
 	tokenLeadsMu sync.Mutex
 	tokenLeads   map[TokenID]time.Duration // how far SteadyNow was ahead of the wall clock at the token's creation
@@ -130,7 +137,7 @@ type Store struct {
 	authors        atomic.Pointer[func(context.Context) Author] // see SetAuthors; nil: only administrators
 	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
-	effects        atomic.Pointer[cachedEffects]
+	membership     atomic.Pointer[cachedMembership]
 	branches       branchIndex
 	ruleIndex      ruleIndex
 
@@ -144,16 +151,17 @@ type Store struct {
 	actor            *Actor // actor of the context passed to Run
 }
 
-// Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if a newer version
+// Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if another version
 // wrote it, *DamageError, *ReadOnlyError if there is no room to open it. Call Run to make changes possible, and Close
 // at the end.
 func Open(cfg Config) (_ *Store, err error) {
 	cfg = cfg.WithDefaults()
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
+	s.identity = cfg.Identity
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
-		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes,
+		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
 		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
 	})

@@ -32,8 +32,7 @@ var ErrCodeUsed = errors.New("code was used before")
 // RoleAdmin is the role of a user with all permissions.
 const RoleAdmin = "admin"
 
-// roleLeast is the role with the fewest permissions. If an evicted gateway wrote a user's role, setting a new password resets the
-// role to roleLeast, because the role before that write is lost.
+// roleLeast is the role with the fewest permissions.
 const roleLeast = "user"
 
 // User is a local account, whose password hash the cluster stores.
@@ -51,23 +50,23 @@ type User struct {
 	// Seal changes whenever the password, the TOTP secret or the Disabled field is written. A changed Seal invalidates earlier
 	// logins.
 	Seal string
-	// Suspended means that an evicted or invalid gateway wrote the user's role, password, TOTP secret or Disabled field, so that
-	// the write is ignored (see evictionEffects.ignored). The user cannot log in until a member sets a new password.
-	Suspended bool
-	// Stale says that the password was set without knowledge of all evictions, so an evicted gateway may have its
-	// hash.
+	// Stale says that the password predates a renewal, such as an eviction, so a thief may have its hash.
 	Stale bool
 }
 
 var userTable = declareTable(
 	kind{
-		name: kindUser, idText: nameID, audit: auditUser,
-		fields: append(userRestrictions, []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: fieldGroup + "*", flags: public | revokes}, {name: "*", flags: revokes}}...),
+		name: kindUser, idText: nameID, audit: auditUser, index: (*tx).indexGroups,
+		fields: append(userRestrictions, []field{
+			{name: fieldUsedTOTP, flags: unaudited | unreviewed},
+			{name: fieldGroup + "*", flags: public | revokes | crdt.Unbounded},
+			{name: "*", flags: revokes},
+		}...),
 	},
 	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
 	columnOf(fieldRole, public|revokes, asText, func(u *User) *string { return &u.Role }),
 	columnOf(fieldDisabled, public|revokes, asFlag, func(u *User) *bool { return &u.Disabled }),
-	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see passwordValue
+	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see tx.marked
 	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
 )
 
@@ -96,13 +95,13 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups
 		if e.Alive() {
 			return &ExistsError{Field: "user", Value: name, ID: name}
 		}
-		password, err := t.passwordValue(verifier)
+		password, err := t.marked(verifier)
 		if err != nil {
 			return err
 		}
 		return cmp.Or(
 			t.Create(r),
-			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: string(password)}),
+			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: password}),
 			t.changeGroups(r, GroupChange{Groups: groups}),
 			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),
 		)
@@ -187,16 +186,11 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	if c.Verifier == nil {
 		return nil
 	}
-	password, err := t.passwordValue(*c.Verifier)
+	password, err := t.marked(*c.Verifier)
 	if err != nil {
 		return err
 	}
-	return cmp.Or(
-		t.replaceIgnored(r, fieldRole, []byte(roleLeast)),
-		t.replaceIgnored(r, fieldTOTP, nil),
-		t.replaceIgnored(r, fieldDisabled, []byte("yes")),
-		t.Put(r, fieldPassword, password),
-	)
+	return t.Put(r, fieldPassword, []byte(password))
 }
 
 // sealOf returns User.Seal. It hashes stamps, not values, since a field may return to an earlier value.
@@ -229,27 +223,6 @@ func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) err
 	})
 }
 
-// replaceIgnored overwrites a field if its cell is ignored because of an eviction.
-func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
-	if ignored, err := t.isIgnored(r, field); err != nil || !ignored {
-		return err
-	}
-	return t.Put(r, field, value)
-}
-
-// isIgnored reports whether the cell of a field is ignored because of an eviction.
-func (t *tx) isIgnored(r ref, field string) (bool, error) {
-	e, err := t.Entity(r)
-	if err != nil || e.Get(field) == nil {
-		return false, err
-	}
-	v, err := readEvictionEffects(t)
-	if err != nil {
-		return false, err
-	}
-	return v.ignored(t, e.Get(field))
-}
-
 // RemoveUser deletes a user, which disables the user's [Owner]. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveUser(ctx context.Context, name string) error {
 	return s.update(ctx, func(t *tx) error {
@@ -262,10 +235,10 @@ func (s *Store) RemoveUser(ctx context.Context, name string) error {
 
 // User returns a user, or an error that wraps ErrNotFound.
 func (s *Store) User(name string) (u User, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		e, err := userTable.existing(txn, []byte(name))
 		if err == nil {
-			u, err = v.userOf(txn, name, e)
+			u = v.userOf(name, e)
 		}
 		return err
 	})
@@ -274,53 +247,28 @@ func (s *Store) User(name string) (u User, err error) {
 
 // Users returns all users, by name.
 func (s *Store) Users() (all []User, err error) {
-	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, kindUser, func(id []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
-			u, err := v.userOf(txn, string(id), e)
-			all = append(all, u)
-			return err
+			all = append(all, v.userOf(string(id), e))
+			return nil
 		})
 	})
 	slices.SortFunc(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
 	return all, err
 }
 
-func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error) {
+func (v *membership) userOf(name string, e *entity) User {
 	u := userTable.decode(e)
 	u.Role, u.Disabled = userRole(e), userDisabled(e)
 	u.Name, u.ID, u.Seal = name, userID(name, e), sealOf(e)
-	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP, fieldDisabled} {
-		ignored, err := v.ignored(s, e.Get(field))
-		if err != nil {
-			return u, err
-		}
-		u.Suspended = u.Suspended || ignored
-	}
-	var sum string
-	u.Verifier, sum, _ = strings.Cut(u.Verifier, evictionsMark)
-	u.Stale = e.Get(fieldPassword) != nil && !u.Suspended && sum != string(v.hash())
-	unused, err := v.unusedRecoveryCodes(s, e)
-	if err == nil {
-		u.RecoveryCodes = len(unused)
-		u.Groups, err = v.groupsOf(s, e)
-	}
-	return u, err
-}
-
-// evictionsMark separates the two parts of fieldPassword: the password hash, and a hash of the evictions that were known when the
-// password was set. If there were no evictions, the field holds only the password hash.
-const evictionsMark = "\x00"
-
-// passwordValue returns the value of fieldPassword for a password set now.
-func (t *tx) passwordValue(verifier string) ([]byte, error) {
-	v, err := readEvictionEffects(t)
-	if sum := v.hash(); sum != nil {
-		verifier += evictionsMark + string(sum)
-	}
-	return []byte(verifier), err
+	var mark string
+	u.Verifier, mark, _ = strings.Cut(u.Verifier, markSeparator)
+	u.Stale = e.Get(fieldPassword) != nil && mark != string(v.mark())
+	u.RecoveryCodes, u.Groups = len(unusedRecoveryCodes(e)), groupsOf(e)
+	return u
 }
 
 // RecoveryCodes is the number of recovery codes that a user gets at once.
@@ -345,19 +293,14 @@ func (t *tx) putRecoveryCodes(r ref, hashes [][]byte) error {
 	return t.PutChanged(r, fields)
 }
 
-// unusedRecoveryCodes returns the cells of a user's unused recovery codes, except those ignored because of an eviction.
-func (v *evictionEffects) unusedRecoveryCodes(s source, user *entity) (cells []cell, err error) {
+// unusedRecoveryCodes returns the cells of a user's unused recovery codes.
+func unusedRecoveryCodes(user *entity) (cells []cell) {
 	for i := range RecoveryCodes {
-		c := user.Get(recoveryField(i))
-		ignored, err := v.ignored(s, c)
-		if err != nil {
-			return nil, err
-		}
-		if c != nil && len(c.Value) > 0 && !ignored {
+		if c := user.Get(recoveryField(i)); c != nil && len(c.Value) > 0 {
 			cells = append(cells, *c)
 		}
 	}
-	return cells, nil
+	return cells
 }
 
 // UseRecoveryCode spends the recovery code with a hash. It returns ErrNoRecoveryCode, or an error that wraps ErrNotFound.
@@ -367,15 +310,7 @@ func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) err
 		if err != nil {
 			return err
 		}
-		v, err := readEvictionEffects(t)
-		if err != nil {
-			return err
-		}
-		unused, err := v.unusedRecoveryCodes(t, e)
-		if err != nil {
-			return err
-		}
-		for _, c := range unused {
+		for _, c := range unusedRecoveryCodes(e) {
 			if subtle.ConstantTimeCompare(c.Value, hash) == 1 {
 				return t.Put(a.ref(), c.Field, nil)
 			}

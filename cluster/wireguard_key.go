@@ -77,14 +77,19 @@ func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	})
 }
 
-// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only if the cluster has had one.
+// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only if the cluster has had one, and if the
+// gateways can sign a new one.
 func (r *Keyring) KindsToReplace() []KeyKind {
 	kinds := r.UnsafeKinds()
-	exists := len(r.Of(WireGuardKey)) > 0 || slices.Contains(slices.Collect(maps.Values(r.Former)), WireGuardKey)
-	if exists && !r.HasSafeKey(WireGuardKey) {
+	if r.hasHad(WireGuardKey) && !r.HasSafeKey(WireGuardKey) && !r.NeedsAdmin {
 		kinds = append(kinds, WireGuardKey)
 	}
 	return kinds
+}
+
+// hasHad reports whether there is or was a key of a kind.
+func (r *Keyring) hasHad(kind KeyKind) bool {
+	return len(r.Of(kind)) > 0 || slices.Contains(slices.Collect(maps.Values(r.Former)), kind)
 }
 
 // SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices that no

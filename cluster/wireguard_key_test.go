@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 
 	"gatemesh/cluster/crdt"
 )
@@ -41,11 +40,11 @@ func TestWireGuardKeysConverge(t *testing.T) {
 		keys := wireGuardKeys(t, s)
 		switch i := rnd.IntN(len(keys)); rnd.IntN(3) {
 		case 0:
-			k, err := s.RotateKey(t.Context(), WireGuardKey, false)
+			err := s.BeginEpoch(t.Context(), EpochRequest{WireGuard: true})
 			if (err != nil) != (len(keys) >= MaxKeys) {
 				t.Fatalf("rotate with %d keys: %v", len(keys), err)
 			} else if err == nil {
-				valid[k.Secret] = true
+				valid[wireGuardKeys(t, s)[0].Secret] = true
 			}
 		case 1:
 			if err := s.RetireWireGuardKeys(t.Context(), keys[i].ID); errors.Is(err, ErrCurrentKey) != (i == 0) {
@@ -76,22 +75,18 @@ func TestWireGuardKeysConverge(t *testing.T) {
 	}
 }
 
-// Each side of a partition evicts a gateway of the other, and an evicted one makes keys. All stay valid, none is safe.
+// Each side of a partition evicts a gateway of the other. The keys of both stay valid, but neither is safe.
 func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
 	all := wireGuardCrew(t, 4)
-	check(t, all[0].EvictAndRotateKeys(t.Context(), memberNode(3), time.Time{}))
-	check(t, all[1].EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
-	for range 2 {
-		_, err := all[3].RotateKey(t.Context(), WireGuardKey, false)
-		check(t, err)
-	}
-	converge(t, all...)
-	if keys := wireGuardKeys(t, all[0]); len(keys) != 5 || keys[0].Safe || keys[0].By == memberNode(3) {
+	check(t, all[0].Evict(t.Context(), memberNode(3)))
+	check(t, all[1].Evict(t.Context(), memberNode(2)))
+	converge(t, all[0], all[1])
+	if keys := wireGuardKeys(t, all[0]); len(keys) != 3 || keys[0].Safe || keys[0].By == memberNode(3) {
 		t.Fatalf("%d keys; the current one is by %s, safe: %v", len(keys), keys[0].By, keys[0].Safe)
 	}
 	_, err := all[0].ReplaceUnsafeKeys(t.Context())
 	check(t, err)
-	if keys := wireGuardKeys(t, all[0]); len(keys) != 6 || !keys[0].Safe || keys[1].Safe {
+	if keys := wireGuardKeys(t, all[0]); len(keys) != 4 || !keys[0].Safe || keys[1].Safe {
 		t.Errorf("%d keys; the current one is safe: %v", len(keys), keys[0].Safe)
 	}
 }
@@ -102,17 +97,16 @@ func TestKeysArriveAfterEvictions(t *testing.T) {
 	for first := range 2 {
 		all := wireGuardCrew(t, 4)
 		evicts, rotates, behind := all[first], all[1-first], all[2]
-		check(t, evicts.EvictAndRotateKeys(t.Context(), memberNode(3), time.Time{}))
+		check(t, evicts.Evict(t.Context(), memberNode(3)))
 		converge(t, evicts, rotates)
-		_, err := rotates.RotateKey(t.Context(), WireGuardKey, false)
-		check(t, err)
+		check(t, rotates.BeginEpoch(t.Context(), EpochRequest{WireGuard: true}))
 		for i := range crdt.MaxPart/MaxValue + 1 {
 			check(t, rotates.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("filler", i): make([]byte, MaxValue)}))
 		}
 		for i, p := range parts(t, storeState{rotates}, behind.Digest()) {
 			_, err := behind.Merge(p)
 			check(t, err)
-			if _, evicted, _ := behind.Evicted(memberNode(3)); evicted != wireGuardKeys(t, behind).Rotated() {
+			if _, evicted, _ := behind.Evicted(memberNode(3)); !evicted || bytes.Contains(p, wireGuardKeys(t, rotates)[0].Secret[:]) {
 				t.Errorf("after part %d: %d keys, eviction known: %v", i, len(wireGuardKeys(t, behind)), evicted)
 			}
 		}

@@ -140,11 +140,15 @@ func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
 	m.mu.Lock()
 	addr, gossip, started := m.addr, m.gossipBoot, m.started
 	m.mu.Unlock()
-	return hello{
+	h := hello{
 		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
 		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher, Started: started, Copy: m.isCopy.Load(),
 		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
 	}
+	if c == classControl && m.cfg.HelloData != nil {
+		h.HelloData = m.cfg.HelloData()
+	}
+	return h
 }
 
 // exchangeHellos exchanges hellos as the dialer. The caller must then send kindOpen or refuse.
@@ -205,6 +209,9 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 		return refusedCluster
 	case gateway.IDOf(w.key) == m.self.id:
 		return refusedSelf
+	}
+	if m.cfg.OnHelloData != nil && len(theirs.HelloData) > 0 {
+		m.cfg.OnHelloData(gateway.IDOf(w.key), theirs.HelloData)
 	}
 	if m.cfg.Admit != nil {
 		if err := m.cfg.Admit(w.key, theirs.Voucher); err != nil {

@@ -33,20 +33,21 @@ const (
 // hello is the first frame in each direction on every connection of a link. At that point TLS has proven the sender's key, but
 // not its membership.
 type hello struct {
-	Cluster  []byte         `cbor:"1,keyasint"` // 16 bytes
-	ProtoMin uint           `cbor:"2,keyasint"`
-	ProtoMax uint           `cbor:"3,keyasint"`
-	Version  string         `cbor:"4,keyasint,omitempty"`
-	Name     string         `cbor:"5,keyasint,omitempty"`
-	Voucher  []byte         `cbor:"6,keyasint,omitempty"`
-	Class    class          `cbor:"7,keyasint"`
-	Addr     netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
-	Boot     uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
-	Started  int64          `cbor:"14,keyasint,omitempty"` // orders the processes that have the sender's key, see copies.go
-	Copy     bool           `cbor:"15,keyasint,omitempty"` // a member has refused the sender as a copy
-	Link     []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
-	States   []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
-	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
+	Cluster   []byte         `cbor:"1,keyasint"` // 16 bytes
+	ProtoMin  uint           `cbor:"2,keyasint"`
+	ProtoMax  uint           `cbor:"3,keyasint"`
+	Version   string         `cbor:"4,keyasint,omitempty"`
+	Name      string         `cbor:"5,keyasint,omitempty"`
+	Voucher   []byte         `cbor:"6,keyasint,omitempty"`
+	Class     class          `cbor:"7,keyasint"`
+	Addr      netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
+	Boot      uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
+	Started   int64          `cbor:"14,keyasint,omitempty"` // orders the processes that have the sender's key, see copies.go
+	Copy      bool           `cbor:"15,keyasint,omitempty"` // a member has refused the sender as a copy
+	Link      []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
+	States    []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
+	Gossip    uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
+	HelloData []byte         `cbor:"13,keyasint,omitempty"` // only on the control connection
 }
 
 // gossip returns the boot number in the sender's serf name.
@@ -62,7 +63,7 @@ func parseHello(body []byte) (hello, error) {
 	if err := decode(body, &h); err != nil {
 		return hello{}, err
 	}
-	ok := len(h.Cluster) == 16 && len(h.Link) == 16 && len(h.Voucher) <= maxVoucher &&
+	ok := len(h.Cluster) == 16 && len(h.Link) == 16 && len(h.Voucher) <= maxVoucher && len(h.HelloData) <= MaxHelloData &&
 		len(h.Name) <= maxNameLen && len(h.Version) <= maxNameLen && len(h.States) <= maxNames &&
 		h.ProtoMin <= h.ProtoMax && h.Addr.Addr().Zone() == ""
 	for _, s := range h.States {
@@ -196,8 +197,9 @@ func parseRefusal(body []byte) error {
 	return e
 }
 
-// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Version 1 was never released.
-const protoMin = 2
+// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 and 2 were never
+// released.
+const protoMin = 3
 
 // Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }

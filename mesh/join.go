@@ -366,7 +366,8 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	}
 	s.authenticated()
 	n := Newcomer{
-		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Format: theirs.Format,
+		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
+		Format: theirs.Format,
 	}
 	if theirs.Time != 0 {
 		n.Time = time.UnixMilli(theirs.Time).UTC()
@@ -401,6 +402,12 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 			if err != nil {
 				w.refuse(refusedFailed, "cannot read the replicated state")
 				return fmt.Errorf("read state: %w", err)
+			}
+			if m.cfg.Admit != nil { // an eviction since Accept may be in this state, with the new keys
+				if err := m.cfg.Admit(n.Key, nil); errors.Is(err, ErrEvicted) || errors.Is(err, ErrSuspended) {
+					w.refuse(refusedFailed, "no longer a member")
+					return fmt.Errorf("send state: %w", err)
+				}
 			}
 			if err := w.write(joinFrameTimeout, encode(kindPart, part{joinState, data})); err != nil {
 				return fmt.Errorf("send state: %w", err)

@@ -114,6 +114,11 @@ type Config struct {
 	Admit   func(peer ed25519.PublicKey, voucher []byte) error
 	Voucher []byte // sent to peers, which pass it to their Admit function; at most 4 KiB
 
+	// HelloData returns what a peer should know before it decides about this gateway, in at most MaxHelloData bytes. OnHelloData gets the
+	// hello data of a peer that has proven its key, but may not be a member, before Admit is called. It may block. Both may be nil.
+	HelloData   func() []byte
+	OnHelloData func(from gateway.ID, data []byte)
+
 	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data for the
 	// newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns ErrNotMember,
 	// this gateway cannot admit anybody.
@@ -163,6 +168,7 @@ type Newcomer struct {
 	Addr          netip.AddrPort // the remote address of its connection
 	Kind          string         // the kind of the credential
 	ID            []byte         // the ID of the credential
+	Secret        [32]byte       // the result of Config.Secrets that the newcomer has proven
 	Time          time.Time      // the newcomer's clock at the time of the request; zero if not sent
 	Format        int            // see JoinConfig; 0 if not sent
 }

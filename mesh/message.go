@@ -306,6 +306,7 @@ const (
 	wireChunk    = 64 << 10          // size of the first allocation for an arriving frame
 	maxNames     = 32                // number of states of one member
 	maxNameLen   = 64                // length of a state name, message kind, gateway name or version
+	MaxHelloData = 8 << 10           // see Config.HelloData
 	maxVoucher   = 4 << 10           // see Config.Voucher
 	maxReason    = 256               // text of a refusal
 	maxHeartbeat = 4 << 10           // payload of a heartbeat

@@ -3,4 +3,4 @@
 package mesh
 
 // For tests of mixed versions.
-const protoMax = 3
+const protoMax = 4

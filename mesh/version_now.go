@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 2
+const protoMax = 3

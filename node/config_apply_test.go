@@ -297,17 +297,12 @@ func TestConfigAfterAnEviction(t *testing.T) {
 		time.Sleep(time.Minute)
 
 		export := succeeds(b.Config(ctx, true))
-		if got := string(succeeds(json.Marshal([]any{export.Users, export.Receivers}))); got != `[[{"name":"eve","groups":[]}],[{"name":"spy"}]]` {
+		if got := string(succeeds(json.Marshal([]any{export.Users, export.Receivers}))); got != `[null,null]` {
 			t.Errorf("exported: %s", got)
 		}
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
-		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks tags: admins → none, secret")
-		eve := document(t, `"users":[{"name":"eve","role":"admin","enabled":true,"password":"a long password"}]`)
-		applyTwice(ctx, t, b, eve, "")
-		if out := succeeds(b.ApplyConfig(ctx, eve)); !strings.Contains(fmt.Sprint(out.Warnings), "eve is suspended") {
-			t.Errorf("warnings: %v", out.Warnings)
-		}
+		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks secret")
 		if _, err := b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
 			t.Error("eve has logged in with a password that the evicted gateway knows")
 		}

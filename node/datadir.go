@@ -140,7 +140,7 @@ func (n *Node) openStore() (err error) {
 	}
 	n.self = gateway.IDOf(n.key.Public().(ed25519.PublicKey))
 	n.store, err = cluster.Open(cluster.Config{
-		Dir: store, Node: n.self, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
+		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
 	})
 	if err != nil {
 		return n.explainStore(err)
@@ -166,6 +166,8 @@ func (n *Node) explainStore(err error) error {
 	case errors.As(err, &inUse):
 		return api.Hintf("stop it first, or use another --data directory",
 			"data directory %s is in use by %s", n.cfg.Data, datadir.LockInfo(n.cfg.Data))
+	case errors.As(err, &format) && format.Found < format.Known:
+		return api.Hintf("move "+n.cfg.Data+" away, or choose an empty directory with --data", "%w", err)
 	case errors.As(err, &format):
 		return api.Hintf("use the gatemesh version that wrote it, or a newer one", "%w", err)
 	case errors.Is(err, fs.ErrPermission):

@@ -253,16 +253,19 @@ func TestDirectorySecrets(t *testing.T) {
 		_, err = a.TestDirectory(ctx, api.DirectoryTest{Directory: elsewhere})
 		c.wantRefusal(err, api.Invalid, "bind password is missing")
 
-		// The thief's write reaches b, but not a, which evicts it.
+		// The thief sets directories at a, which then evicts it, and at b, which has not heard of that.
+		time.Sleep(time.Second)
+		since := time.Now()
 		a.Disconnect()
-		c.setDirectory(a, api.Directory{LDAP: settings("127.0.0.1:3").LDAP, OIDC: settings("127.0.0.1:1").OIDC})
+		c.setDirectory(a, settings("127.0.0.1:3"))
 		time.Sleep(5 * time.Second)
-		c.setDirectory(thief, settings("127.0.0.1:4"))
-		c.Wait("b has the thief's settings", 10*time.Second, func() bool { return strings.Contains(c.sent(b.Directory(ctx)), ":4") })
+		c.setDirectory(b, settings("127.0.0.1:4"))
 		thief.Kill()
-		evicted := c.sent(a.EvictGateway(ctx, thief.Name, api.EvictOptions{}))
+		evicted := c.sent(a.EvictGateway(ctx, thief.Name, api.EvictOptions{Since: since}))
 		a.Reconnect()
-		c.Wait("a has heard of them", time.Minute, func() bool { return strings.Contains(c.sent(a.Status(ctx)), "settings are ignored") })
+		c.Wait("b has heard of it", time.Minute, func() bool {
+			return strings.Contains(c.sent(b.Status(ctx)), "settings are ignored") && strings.Contains(c.sent(a.ListConflicts(ctx)), "ldap")
+		})
 		time.Sleep(2 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b} {
 			if m, err := g.LoginMethods(ctx); err != nil || m.LDAP || m.OIDC != "" {
@@ -311,5 +314,18 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 		if !succeeds(logIn("")).TOTPMissing {
 			t.Error("after a reset, the password alone gives the role")
 		}
+
+		// New keys end the directory and the codes, because a thief may have written either.
+		oscar = api.WithCaller(ctx, succeeds(logIn("")).Caller)
+		secret = succeeds(g.NewTOTP(oscar)).Secret
+		succeeds(g.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: succeeds(totp.GenerateCode(secret, time.Now()))}))
+		time.Sleep(time.Minute)
+		succeeds(g.RotateKey(ctx, api.KeyAll, api.Rotation{}))
+		if m := succeeds(g.LoginMethods(ctx)); m.LDAP {
+			t.Error("the directory outlasts the keys")
+		}
+		c.setDirectory(g, api.Directory{LDAP: &s.Settings})
+		_, err = logIn(succeeds(totp.GenerateCode(secret, time.Now())))
+		c.wantRefusal(err, api.Forbidden, "older than the last eviction")
 	})
 }

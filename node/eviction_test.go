@@ -67,40 +67,81 @@ func TestEvictOnBothSides(t *testing.T) {
 	})
 }
 
-// An evicted gateway evicts another in return. A member that does not know of the first eviction accepts that, until it
-// learns of it from a third one.
+// stolen returns a cluster in which a has evicted the thief's gateway, while the member away was off. Then the thief runs that gateway
+// with its clock set back, and is the only one whom away reaches. heal ends that.
+func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gateway, heal func()) {
+	a, b, away = three(t, w)
+	thief = w.Gateway(4, "thief")
+	thief.Start()
+	w.WaitReady(6*time.Second, a, b, away, thief)
+	time.Sleep(time.Second)
+	away.Stop()
+	thief.Stop()
+	succeeds(a.EvictGateway(t.Context(), "thief", api.EvictOptions{}))
+	time.Sleep(time.Second)
+	w.Net.Cut(addrs(a.Addr, b.Addr), addrs(away.Addr, thief.Addr))
+	thief.Skew(-time.Hour)
+	thief.Start()
+	away.Start()
+	w.WaitReady(30*time.Second, away, thief)
+	time.Sleep(20 * time.Second)
+	return a, b, away, thief, func() {
+		time.Sleep(2 * time.Second)
+		w.Net.Heal(addrs(a.Addr, b.Addr), addrs(away.Addr, thief.Addr))
+	}
+}
+
+func reportsSplit(t *testing.T, g *nodetest.Gateway) bool {
+	return slices.ContainsFunc(succeeds(g.Status(t.Context())).Problems, func(c api.Check) bool { return c.Name == "epoch-split" })
+}
+
+// The thief evicts the evicting gateway. That captures the member that was off, which is reported, and changes nothing for the others.
 func TestEvictedGatewayEvicts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
-		a, b, c := three(t, w)
-		d := w.Gateway(4, "d")
-		d.Start()
-		w.WaitReady(6*time.Second, a, b, c, d)
-		ctx := context.Background()
-		w.Net.Cut(addrs(a.Addr, d.Addr), addrs(b.Addr, c.Addr))
-		w.Wait("the split is seen", 5*time.Second, func() bool {
-			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
-		})
-		if _, err := a.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Second)
-		if _, err := c.EvictGateway(ctx, "a", api.EvictOptions{}); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(15 * time.Second)
-		w.Net.Heal(addrs(a.Addr, d.Addr), addrs(b.Addr, c.Addr))
-		if err := c.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
-			t.Errorf("c ended with %v", err)
-		}
-		w.WaitReady(30*time.Second, a, b, d)
-		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, d) })
-		for _, g := range []*nodetest.Gateway{a, b, d} {
-			if all, err := g.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" {
-				t.Errorf("evictions at %s: %+v, %v", g.Name, all, err)
+		a, b, away, thief, heal := stolen(t, w)
+		succeeds(thief.EvictGateway(t.Context(), "a", api.EvictOptions{}))
+		heal()
+		w.Wait("the split is reported", time.Minute, func() bool { return reportsSplit(t, b) && reportsSplit(t, away) })
+		w.Enrol(b, "afterwards")
+		time.Sleep(2 * time.Minute)
+		for g, want := range map[*nodetest.Gateway]int{a: 1, b: 1, away: 0, thief: 0} {
+			if got := len(succeeds(g.ListDevices(t.Context()))); got != want {
+				t.Errorf("%s has %d devices", g.Name, got)
 			}
 		}
+		for _, g := range []*nodetest.Gateway{a, b} {
+			all := succeeds(g.ListEvictions(t.Context()))
+			if len(all) != 1 || all[0].Name != "thief" || clusterKey(t, g) == clusterKey(t, thief) || succeeds(g.Status(t.Context())).State == "silenced" {
+				t.Errorf("evictions at %s: %+v", g.Name, all)
+			}
+		}
+	})
+}
+
+// The thief adds a device, and tells the member that was off that all others are removed. That member returns all the same, with its own
+// change and without the thief's.
+func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 37)
+		a, b, away, thief, heal := stolen(t, w)
+		w.Enrol(thief, "backdoor")
+		w.Enrol(away, "own")
+		for _, name := range []string{"a", "b"} {
+			succeeds(thief.RemoveGateway(t.Context(), name))
+		}
+		heal()
+		w.WaitReady(time.Minute, a, b, away)
+		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, away) })
+		for _, g := range []*nodetest.Gateway{a, b, away} {
+			devices, e := succeeds(g.ListDevices(t.Context())), succeeds(g.ListEvictions(t.Context()))[0]
+			if len(devices) != 1 || devices[0].Name != "own" || len(e.Late) != 1 || e.Late[0].Gateway != away.Name {
+				t.Errorf("at %s: devices %+v, to review %+v", g.Name, devices, e.Late)
+			}
+		}
+		_ = thief.Failure(time.Minute)
 	})
 }
 

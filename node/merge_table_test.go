@@ -256,7 +256,7 @@ var withoutEdits = map[string][]*api.Operation{
 	"it is itself a merge, or follows a merge":                            {api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation},
 	"it changes members or shared keys, which have their own rules for a split": {
 		api.SetRole.Operation, api.RemoveGateway.Operation, api.AddGateway.Operation, api.EvictGateway.Operation, api.ReadmitGateway.Operation,
-		api.ResetGateway.Operation, api.JoinCluster.Operation, api.RotateKey.Operation, api.RetireKey.Operation,
+		api.ResetGateway.Operation, api.JoinCluster.Operation, api.RotateKey.Operation, api.DraftEpoch.Operation, api.RetireKey.Operation,
 	},
 }
 

@@ -261,8 +261,8 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		w.WaitReady(30*time.Second, a, b)
 		time.Sleep(10 * time.Second)
 		for _, g := range []*nodetest.Gateway{early, late} {
-			if clusterKey(t, g) != w.Key {
-				t.Errorf("%s has the new key", g.Name)
+			if _, err := g.ClusterKey(ctx); !refused(err, "no cluster key is valid") { // it knows that the old key has ended
+				t.Errorf("%s has a key: %v", g.Name, err)
 			}
 		}
 		for _, name := range []string{"early", "late"} {

@@ -189,7 +189,7 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 	return a
 }
 
-// A backup peer would tell a gateway that only an evicted one has admitted where the device is, and open its router.
+// A backup peer would tell a gateway that has joined with a stolen key where the device is, and open its router.
 func TestFileNamesNoSuspendedGateway(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -197,7 +197,7 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 		a, b, stolen := three(t, w)
 		x := w.Gateway(4, "x")
 		w.Net.Cut(addrs(a.Addr), addrs(b.Addr, stolen.Addr, x.Addr))
-		x.Start(func(cfg *node.Config) { cfg.Join = stolen.Addr.String() })
+		x.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(10*time.Second, b, stolen, x)
 		time.Sleep(time.Second)
 		stolen.Kill()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
 
@@ -39,6 +40,8 @@ func testSchema() Schema {
 		MayWrite:        func(string) error { return nil },
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
+		EpochsChanged:   func(*Tx, Epochs, Epochs) error { return nil },
+		Entered:         func(*Tx, []*epoch.Epoch, Vector) error { return nil },
 		Finish:          func(*Tx) error { return nil },
 		Committed:       func(Overlay, []ChangedEntity) {},
 		Changed:         func([]ChangedEntity) {},
@@ -165,6 +168,9 @@ func contents(t testing.TB, s *Store, first ...byte) map[string]string {
 		for it.Rewind(); it.Valid(); it.Next() {
 			if k := it.Item().Key(); slices.Contains(first, k[0]) {
 				all[string(k)] = string(must(it.Item().ValueCopy(nil)))
+				if k[0] == AtDot {
+					all[string(k)] = "" // only the writer marks a dot
+				}
 			}
 		}
 		return nil

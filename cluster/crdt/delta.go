@@ -12,8 +12,6 @@ import (
 	"slices"
 
 	"github.com/fxamacker/cbor/v2"
-
-	"gatemesh/internal/gateway"
 )
 
 // maxReplicas limits a vector, so that its encoding fits 64 KiB.
@@ -89,17 +87,27 @@ func (v Vector) digest(stateHash uint64) []byte {
 
 // DecodeDigest returns the vector of a digest. Empty input is the digest of an empty store.
 func DecodeDigest(b []byte) (Vector, error) {
+	v, _, err := decodeDigest(b)
+	return v, err
+}
+
+// decodeDigest reads a digest: a WireDigest and, if the replica has a chain, its summary.
+func decodeDigest(b []byte) (v Vector, st epochSummary, err error) {
 	if len(b) == 0 {
-		return Vector{}, nil
+		return Vector{}, st, nil
 	}
 	if len(b) > 64<<10 {
-		return nil, fmt.Errorf("%w: digest of %d bytes", ErrInvalidPart, len(b))
+		return nil, st, fmt.Errorf("%w: digest of %d bytes", ErrInvalidPart, len(b))
 	}
 	var w WireDigest
-	if err := Decoder.Unmarshal(b, &w); err != nil {
-		return nil, fmt.Errorf("%w: digest: %w", ErrInvalidPart, err)
+	if b, err = Decoder.UnmarshalFirst(b, &w); err == nil && len(b) > 0 {
+		err = Decoder.Unmarshal(b, &st)
 	}
-	return w.Vector()
+	if err != nil {
+		return nil, st, fmt.Errorf("%w: digest: %w", ErrInvalidPart, err)
+	}
+	v, err = w.Vector()
+	return v, st, err
 }
 
 // ReadHeads reads the heads of all replicas.
@@ -121,29 +129,22 @@ func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 	return heads, nil
 }
 
-// KnownWritesOf returns the version vector of a gateway's writes. It omits incarnations without stored cells. If more than
-// maxReplicas incarnations remain, it omits those with the fewest cells.
-func (s *Store) KnownWritesOf(t *Tx, n gateway.ID) (Vector, error) {
-	heads := map[ReplicaID]Head{}
-	for a := range s.heads {
-		h, err := t.head(a)
-		if err != nil {
-			return nil, err
-		}
-		if a.Node() == n && h.Cells > 0 {
-			heads[a] = h
-		}
-	}
-	all := slices.SortedFunc(maps.Keys(heads), func(a, b ReplicaID) int {
+// KnownWrites returns the version vector as of the last commit. It omits incarnations without stored cells. If more than maxReplicas
+// incarnations remain, it omits those with the fewest cells.
+func (s *Store) KnownWrites() (Vector, error) {
+	var heads map[ReplicaID]Head
+	err := s.read(func(txn Snapshot) (err error) {
+		heads, err = ReadHeads(txn)
+		return err
+	})
+	known := vectorOf(heads)
+	all := slices.SortedFunc(maps.Keys(known), func(a, b ReplicaID) int {
 		return cmp.Or(cmp.Compare(heads[b].Cells, heads[a].Cells), compareReplicas(a, b))
 	})
-	known := Vector{}
-	for _, a := range all[:min(len(all), maxReplicas)] {
-		if h := heads[a]; h.Seq > 0 {
-			known[a] = h.Seq
-		}
+	for _, a := range all[min(len(all), maxReplicas):] {
+		delete(known, a)
 	}
-	return known, nil
+	return known, err
 }
 
 const (
@@ -151,21 +152,23 @@ const (
 	maxPartCells   = 1024      // cells of a part
 	maxTransaction = 192 << 10 // bytes of one local transaction, which must fit one part
 	cellOverhead   = 16        // bytes around a cell in a part
-	partOverhead   = 64
+	partOverhead   = 96
 )
 
 // wirePart is one part of a delta in CBOR.
 //
-//	part 0        cells
+//	part 0        cells; or the epochs, if the receiver may lack some
 //	part 1        cells
 //	part n, last  cells, the vector that the delta was made for, the vector to advance to
 type wirePart struct {
-	Delta uint64           `cbor:"1,keyasint"` // random, the same in all parts
-	Index uint64           `cbor:"2,keyasint"`
-	Last  bool             `cbor:"3,keyasint,omitempty"`
-	Cells []wirePlacedCell `cbor:"4,keyasint,omitempty"`
-	From  *WireDigest      `cbor:"5,keyasint,omitempty"`
-	To    *WireDigest      `cbor:"6,keyasint,omitempty"`
+	Delta  uint64           `cbor:"1,keyasint"` // random, the same in all parts
+	Index  uint64           `cbor:"2,keyasint"`
+	Last   bool             `cbor:"3,keyasint,omitempty"`
+	Cells  []wirePlacedCell `cbor:"4,keyasint,omitempty"`
+	From   *WireDigest      `cbor:"5,keyasint,omitempty"`
+	To     *WireDigest      `cbor:"6,keyasint,omitempty"`
+	Proof  []byte           `cbor:"7,keyasint,omitempty"` // see epochs.go
+	Epochs *wireEpochs      `cbor:"8,keyasint,omitempty"`
 }
 
 // wirePlacedCell is a cell with its entity.
@@ -186,9 +189,9 @@ func (s *Store) Digest() []byte { return *s.digest.Load() }
 // ended.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
-		from, err := DecodeDigest(digest)
+		from, theirs, err := decodeDigest(digest)
 		if err == nil {
-			err = s.View(func(txn Snapshot) error { return s.delta(txn, from, yield) })
+			err = s.View(func(txn Snapshot) error { return s.delta(txn, from, theirs, yield) })
 		}
 		if err != nil && !errors.Is(err, errStopped) {
 			yield(nil, err)
@@ -199,7 +202,36 @@ func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 // errStopped means that the consumer stopped an iteration.
 var errStopped = errors.New("stopped by the consumer")
 
-func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool) error {
+func (s *Store) delta(txn Snapshot, from Vector, theirs epochSummary, yield func([]byte, error) bool) error {
+	ours, err := readSummary(txn)
+	if err != nil {
+		return err
+	}
+	first, cells, err := offer(txn, ours, theirs)
+	if err != nil {
+		return err
+	}
+	p := &packer{yield: yield, limit: s.part - partOverhead}
+	_, _ = rand.Read(p.id[:]) // never fails, crypto/rand
+	if cells {
+		p.proof = ours.Proof
+	}
+	if first != nil {
+		if err := p.send(wirePart{Epochs: first}); err != nil {
+			return err
+		}
+		if len(first.Secrets) > 0 && theirs.Chain != nil {
+			from = Vector{}
+		}
+	}
+	if !cells {
+		return nil
+	}
+	return s.sendCells(txn, from, p)
+}
+
+// sendCells sends the cells that a vector does not cover, and the last part.
+func (s *Store) sendCells(txn Snapshot, from Vector, p *packer) error {
 	heads, err := ReadHeads(txn)
 	if err != nil {
 		return err
@@ -211,8 +243,6 @@ func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool)
 	if len(from) == 0 { // also list replicas whose cells are all gone, so that the receiver rejects stale copies of those cells
 		to = withEmptyReplicas(to, heads, maxReplicas)
 	}
-	p := &packer{yield: yield, kinds: s.schema.Kinds, limit: s.part - partOverhead}
-	_, _ = rand.Read(p.id[:]) // never fails, crypto/rand
 	if err := p.addMissing(txn, from); err != nil {
 		return err
 	}
@@ -225,14 +255,13 @@ func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool)
 // packer builds the parts of a delta. Cells of one transaction share a part, so that they become visible together.
 type packer struct {
 	yield func([]byte, error) bool
-	kinds Kinds
+	proof []byte
 	limit int // maximum bytes of a part that holds several transactions
 	id    [8]byte
 	index uint64
 
 	part, transaction         []wirePlacedCell // cells of finished transactions, and of the current one
 	partSize, transactionSize int
-	deferred                  []wirePlacedCell // cells held for addDeferred
 
 	entityRef Ref // last entity read
 	entity    *Entity
@@ -255,7 +284,7 @@ func (p *packer) addMissing(txn Snapshot, from Vector) error {
 			continue
 		}
 		if a != at || n != seq {
-			if err := p.endTransaction(); err != nil {
+			if err := p.pack(); err != nil {
 				return err
 			}
 			at, seq = a, n
@@ -265,26 +294,8 @@ func (p *packer) addMissing(txn Snapshot, from Vector) error {
 		}
 		it.Next()
 	}
-	if err := p.endTransaction(); err != nil {
-		return err
-	}
-	return p.addDeferred()
-}
-
-// addDeferred appends the transactions that contain cells of a SendLast kind. The SendLast cells go at the very end.
-func (p *packer) addDeferred() error {
-	last := slices.DeleteFunc(slices.Clone(p.deferred), func(c wirePlacedCell) bool { return !p.sendsLast(c) })
-	for _, c := range append(slices.DeleteFunc(p.deferred, p.sendsLast), last...) {
-		if full := p.addCell(c); full {
-			if err := p.pack(); err != nil {
-				return err
-			}
-		}
-	}
 	return p.pack()
 }
-
-func (p *packer) sendsLast(c wirePlacedCell) bool { return p.kinds[c.Kind].SendLast }
 
 func (p *packer) add(r Reader, at Ref, field string) error {
 	if p.entity == nil || p.entityRef != at {
@@ -299,7 +310,7 @@ func (p *packer) add(r Reader, at Ref, field string) error {
 		return fmt.Errorf("index lists a missing cell of %s", at.Kind())
 	}
 	if full := p.addCell(wirePlacedCell{Kind: at.Kind(), ID: at.ID(), Cell: c.Raw}); full {
-		return p.endTransaction() // oversized transaction, written by a program version with other limits
+		return p.pack() // oversized transaction, written by a program version with other limits
 	}
 	return nil
 }
@@ -309,15 +320,6 @@ func (p *packer) addCell(c wirePlacedCell) (full bool) {
 	p.transaction = append(p.transaction, c)
 	p.transactionSize += 2 + len(c.Kind) + len(c.ID) + len(c.Cell) + cellOverhead // a ref has two length bytes
 	return p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2
-}
-
-// endTransaction packs the current transaction, or keeps it for addDeferred.
-func (p *packer) endTransaction() error {
-	if slices.ContainsFunc(p.transaction, p.sendsLast) {
-		p.deferred = append(p.deferred, p.transaction...)
-		p.transaction, p.transactionSize = nil, 0
-	}
-	return p.pack()
 }
 
 // pack adds the current transaction to the part, or starts a new part with it.
@@ -348,7 +350,7 @@ func (p *packer) last(from, to Vector) error {
 }
 
 func (p *packer) send(w wirePart) error {
-	w.Delta, w.Index, w.Cells = binary.BigEndian.Uint64(p.id[:]), p.index, p.part
+	w.Delta, w.Index, w.Cells, w.Proof = binary.BigEndian.Uint64(p.id[:]), p.index, p.part, p.proof
 	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return fmt.Errorf("encode delta: %w", err)

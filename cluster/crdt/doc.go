@@ -32,6 +32,8 @@
 //	conflict.go      a write loses to a concurrent one
 //	gc.go            tombstones are purged when all members have acknowledged them
 //	fullsync.go      a replica returns after tombstones were purged without it
+//	epochs.go        replicas exchange cells only within an epoch
+//	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that
 //	repair.go        replicas with equal vectors have different cells
 //
 // docs/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.

@@ -163,12 +163,12 @@ func (s *Store) endFullSync(t *Tx) error {
 // dropPurged drops the local cells that the sender of a full sync has purged. A cell counts as purged if the sender's version vector
 // covers it but the sender did not send it. If this replica has meanwhile edited a purged entity, the edited cells remain without a
 // generation cell. They count as a tombstone, and are purged later.
-func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
+func (s *Store) dropPurged(received map[uint64]struct{}, last *part) error {
 	var gone []PlacedCell
 	err := s.View(func(txn Snapshot) error {
 		return EachEntity(txn, nil, func(r Ref, e *Entity) error {
 			for _, c := range e.Cells {
-				if _, ok := received[c.Hash(r)]; !ok && c.Seq <= to[c.Stamp.Replica] {
+				if _, ok := received[c.Hash(r)]; !ok && last.to.Has(&c) {
 					gone = append(gone, PlacedCell{r, c})
 				}
 			}
@@ -180,7 +180,12 @@ func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
 	}
 	s.log.Warn("removed records that the cluster deleted while this gateway was away", "cells", len(gone))
 	for some := range slices.Chunk(gone, purgeBatch) {
-		r := newRequest(func(t *Tx) error { return t.DropAll(some) })
+		r := newRequest(func(t *Tx) error {
+			if err := t.accepts(last.proof); err != nil {
+				return err
+			}
+			return t.DropAll(some)
+		})
 		r.local = false
 		if err := s.enqueue(context.Background(), r); err != nil {
 			return err

@@ -181,7 +181,7 @@ func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Durat
 	if err := s.enqueue(ctx, r); err != nil {
 		return fmt.Errorf("acknowledge deletions: %w", err)
 	}
-	return nil
+	return s.forgetDisplaced(ctx)
 }
 
 // purgeTombstones deletes the tombstones that all members have. Only the committer calls it.
@@ -235,8 +235,11 @@ func (s *Store) purgeable() (cut Vector, err error) {
 	return cut, err
 }
 
-// drop deletes a cell without replacing it.
+// drop deletes a cell without replacing it, because other replicas say that nobody needs it any more.
 func (t *Tx) drop(r Ref, e *Entity, i int) error {
+	if err := t.setAside(r, &e.Cells[i]); err != nil {
+		return err
+	}
 	c := e.Cells[i]
 	e.Cells = slices.Delete(e.Cells, i, i+1)
 	t.refs[r] = struct{}{}

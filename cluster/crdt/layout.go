@@ -18,20 +18,24 @@ import (
 //	d replica seq ref field    the dot of a stored cell: its writer, and the number of the write
 //	h replica                  the head of a replica: seq (8), number of its stored cells (8)
 //	g ref                      a tombstone, see gc.go
+//	W ref field                a cell of this gateway that another replica has displaced, see displaced.go
 //	m name                     a number or text about the store itself
 const (
 	AtEntity    = 'e'
 	AtDot       = 'd'
 	AtHead      = 'h'
+	AtDisplaced = 'W'
 	atTombstone = 'g'
 )
 
 var (
-	MetaFormat    = []byte("mformat")
-	MetaCeiling   = []byte("mceiling")
-	MetaStateHash = []byte("mprint") // XOR of all cell hashes
-	MetaConflicts = []byte("mconflicts")
-	MetaRestored  = []byte("mforeign") // the cells came from a backup, see fullsync.go
+	MetaFormat       = []byte("mformat")
+	MetaCeiling      = []byte("mceiling")
+	MetaStateHash    = []byte("mprint") // XOR of all cell hashes
+	MetaConflicts    = []byte("mconflicts")
+	MetaEpochs       = []byte("mepochs") // see epochs.go
+	MetaEpochSummary = []byte("msummary")
+	MetaRestored     = []byte("mforeign") // the cells came from a backup, see fullsync.go
 )
 
 // KeyAt returns the database key that consists of a prefix byte followed by rest. It allocates once.

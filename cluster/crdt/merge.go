@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
 
@@ -23,11 +24,13 @@ type part struct {
 	last      bool
 	cells     []PlacedCell
 	from, to  Vector
-	received  bool // the part came from another gateway, not from a backup
-	cellsOnly bool // the part belongs to no delta
-	repair    bool // merge cells even if the vector already covers them
-	fullSync  bool // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
-	purged    bool // the missing cells have been dropped
+	proof     []byte
+	epochs    *wireEpochs // nil in most parts
+	received  bool        // the part came from another gateway, not from a backup
+	cellsOnly bool        // the part belongs to no delta
+	repair    bool        // merge cells even if the vector already covers them
+	fullSync  bool        // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
+	purged    bool        // the missing cells have been dropped
 }
 
 // DecodePart decodes a part. The result retains b.
@@ -39,10 +42,11 @@ func DecodePart(b []byte) (part, error) {
 	if err := Decoder.Unmarshal(b, &w); err != nil {
 		return part{}, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
-	if len(w.Cells) > maxPartCells || w.Index >= MaxCount || w.Last != (w.From != nil) || w.Last != (w.To != nil) {
+	if len(w.Cells) > maxPartCells || w.Index >= MaxCount || (w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)) ||
+		w.Last != (w.From != nil) || w.Last != (w.To != nil) {
 		return part{}, fmt.Errorf("%w: part out of bounds", ErrInvalidPart)
 	}
-	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]PlacedCell, len(w.Cells))}
+	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]PlacedCell, len(w.Cells)), proof: w.Proof, epochs: w.Epochs}
 	for i, r := range w.Cells {
 		if len(r.Kind) == 0 || len(r.Kind) > maxKind || len(r.ID) == 0 || len(r.ID) > MaxID {
 			return part{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
@@ -66,8 +70,8 @@ func DecodePart(b []byte) (part, error) {
 
 // Merge merges one part of a delta. It returns when the part is durable or, if the disk is full, kept in memory (see Unsaved and
 // Outdated). If the result behind is true, earlier parts are missing, and the caller should request a new delta. An invalid part
-// changes nothing, and the error wraps ErrInvalidPart. The caller must not modify b during the call. Merge blocks until Run is
-// running.
+// changes nothing, and the error wraps ErrInvalidPart. The cells of a replica in another epoch are ignored. The caller must not
+// modify b during the call. Merge blocks until Run is running.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -77,16 +81,40 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 		return false, err
 	}
 	defer s.leave()
-	s.fullSync.observe(p)
 	p.received = true
-	behind, err = s.mergePart(p)
-	if errors.Is(err, disk.ErrReadOnly) { // retry: a local change in the same group may have caused the refusal
-		behind, err = s.mergePart(p)
-	}
+	behind, err = s.takePart(p)
 	if errors.Is(err, disk.ErrReadOnly) {
 		s.unsaved.onRefusal()
 	}
 	return behind, err
+}
+
+// takePart learns the epochs in a part, and then adds the part to a base or merges it.
+func (s *Store) takePart(p part) (behind bool, err error) {
+	if p.epochs != nil {
+		e, learned, err := s.learn(gateway.ID{}, p.epochs)
+		if err != nil {
+			return false, err
+		}
+		if len(e.enterable(p.epochs.Secrets)) > 0 {
+			s.bases.begin(p.delta, p.epochs.Secrets)
+		}
+		behind = learned && len(e.Awaited()) > 0
+	}
+	if complete, ok, err := s.bases.add(&p, s.schema.Kinds); complete != nil {
+		return false, s.enterBase(complete, p.to)
+	} else if ok {
+		return false, err
+	}
+	s.fullSync.observe(p)
+	gap, err := s.mergePart(p)
+	if errors.Is(err, disk.ErrReadOnly) { // retry: a local change in the same group may have caused the refusal
+		gap, err = s.mergePart(p)
+	}
+	if errors.Is(err, ErrOtherEpoch) {
+		err = nil
+	}
+	return behind || gap, err
 }
 
 // mergePart merges a part. It splits the part in halves if large entities make it too big for one transaction.
@@ -99,7 +127,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	r.failed = func() { s.incoming.drop(p.delta) }
 	err = s.enqueue(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
-		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received}
+		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received, proof: p.proof}
 		if _, err := s.mergePart(first); err != nil {
 			return false, err
 		}
@@ -111,7 +139,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 		if kept == nil {
 			return true, nil // another delta completed the full sync meanwhile
 		}
-		if err := s.dropPurged(kept, p.to); err != nil {
+		if err := s.dropPurged(kept, &p); err != nil {
 			return false, err
 		}
 		p.purged = true
@@ -127,12 +155,15 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 
 // merge is the transaction of Merge.
 func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
+	if err := t.accepts(p.proof); err != nil {
+		return false, err
+	}
 	if err := s.detectRollback(t, p.cells); err != nil {
 		return false, err
 	}
 	for _, r := range p.cells {
 		kind := s.schema.Kinds.Of(r.Ref)
-		if kind.Rejects != nil && kind.Rejects(r.Ref.ID(), &r.Cell) {
+		if kind.rejects(r.Ref, &r.Cell) {
 			continue
 		}
 		s.clock.see(r.Cell.Stamp.Time)
@@ -141,7 +172,7 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 		} else if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart skipped these
 			continue // stored, superseded, or deleted and purged
 		}
-		if err := t.apply(r.Ref, r.Cell); err != nil {
+		if err := t.applyReceived(r.Ref, r.Cell); err != nil {
 			return false, err
 		}
 	}
@@ -296,7 +327,7 @@ func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 }
 
 // RestorePart merges a part of a backup. Unlike in Merge, the part cannot serve as a full sync. See [Kind.NotRestored] for the
-// cells that are skipped.
+// cells that are skipped. If the store has a chain, and the backup is of another epoch, the first part fails with ErrOtherEpoch.
 func (s *Store) RestorePart(data []byte) error {
 	p, err := DecodePart(data)
 	if err != nil {
@@ -306,6 +337,21 @@ func (s *Store) RestorePart(data []byte) error {
 		return err
 	}
 	defer s.leave()
+	if p.epochs != nil {
+		err := s.read(func(txn Snapshot) error {
+			st, err := readSummary(txn)
+			if err == nil && st.Chain != nil && !st.matches(p.proof) {
+				return ErrOtherEpoch
+			}
+			return err
+		})
+		if err == nil {
+			_, _, err = s.learn(gateway.ID{}, p.epochs)
+		}
+		if err != nil {
+			return err
+		}
+	}
 	p.cells = slices.DeleteFunc(p.cells, func(c PlacedCell) bool { return s.schema.Kinds.Of(c.Ref).revives(&c.Cell) })
 	_, err = s.mergePart(p)
 	return err
@@ -356,13 +402,20 @@ type dot struct {
 	field string
 }
 
-// dotsOf returns up to limit cells of a replica.
+// dotsOf returns up to limit cells that this store has written as the given replica.
 func (s *Store) dotsOf(a ReplicaID, limit int) (dots []dot, err error) {
 	err = s.read(func(txn Snapshot) error {
-		EachDot(txn, a[:], nil, func(r Ref, field string) bool {
-			dots = append(dots, dot{r, field})
-			return len(dots) < limit
-		})
+		it := txn.NewIterator(KeysOnly(KeyAt(AtDot, a[:])))
+		defer it.Close()
+		for it.Rewind(); it.Valid() && len(dots) < limit; it.Next() {
+			mark, err := it.Item().ValueCopy(nil)
+			if err != nil {
+				return err
+			}
+			if _, _, r, field, ok := CutDot(it.Item().Key()); ok && len(mark) == 0 {
+				dots = append(dots, dot{r, field})
+			}
+		}
 		return nil
 	})
 	return dots, err

@@ -56,6 +56,11 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	var p packer
 	p.yield = func(b []byte, _ error) bool { part = b; return true }
 	err = s.View(func(txn Snapshot) error {
+		st, err := readSummary(txn)
+		if err != nil {
+			return err
+		}
+		p.proof = st.Proof
 		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
 		defer it.Close()
 		for it.Seek(append([]byte{AtEntity}, after...)); it.Valid(); it.Next() {
@@ -164,11 +169,18 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string)
 	}
 }
 
-// SameVector reports whether two digests have equal version vectors. Their cells may still differ.
+// SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still differ.
 func SameVector(a, b []byte) bool {
 	v, err := DecodeDigest(a)
 	w, werr := DecodeDigest(b)
-	return err == nil && werr == nil && v.covers(w) && w.covers(v)
+	return err == nil && werr == nil && SameEpochs(a, b) && v.covers(w) && w.covers(v)
+}
+
+// SameEpochs reports whether two digests come from replicas that know the same epochs and have entered the same renewals.
+func SameEpochs(a, b []byte) bool {
+	_, x, xerr := decodeDigest(a)
+	_, y, yerr := decodeDigest(b)
+	return xerr == nil && yerr == nil && bytes.Equal(x.Proof, y.Proof) && bytes.Equal(x.Chain, y.Chain)
 }
 
 // Mark is a position in a replica's own writes.

@@ -3,6 +3,7 @@ package crdt
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
 	"crypto/rand"
 	"encoding/binary"
 	"errors"
@@ -16,12 +17,13 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
 
-// Format is the version of the key layout in Badger, see layout.go. Version 1 was never released.
-const Format = 2
+// Format is the version of the key layout in Badger, see layout.go. Versions 1 and 2 were never released.
+const Format = 3
 
 var (
 	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
@@ -32,26 +34,31 @@ var (
 	ErrClosed = errors.New("store is closed")
 )
 
-// FormatError says that the store was written by a newer version.
+// FormatError says that the store was written by a newer version, or by a build from before the first release.
 type FormatError struct {
 	Dir          string
 	Found, Known uint64
 }
 
 func (e *FormatError) Error() string {
+	if e.Found < e.Known {
+		return e.Dir + " was written by an older build of gatemesh, whose data this version cannot read"
+	}
 	return fmt.Sprintf("%s has format %d, this version knows formats up to %d", e.Dir, e.Found, e.Known)
 }
 
 // Config configures a store.
 type Config struct {
-	Dir  string           // directory, created if missing; "" keeps everything in memory
-	Node gateway.ID       // this gateway
-	Now  func() time.Time // wall clock; nil means time.Now
-	Log  *slog.Logger     // nil means slog.Default
+	Dir  string     // directory, created if missing; "" keeps everything in memory
+	Node gateway.ID // this gateway
+	// Identity is the key from which Node is derived. It is needed only to issue epochs.
+	Identity ed25519.PrivateKey
+	Now      func() time.Time // wall clock; nil means time.Now
+	Log      *slog.Logger     // nil means slog.Default
 	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
 	Disk func(dir string) (free, total uint64, err error)
 
-	Random io.Reader // source of incarnations in tests; nil means crypto/rand
+	Random io.Reader // source of incarnations and keys in tests; nil means crypto/rand
 }
 
 // WithDefaults returns c with the defaults in place of a nil Now, Log or Random.
@@ -102,10 +109,14 @@ type Store struct {
 	purgeDue  bool   // there may be tombstones to purge
 	newAcks   bool   // acknowledgements arrived since needsFullSync last checked them
 
+	summary epochSummary // as committed
+
 	fullSync fullSync
+	bases    incomingBases
+	ignored  sync.Map // ignoredEpochs by the gateway.ID of their sender
 }
 
-// Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if a newer version
+// Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if another version
 // wrote it, *DamageError, *ReadOnlyError if there is no room to open it. Call Run to make changes possible, and Close
 // at the end.
 func Open(cfg Config, schema Schema) (*Store, error) {
@@ -153,7 +164,7 @@ func (s *Store) load(now func() time.Time) error {
 			}
 			*to = n
 		}
-		if found > Format {
+		if found != Format {
 			return nil
 		}
 		restored, err := txn.Get(MetaRestored)
@@ -161,6 +172,9 @@ func (s *Store) load(now func() time.Time) error {
 			return err
 		}
 		s.fullSync.restoredFromBackup = restored != nil
+		if s.summary, err = readSummary(txn); err != nil {
+			return err
+		}
 		heads, err := ReadHeads(txn)
 		s.heads = heads
 		return err
@@ -168,7 +182,7 @@ func (s *Store) load(now func() time.Time) error {
 	if err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)
 	}
-	if found > Format {
+	if found != 0 && found != Format {
 		return &FormatError{Dir: s.dir, Found: found, Known: Format}
 	}
 	if found == 0 {
@@ -197,6 +211,9 @@ func (s *Store) remember(group Overlay) {
 	if v, ok := group[string(MetaStateHash)]; ok {
 		s.stateHash = binary.BigEndian.Uint64(v)
 	}
+	if _, ok := group[string(MetaEpochSummary)]; ok {
+		s.summary = must(readSummary(layered{over: group})) // written by this process
+	}
 	if v, ok := group[string(MetaConflicts)]; ok {
 		s.conflicts = binary.BigEndian.Uint64(v)
 	}
@@ -210,6 +227,9 @@ func (s *Store) publishState() {
 		v = Vector{}
 	}
 	d := v.digest(s.stateHash)
+	if s.summary.Chain != nil {
+		d = append(d, must(Encoder.Marshal(s.summary.public()))...)
+	}
 	s.digest.Store(&d)
 	own := *s.replica.Load()
 	s.mark.Store(&Mark{own, s.heads[own].Seq})
@@ -266,14 +286,15 @@ func (s *Store) View(fn func(Snapshot) error) error {
 // Changed returns a channel that receives a value after local writes.
 func (s *Store) Changed() <-chan struct{} { return s.changed }
 
-// IsEmpty reports whether the store has no entities.
+// IsEmpty reports whether the store has neither entities nor a chain.
 func (s *Store) IsEmpty() (blank bool, err error) {
 	err = s.View(func(txn Snapshot) error {
 		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
 		defer it.Close()
 		it.Rewind()
-		blank = !it.Valid()
-		return nil
+		st, err := readSummary(txn)
+		blank = !it.Valid() && st.Chain == nil
+		return err
 	})
 	return blank, err
 }
@@ -305,6 +326,11 @@ type Schema struct {
 	Members func(Source) (departed map[gateway.ID]bool, err error)
 	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
+	// EpochsChanged is called in each transaction that changes the epochs. It must not write cells.
+	EpochsChanged func(t *Tx, was, is Epochs) error
+	// Entered is called when the replica has entered renewals of other gateways. The vector late covers the writes of this gateway
+	// that the base lacked.
+	Entered func(t *Tx, renewals []*epoch.Epoch, late Vector) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
 	// Committed receives the keys and entities written by a commit, before Digest changes. A nil value is a deletion.
@@ -333,6 +359,7 @@ type Kind struct {
 	IDSize      int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
 	OwnStamps   bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
 	SendLast    bool // its cells come last in a delta
+	NotSetAside bool // a write that another replica displaces is not set aside: it is of no interest, or a secret
 	NotRestored bool // RestorePart skips live entities, which may have been deleted since the backup
 	NotPurged   bool // the tombstone of a deleted entity is kept for good
 	Membership  bool // a change may alter the result of Schema.Members
@@ -341,7 +368,11 @@ type Kind struct {
 	Flags func(field string) Flags
 	// Rejects reports whether a received cell is dropped. It must give the same answer at every replica. It may be nil.
 	Rejects func(id []byte, c *Cell) bool
+	// NeedsEpoch reports whether a write is listed as a conflict, instead of being kept, if its writer had missed a renewal. It may be nil.
+	NeedsEpoch func(id []byte, c *Cell) bool
 }
+
+func (k Kind) rejects(r Ref, c *Cell) bool { return k.Rejects != nil && k.Rejects(r.ID(), c) }
 
 // Flags are properties of a field.
 type Flags uint32

@@ -6,15 +6,18 @@ import (
 	"testing"
 )
 
-func TestNewerFormat(t *testing.T) {
-	dir := t.TempDir()
-	s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
-	check(t, s.flush(Overlay{string(MetaFormat): Number(Format + 1)}))
-	stop()
-	_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet}, testSchema())
-	var newer *FormatError
-	if !errors.As(err, &newer) || newer.Found != Format+1 || newer.Known != Format || newer.Dir != dir {
-		t.Fatal(err)
+// Format 2 has no chain, so its evictions would be forgotten.
+func TestOtherFormat(t *testing.T) {
+	for _, format := range []uint64{2, Format + 1} {
+		dir := t.TempDir()
+		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
+		check(t, s.flush(Overlay{string(MetaFormat): Number(format)}))
+		stop()
+		_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet}, testSchema())
+		var other *FormatError
+		if !errors.As(err, &other) || other.Found != format || other.Known != Format || other.Dir != dir {
+			t.Fatal(format, err)
+		}
 	}
 }
 

@@ -75,3 +75,14 @@ func (TestHooks) ResetSize(t *Tx) { t.written = 0 }
 func (h TestHooks) WantsFullSync() (requested, restored bool) {
 	return h.Store.fullSync.isRequested(), h.Store.fullSync.isRestored()
 }
+
+// Forge stores an encoded cell of any writer, and raises the writer's entry in the vector to at least seq.
+func (TestHooks) Forge(t *Tx, r Ref, c Cell, seq uint64) error {
+	if err := t.apply(r, c); err != nil {
+		return err
+	}
+	h, err := t.head(c.Stamp.Replica)
+	h.Seq = max(h.Seq, seq)
+	t.SetHead(c.Stamp.Replica, h)
+	return err
+}

@@ -31,6 +31,8 @@ type Tx struct {
 	applied    func()                  // see OnApplied; may be nil
 	rolledBack map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
 
+	receiving bool // the cell that is being applied comes from another replica
+
 	dry            bool // in a dry run, cells are not hashed, and dot keys are counted but not written
 	dots, dotBytes int  // number and size in bytes of the dot keys that a dry run did not write
 }
@@ -169,6 +171,11 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	}
 	t.refs[r] = struct{}{}
 	for i := range gone {
+		if t.receiving {
+			if err := t.setAside(r, &gone[i]); err != nil {
+				return err
+			}
+		}
 		if err := t.account(r, &gone[i], -1); err != nil {
 			return err
 		}
@@ -194,10 +201,13 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 		return nil
 	}
 	t.hashes ^= c.Hash(r)
-	if n > 0 {
-		t.SetKey(DotKey(r, c), []byte{})
-	} else {
+	switch {
+	case n < 0:
 		t.DeleteKey(DotKey(r, c))
+	case t.receiving && c.Stamp.Replica.Node() == t.Replica.Node():
+		t.SetKey(DotKey(r, c), markReceived)
+	default:
+		t.SetKey(DotKey(r, c), []byte{})
 	}
 	return nil
 }

@@ -107,14 +107,14 @@ func IDs(all []*Epoch) (ids []ID) {
 // Renewals returns the renewals that are in force: one, or several that were issued concurrently.
 func (c Chain) Renewals() []*Epoch { return c.latest(func(e *Epoch) bool { return e.Renews() }) }
 
-// Authorities returns the epochs whose Signers are in force. Each of them must authorize the next epoch.
-func (c Chain) Authorities() []*Epoch {
+// SigningEpochs returns the epochs whose Signers are in force. Each of them must authorize the next epoch.
+func (c Chain) SigningEpochs() []*Epoch {
 	return c.latest(func(e *Epoch) bool { return len(e.Signers) > 0 })
 }
 
 // OfflineKeys returns the keys of which one must sign the next epoch, or nil if the gateways hold the signing key.
 func (c Chain) OfflineKeys() []Key {
-	for _, e := range c.Authorities() {
+	for _, e := range c.SigningEpochs() {
 		if e.Offline {
 			return e.Signers
 		}
@@ -130,13 +130,22 @@ func (c Chain) Eviction(n gateway.ID) *Epoch {
 	return nil
 }
 
-// Disputed returns an epoch whose issuer was evicted concurrently, unless a later epoch follows both; otherwise nil. Chains that had the
-// eviction first ignore that epoch. The next epoch would make them accept it, although it may be a thief's.
-func (c Chain) Disputed() *Epoch {
+// Disputed returns an epoch that a concurrent epoch does not authorize, unless a later epoch follows both; otherwise nil. Chains that
+// had the concurrent epoch first ignore the disputed one. The next epoch would make them accept it, although it may be a thief's.
+func (c Chain) Disputed() *Ignored {
+	heads := c.latest(func(*Epoch) bool { return true })
 	for _, e := range c.all {
-		x := c.Eviction(e.IssuerID())
-		if x != nil && !slices.ContainsFunc(c.all, func(later *Epoch) bool { return later.Follows(e.ID) && later.Follows(x.ID) }) {
-			return e
+		own := slices.DeleteFunc(slices.Clone(heads), func(h *Epoch) bool { return !h.Follows(e.ID) })
+		if len(own) == len(heads) {
+			continue
+		}
+		for _, other := range c.all {
+			if slices.ContainsFunc(own, func(h *Epoch) bool { return h.Follows(other.ID) }) {
+				continue
+			}
+			if err := (Chain{[]*Epoch{other}}).authorizes(e); err != nil {
+				return &Ignored{e, err}
+			}
 		}
 	}
 	return nil
@@ -169,14 +178,14 @@ func (c Chain) only(selects func(*Epoch) bool) Chain {
 	return Chain{slices.DeleteFunc(slices.Clone(c.all), func(e *Epoch) bool { return !selects(e) })}
 }
 
-// authorizes returns nil if e may begin after the epochs of c. Each authority must agree. An offline authority agrees only to a
-// signature by one of its keys. An authority whose key the gateways hold also agrees to any issuer that it lists: that issuer is
+// authorizes returns nil if e may begin after the epochs of c. Each signing epoch must agree. An offline signing epoch agrees only to a
+// signature by one of its keys. A signing epoch whose key the gateways hold also agrees to any issuer that it lists: that issuer is
 // entitled to the key, but may have been cut off before the key arrived.
 func (c Chain) authorizes(e *Epoch) error {
 	if c.Eviction(e.IssuerID()) != nil {
 		return ErrIssuerEvicted
 	}
-	for _, a := range c.Authorities() {
+	for _, a := range c.SigningEpochs() {
 		if listed := !a.Offline && a.Lists(e.IssuerID()); !listed && !e.signedBy(a.Signers) {
 			return ErrUnsigned
 		}
@@ -197,7 +206,7 @@ func (c Chain) verify(e *Epoch) error {
 	return c.only(func(o *Epoch) bool { return e.past[o.ID] }).authorizes(e)
 }
 
-// Ignored is an epoch that is valid on its own branch, but that a chain has refused. The gateways that accepted it are split off.
+// Ignored is an epoch that is valid on its own branch, but that another branch refuses. The gateways that accepted it are split off.
 type Ignored struct {
 	*Epoch
 	Reason error // ErrIssuerEvicted or ErrUnsigned
@@ -263,8 +272,8 @@ func (c Chain) merge(received []*Epoch) (merged Chain, ignored []Ignored, err er
 	return merged, ignored, nil
 }
 
-// Draft completes the terms of the next epoch: the parents and, in a renewal under a key that the gateways hold, the next such key.
-func (c Chain) Draft(t Terms, secret Secret) Terms {
+// Draft completes the proposal of the next epoch: the parents and, in a renewal under a key that the gateways hold, the next such key.
+func (c Chain) Draft(t Proposal, secret Secret) Proposal {
 	t.Parents = c.Heads()
 	if t.Renews() && !t.Offline && c.OfflineKeys() == nil {
 		t.Signers = []Key{KeyOf(secret.SigningKey())}

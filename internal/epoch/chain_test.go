@@ -21,21 +21,21 @@ var offline, spare, thiefs = identity(100), identity(101), identity(102)
 const members = 6
 
 // next returns the epoch that gateway i would issue. It signs with the given keys.
-func next(c Chain, i int, t Terms, keys ...ed25519.PrivateKey) *Epoch {
+func next(c Chain, i int, t Proposal, keys ...ed25519.PrivateKey) *Epoch {
 	t.Issuer = KeyOf(identity(i))
 	t = c.Draft(t, secretAfter(c, i))
 	var signatures []Signature
 	for _, k := range keys {
 		signatures = append(signatures, t.Sign(k))
 	}
-	return Issue(t, Facts{}, identity(i), signatures...)
+	return Issue(t, Metadata{}, identity(i), signatures...)
 }
 
 func secretAfter(c Chain, i int) Secret { return Secret(c.Hash()).Derive(string(rune(i))) }
 
-// renewal returns the terms with which gateway i evicts others, and lists the rest.
-func renewal(c Chain, i int, evicts ...int) Terms {
-	t := Terms{Renewal: secretAfter(c, i).Commitment(), WireGuard: Key(secretAfter(c, i).Derive("wireguard"))}
+// renewal returns the proposal with which gateway i evicts others, and lists the rest.
+func renewal(c Chain, i int, evicts ...int) Proposal {
+	t := Proposal{Renewal: secretAfter(c, i).Commitment(), WireGuard: Key(secretAfter(c, i).Derive("wireguard"))}
 	for n := range members {
 		if slices.Contains(evicts, n) {
 			t.Evicts = append(t.Evicts, node(n))
@@ -57,7 +57,7 @@ func first() (Chain, ed25519.PrivateKey) {
 }
 
 func takeOffline(c Chain, i int, signer ed25519.PrivateKey, keys ...ed25519.PrivateKey) Chain {
-	t := Terms{Offline: true}
+	t := Proposal{Offline: true}
 	for _, k := range keys {
 		t.Signers = append(t.Signers, KeyOf(k))
 	}
@@ -151,6 +151,21 @@ func TestDisputedEpoch(t *testing.T) {
 	}
 }
 
+// An epoch is disputed whenever the other branch ignores it, also if its issuer is not evicted.
+func TestDisputedSignature(t *testing.T) {
+	start, stolen := first()
+	const puppet = 50
+	p := renewal(start, puppet, 2)
+	p.Members = append(p.Members, node(puppet))
+	theirs := must(start.Append(next(start, puppet, p, stolen)))
+	if e := union(theirs, evict(start, 0, 1)).Disputed(); e == nil || e.IssuerID() != node(puppet) || !errors.Is(e.Reason, ErrUnsigned) {
+		t.Errorf("an epoch of another identity: %v", e)
+	}
+	if e := union(evict(start, 1, 2), takeOffline(start, 0, stolen, offline)).Disputed(); e == nil || e.IssuerID() != node(1) {
+		t.Errorf("an epoch under the replaced key: %v", e)
+	}
+}
+
 // A thief has the first signing key and any number of identities. No branch of theirs gets into a chain that has the eviction, nor into
 // one that has only the offline key.
 func TestThiefSignsNothing(t *testing.T) {
@@ -232,6 +247,26 @@ func FuzzMerge(f *testing.F) {
 		_, _ = Load(b)
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
 			t.Error("an epoch is taken without the offline key")
+		}
+	})
+}
+
+// An issuer who has seen a signature of the offline key cannot make a second epoch with it.
+func FuzzSignatureIsUsedOnce(f *testing.F) {
+	start, key := first()
+	locked := takeOffline(start, 0, key, offline)
+	signed := next(locked, 1, renewal(locked, 1), offline)
+	c := must(locked.Append(signed))
+	f.Add(signed.Encode(), int64(1), int64(0), byte(0))
+	f.Add(signed.Encode(), int64(0), int64(1), byte(1))
+	f.Fuzz(func(t *testing.T, proposal []byte, at, since int64, vector byte) {
+		p, err := DecodeProposal(proposal)
+		if err != nil {
+			return
+		}
+		again := Issue(p, Metadata{Hash{vector}, at, since}, identity(1), signed.signatures...)
+		if got, _, _ := c.Merge(encode([]*Epoch{again})); got.Hash() != c.Hash() {
+			t.Error("a second epoch is taken")
 		}
 	})
 }

@@ -34,7 +34,8 @@ var ErrMalformed = errors.New("malformed epoch")
 // Hash is a SHA-256.
 type Hash [32]byte
 
-// ID identifies an epoch. It is the hash of everything but the signatures.
+// ID identifies an epoch. It is the hash of the proposal alone, so one signature of a signing key makes one epoch, whatever the
+// issuer adds.
 type ID Hash
 
 // String returns the first 16 hex digits.
@@ -61,7 +62,7 @@ func (s Secret) Derive(purpose string) [32]byte {
 	return [32]byte(mac.Sum(nil))
 }
 
-// Commitment returns the public value by which [Terms] identify the secret.
+// Commitment returns the public value by which a [Proposal] identifies the secret.
 func (s Secret) Commitment() Hash { return s.Derive("commitment") }
 
 // SigningKey returns the key with which gateways sign later epochs, unless the cluster has an offline key.
@@ -70,8 +71,8 @@ func (s Secret) SigningKey() ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(seed[:])
 }
 
-// Terms are the part of an epoch that the signing key signs.
-type Terms struct {
+// Proposal is the part of an epoch that the signing key signs.
+type Proposal struct {
 	Parents []ID `cbor:"1,keyasint,omitempty"` // the heads of the issuer's chain; none in a cluster's first epoch
 	Issuer  Key  `cbor:"2,keyasint"`           // the identity of the issuing gateway
 
@@ -87,15 +88,15 @@ type Terms struct {
 }
 
 // Renews reports whether the epoch is a renewal.
-func (t *Terms) Renews() bool { return t.Renewal != Hash{} }
+func (t *Proposal) Renews() bool { return t.Renewal != Hash{} }
 
 // Lists reports whether a gateway is among the members of a renewal.
-func (t *Terms) Lists(n gateway.ID) bool { return slices.Contains(t.Members, n) }
+func (t *Proposal) Lists(n gateway.ID) bool { return slices.Contains(t.Members, n) }
 
 // IssuerID returns the ID of the issuing gateway.
-func (t *Terms) IssuerID() gateway.ID { return gateway.IDOf(t.Issuer[:]) }
+func (t *Proposal) IssuerID() gateway.ID { return gateway.IDOf(t.Issuer[:]) }
 
-func (t *Terms) valid() bool {
+func (t *Proposal) valid() bool {
 	switch {
 	case len(t.Parents) > maxParents, len(t.Members) > maxMembers, len(t.Evicts) > maxMembers, len(t.Signers) > MaxSigners:
 		return false
@@ -107,11 +108,11 @@ func (t *Terms) valid() bool {
 	return t.Lists(t.IssuerID()) && !slices.ContainsFunc(t.Evicts, t.Lists) && (len(t.Parents) > 0 || len(t.Signers) > 0)
 }
 
-// Encode returns the only encoding of the terms.
-func (t *Terms) Encode() []byte { return must(encoder.Marshal(t)) }
+// Encode returns the only encoding of the proposal.
+func (t *Proposal) Encode() []byte { return must(encoder.Marshal(t)) }
 
-// DecodeTerms reads what Encode wrote. The error wraps ErrMalformed.
-func DecodeTerms(b []byte) (t Terms, err error) {
+// DecodeProposal reads what Encode wrote. The error wraps ErrMalformed.
+func DecodeProposal(b []byte) (t Proposal, err error) {
 	if err := decoder.Unmarshal(b, &t); err != nil {
 		return t, fmt.Errorf("%w: %w", ErrMalformed, err)
 	}
@@ -121,17 +122,19 @@ func DecodeTerms(b []byte) (t Terms, err error) {
 	return t, nil
 }
 
-func (t *Terms) message() []byte { return append([]byte("gatemesh epoch terms v1\x00"), t.Encode()...) }
+func (t *Proposal) message() []byte {
+	return append([]byte("gatemesh epoch proposal v1\x00"), t.Encode()...)
+}
 
 // Sign returns the signature of a signing key.
-func (t *Terms) Sign(key ed25519.PrivateKey) Signature {
+func (t *Proposal) Sign(key ed25519.PrivateKey) Signature {
 	return Signature(ed25519.Sign(key, t.message()))
 }
 
-// Facts are what the issuer adds at the moment at which the epoch begins. Only the issuer signs them.
-type Facts struct {
-	// Cut is the hash of the issuer's version vector in a renewal: the point up to which earlier writes count.
-	Cut Hash `cbor:"1,keyasint,omitzero"`
+// Metadata is what the issuer adds at the moment at which the epoch begins. Only the issuer signs the metadata.
+type Metadata struct {
+	// Vector is the hash of the issuer's version vector in a renewal: the point up to which earlier writes count.
+	Vector Hash `cbor:"1,keyasint,omitzero"`
 	// At is the issuer's time, and Since the earliest time of a theft, in Unix milliseconds. Both are only shown to people.
 	At    int64 `cbor:"2,keyasint,omitempty"`
 	Since int64 `cbor:"3,keyasint,omitempty"`
@@ -140,40 +143,38 @@ type Facts struct {
 // Epoch is a signed record. It must not be modified.
 type Epoch struct {
 	ID ID
-	Terms
-	Facts
+	Proposal
+	Metadata
 
 	signatures []Signature // of signing keys
-	issued     Signature   // of the issuer, over the ID
+	issued     Signature   // of the issuer, over the ID and the metadata
 	past       set         // the ancestors; set when the epoch becomes part of a chain
 }
 
 // wireEpoch is an epoch in CBOR.
 type wireEpoch struct {
 	_          struct{} `cbor:",toarray"`
-	Terms      []byte
-	Facts      Facts
+	Proposal   []byte
+	Metadata   Metadata
 	Signatures []Signature
 	Issued     Signature
 }
 
 // Issue signs an epoch as its issuer. [Chain.Append] checks the result.
-func Issue(t Terms, f Facts, identity ed25519.PrivateKey, signatures ...Signature) *Epoch {
-	e := &Epoch{Terms: t, Facts: f, signatures: signatures}
+func Issue(t Proposal, f Metadata, identity ed25519.PrivateKey, signatures ...Signature) *Epoch {
+	e := &Epoch{Proposal: t, Metadata: f, signatures: signatures}
 	e.ID = e.hash()
 	e.issued = Signature(ed25519.Sign(identity, e.issuedMessage()))
 	return e
 }
 
-func (e *Epoch) hash() ID {
-	return sha256.Sum256(append(e.message(), must(encoder.Marshal(e.Facts))...))
-}
+func (e *Epoch) hash() ID { return sha256.Sum256(e.message()) }
 
 func (e *Epoch) issuedMessage() []byte {
-	return append([]byte("gatemesh epoch issuer v1\x00"), e.ID[:]...)
+	return slices.Concat([]byte("gatemesh epoch issuer v1\x00"), e.ID[:], must(encoder.Marshal(e.Metadata)))
 }
 
-// signedBy reports whether one of the keys has signed the terms.
+// signedBy reports whether one of the keys has signed the proposal.
 func (e *Epoch) signedBy(keys []Key) bool {
 	message := e.message()
 	return slices.ContainsFunc(keys, func(k Key) bool {
@@ -185,7 +186,7 @@ func (e *Epoch) signedBy(keys []Key) bool {
 func (e *Epoch) Follows(id ID) bool { return e.ID == id || e.past[id] }
 
 func (e *Epoch) wire() wireEpoch {
-	return wireEpoch{Terms: e.Encode(), Facts: e.Facts, Signatures: e.signatures, Issued: e.issued}
+	return wireEpoch{Proposal: e.Encode(), Metadata: e.Metadata, Signatures: e.signatures, Issued: e.issued}
 }
 
 // decode reads epochs, but verifies no signature.
@@ -202,11 +203,11 @@ func decode(b []byte) ([]*Epoch, error) {
 	}
 	all := make([]*Epoch, len(ws))
 	for i, w := range ws {
-		t, err := DecodeTerms(w.Terms)
+		t, err := DecodeProposal(w.Proposal)
 		if err != nil || len(w.Signatures) > MaxSignatures {
 			return nil, ErrMalformed
 		}
-		all[i] = &Epoch{Terms: t, Facts: w.Facts, signatures: w.Signatures, issued: w.Issued}
+		all[i] = &Epoch{Proposal: t, Metadata: w.Metadata, signatures: w.Signatures, issued: w.Issued}
 		all[i].ID = all[i].hash()
 	}
 	return all, nil

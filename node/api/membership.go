@@ -127,20 +127,26 @@ var (
 // EvictOptions is the input of [EvictGateway].
 type EvictOptions struct {
 	// Since is the earliest time at which the gateway's secrets may have been compromised. Gateways that joined after that time
-	// are suspended. A user directory that was configured after that time is suspended too. If Since is zero, all current
-	// members are trusted.
+	// are suspended. Additions to groups since that time are undone.
+	// If Since is zero, all current members are trusted.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
+	// Signatures are needed if the signing key is offline; see [DraftEpoch].
+	Signatures []string `json:"signatures,omitempty"`
 }
 
 // Eviction is an evicted gateway and what to review after it.
 type Eviction struct {
-	Name    string     `json:"name"`
-	ID      string     `json:"id"`
-	At      time.Time  `json:"at"`
-	By      string     `json:"by"`      // name of the gateway that performed the eviction
-	Tokens  int        `json:"tokens"`  // number of join tokens that it had issued; all are revoked
-	Written []Written  `json:"written"` // the evicted gateway's changes of the last 30 days, newest first
-	Since   *time.Time `json:"since"`   // see EvictOptions; nil: not given
+	Name    string    `json:"name"`
+	ID      string    `json:"id"`
+	At      time.Time `json:"at"`
+	By      string    `json:"by"`      // name of the gateway that performed the eviction
+	Tokens  int       `json:"tokens"`  // number of join tokens that it had issued; all are revoked
+	Written []Written `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
+	// Late lists the changes that members made before they heard of the eviction, newest first. They are kept.
+	Late []Written `json:"late"`
+	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
+	Groups []string   `json:"groups"`
+	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given
 	// Suspended lists the gateways that joined after the time in Since, or that the evicting gateway did not know. They get no
 	// keys until they are readmitted.
 	Suspended []JoinedGateway `json:"suspended"`
@@ -151,22 +157,21 @@ type Eviction struct {
 	// RefreshTokens names the people whose OpenID refresh token the evicted gateway may have read.
 	RefreshTokens []string   `json:"refresh_tokens"`
 	Exposed       []Exposure `json:"exposed"` // secrets that the evicted gateway may have read
-	// Passwords names the users who cannot log in until they get a new password. Their password predates an eviction, or was set
-	// by an evicted gateway.
+	// Passwords names the users who cannot log in until they get a new password. Their password predates an eviction.
 	Passwords []string `json:"passwords"`
 	// Files names the devices whose configuration uses an old WireGuard key that is still valid and is known to an evicted
 	// gateway.
 	Files []string `json:"files"`
 }
 
-// Written is a record whose last change came from an evicted gateway.
+// Written is a record whose last change is to be reviewed after an eviction.
 type Written struct {
-	Kind             string    `json:"kind"`
-	Name             string    `json:"name"` // "" if it has none
-	ID               string    `json:"id"`
-	Fields           []string  `json:"fields"`
-	At               time.Time `json:"at"`                 // by the evicted gateway's clock
-	UnseenAtEviction bool      `json:"unseen_at_eviction"` // arrived after the eviction
+	Kind    string    `json:"kind"`
+	Name    string    `json:"name"` // "" if it has none
+	ID      string    `json:"id"`
+	Fields  []string  `json:"fields"`
+	Gateway string    `json:"gateway"` // name or ID of the gateway that made the change
+	At      time.Time `json:"at"`      // by that gateway's clock
 }
 
 // JoinedGateway says when a gateway joined the cluster, and which gateway admitted it.
@@ -272,6 +277,9 @@ var (
 	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
+	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature is of the
+	// bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until the members or epochs change.
+	DraftEpoch = op[EpochChange, EpochDraft]("POST /v1/epochs/draft", admins, "Draft an epoch for an offline signing key")
 	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard keys. It
 	// returns the retired keys.
 	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "Retire an old WireGuard key")
@@ -282,6 +290,8 @@ const (
 	KeyGossip    = "gossip"    // encrypts gossip
 	KeyCluster   = "cluster"   // authenticates gateways that join
 	KeyWireGuard = "wireguard" // used in handshakes with devices, whose configurations contain the public key
+	KeySigning   = "signing"   // signs epochs; a rotation replaces it by offline keys
+	KeyAll       = "all"       // for a rotation: every key that gateways share. It also ends all passwords, logins and tokens
 )
 
 // States of a key.
@@ -298,7 +308,28 @@ type KeyRing struct {
 	Status  []KeyStatus `json:"status"` // one per kind in Keys
 
 	// WireGuard lists the WireGuard keys separately, because their rotation waits for devices, not for gateways.
-	WireGuard []Key `json:"wireguard"`
+	WireGuard []Key   `json:"wireguard"`
+	Signing   Signing `json:"signing"`
+}
+
+// Signing describes the key that signs epochs.
+type Signing struct {
+	Epochs      int      `json:"epochs"`       // how many the cluster has had
+	OfflineKeys []string `json:"offline_keys"` // Ed25519 public keys in hex; empty if the gateways hold the signing key
+}
+
+// EpochChange is a change that begins an epoch: an eviction, or a rotation of KeyWireGuard, KeySigning or KeyAll.
+type EpochChange struct {
+	Evict       string    `json:"evict,omitempty"` // name or ID of a gateway
+	Keys        string    `json:"keys,omitempty"`
+	Since       time.Time `json:"since,omitzero"`         // see EvictOptions
+	OfflineKeys []string  `json:"offline_keys,omitempty"` // see Rotation
+}
+
+// EpochDraft is the result of [DraftEpoch].
+type EpochDraft struct {
+	Proposal    string   `json:"proposal"`     // CBOR in hex
+	OfflineKeys []string `json:"offline_keys"` // one of these must sign; empty if the gateways hold the signing key
 }
 
 // Key is one key without its secret.
@@ -349,6 +380,12 @@ type Rotation struct {
 	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
 	// without them and no new key is generated.
 	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
+	// Since is for KeyAll, and acts as in EvictOptions.
+	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"with all: earliest time at which the keys may have been stolen, as in gateway evict"`
+	// OfflineKeys are for KeySigning: the Ed25519 public keys, in hex, that alone may sign later epochs.
+	OfflineKeys []string `json:"offline_keys,omitempty"`
+	// Signatures are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see [DraftEpoch].
+	Signatures []string `json:"signatures,omitempty"`
 }
 
 // Retirement holds the options of [RetireKey].

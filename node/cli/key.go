@@ -34,13 +34,22 @@ func keyCommand() *cli.Command {
 			}, nil, printKeys),
 			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"}, nil, printRotation)),
 			derive(api.RotateKey, cli.Command{
-				Name: "rotate", Usage: "replace the gossip key, the cluster key or the WireGuard key", ArgsUsage: "gossip|cluster|wireguard",
+				Name: "rotate", Usage: "replace one of the cluster's keys, or all of them", ArgsUsage: "gossip|cluster|wireguard|signing|all",
 				Description: "All gateways get the new key, then use it, then drop the old one. The rotation waits for gateways that are\n" +
 					"offline, unless --force names them; skipped gateways get the new key when they return. Join tokens created under the old\n" +
 					"cluster key become invalid.\n\n" +
 					"The WireGuard key is in every device's configuration. New configurations get the new key, and the old key keeps working\n" +
-					"until `gatemesh key retire wireguard`. `gatemesh device list` marks the devices that still use it.",
-			}, checkKeyKind, printRotation),
+					"until `gatemesh key retire wireguard`. `gatemesh device list` marks the devices that still use it.\n\n" +
+					"signing replaces the key that signs evictions and WireGuard keys by an offline key and a spare. Both are generated on this\n" +
+					"machine. From then on `gatemesh gateway evict`, and the rotation of wireguard, signing and all, need --signing-key.\n\n" +
+					"all is for a stolen backup. It acts like an eviction without a gateway: it also replaces the key of the certificate\n" +
+					"authority, and revokes all passwords, logins, API tokens, enrol keys and invitations.",
+				Flags: []cli.Flag{
+					&cli.PathFlag{Name: "out", Usage: "`FILE` with signing: new file for the offline key"},
+					&cli.PathFlag{Name: "spare", Usage: "`FILE` with signing: new file for the spare key"},
+					signingKeyFlag, yesFlag,
+				},
+			}, readRotation, printRotation),
 			keyRetireCommand(),
 		},
 	}
@@ -77,6 +86,9 @@ func printRotation(o *output, r api.KeyRing) error {
 			return err
 		}
 	}
+	if err := o.printf("%-10s %s\n", api.KeySigning, signingText(r.Signing)); err != nil {
+		return err
+	}
 	return printWireGuardStatus(o.stdout, r.WireGuard)
 }
 
@@ -104,11 +116,27 @@ func rotationText(s api.KeyStatus) string {
 	return text
 }
 
-func checkKeyKind(c *cli.Context, _ *api.Rotation) error {
-	if kind := c.Args().First(); kind != api.KeyGossip && kind != api.KeyCluster && kind != api.KeyWireGuard {
-		return usagef("unknown kind of key %q; use gossip, cluster or wireguard", kind)
+// readRotation checks the kind of key, and signs the rotation if that is needed.
+func readRotation(c *cli.Context, r *api.Rotation) (err error) {
+	kind := c.Args().First()
+	switch epochless := kind == api.KeyGossip || kind == api.KeyCluster; {
+	case !epochless && kind != api.KeyWireGuard && kind != api.KeySigning && kind != api.KeyAll:
+		return usagef("unknown kind of key %q; use gossip, cluster, wireguard, signing or all", kind)
+	case len(r.Skip) > 0 && kind == api.KeySigning:
+		return usagef("--force is not for the signing key")
+	case kind == api.KeySigning:
+		return makeOfflineKeys(c, r)
+	case c.IsSet("out") || c.IsSet("spare"):
+		return usagef("--out and --spare are only for the signing key")
+	case epochless && c.IsSet(signingKeyFlag.Name):
+		return usagef("replacing the %s key needs no --signing-key", kind)
+	case kind == api.KeyAll:
+		err = confirmArg(c, "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Replace %s keys?")
 	}
-	return nil
+	if err == nil {
+		r.Signatures, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since})
+	}
+	return err
 }
 
 func keyRetireCommand() *cli.Command {

@@ -201,20 +201,25 @@ func evictCommand() *cli.Command {
 		Name: "evict", Usage: "ban a compromised gateway and replace the cluster's keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
 			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked.\n" +
-			"The gateway's recent changes are kept; this command and `gatemesh gateway evicted` list them for review.\n" +
+			"Its changes that have reached this gateway are kept; this command and `gatemesh gateway evicted` list them for review.\n" +
+			"Its other changes are dropped at every gateway.\n" +
 			"If the gateway is not compromised, run `gatemesh gateway reset` on it instead, or `gatemesh gateway remove` if it is dead.\n\n" +
 			"An attacker may have added a gateway of their own, so give the earliest possible time of the theft with --since.\n" +
 			"Gateways that joined after that time get the new keys only after `gatemesh gateway admit`. A directory that was set\n" +
-			"after that time must be set again. Run this command at a gateway that was a member before that time: a newer gateway\n" +
-			"cannot tell which gateways are trustworthy, and suspends all others.\n\n" +
+			"after that time must be set again, and additions to groups are undone. Run this command at a gateway that was a member\n" +
+			"before that time: a newer gateway cannot tell which gateways are trustworthy, and suspends all others.\n\n" +
 			"The cluster also gets a new WireGuard key. Renew every device's configuration, then run `gatemesh key retire wireguard`.",
-		Flags: []cli.Flag{yesFlag},
-	}, func(c *cli.Context, e *api.EvictOptions) error {
+		Flags: []cli.Flag{signingKeyFlag, yesFlag},
+	}, func(c *cli.Context, e *api.EvictOptions) (err error) {
 		question := "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Evict %s permanently?"
 		if e.Since.IsZero() {
 			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
 		}
-		return confirmArg(c, question)
+		if err := confirmArg(c, question); err != nil {
+			return err
+		}
+		e.Signatures, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since})
+		return err
 	}, toStdout(printEviction))
 }
 
@@ -250,6 +255,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	}{
 		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
 		{"These API tokens are suspended; recreate the ones that you recognise (`gatemesh api-token create NAME`)", e.APITokens},
+		{"These additions to groups were undone; repeat the ones that you recognise (user, group)", e.Groups},
 		{"The invitations for these devices are revoked", e.Invitations},
 		{"The evicted gateway may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
 			"and have them log in again; their devices are disabled unless they log in within owner-grace-hours (a cluster setting)", e.RefreshTokens},
@@ -263,19 +269,22 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		fmt.Fprintln(w, "Suspended gateways receive no revocations, and may keep serving devices alongside the evicted gateway: admit or stop them now.")
 	}
 	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
-	if len(e.Written) == 0 {
+	if err := printWritten(w, "Review these recent changes made by the evicted gateway", e.Written); err != nil {
+		return err
+	}
+	return printWritten(w, "Review these changes, made at gateways that had not heard of the eviction yet", e.Late)
+}
+
+func printWritten(w io.Writer, title string, all []api.Written) error {
+	if len(all) == 0 {
 		return nil
 	}
-	fmt.Fprintf(w, "\nReview these recent changes made by the evicted gateway:\n")
-	rows := make([]table.Row, 0, len(e.Written))
-	for _, x := range e.Written {
-		when := x.At.Format(time.RFC3339)
-		if x.UnseenAtEviction {
-			when += ", arrived after the eviction"
-		}
-		rows = append(rows, table.Row{x.Kind, dash(x.Name), strings.Join(x.Fields, " "), when, x.ID})
+	fmt.Fprintf(w, "\n%s:\n", title)
+	rows := make([]table.Row, 0, len(all))
+	for _, x := range all {
+		rows = append(rows, table.Row{x.Kind, dash(x.Name), strings.Join(x.Fields, " "), x.At.Format(time.RFC3339), x.Gateway, x.ID})
 	}
-	return printTable(w, table.Row{"kind", "name", "fields", "when", "id"}, rows)
+	return printTable(w, table.Row{"kind", "name", "fields", "when", "gateway", "id"}, rows)
 }
 
 func printJoined(w io.Writer, title string, all []api.JoinedGateway) {

@@ -164,6 +164,11 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
 		return answer.State, err
 	}
+	if answer.State == control.DeviceActive {
+		if answer.Config, err = state.verify(answer.Config); err != nil {
+			return "", fmt.Errorf("refuse the configuration: %w", err)
+		}
+	}
 	state.accept(answer)
 	if err := state.validate(); err != nil { // the next start would reject this state
 		return "", fmt.Errorf("the gateway's configuration: %w", err)

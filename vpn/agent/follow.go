@@ -79,6 +79,9 @@ func (a *Agent) fetch(ctx context.Context, assigned string) error {
 		return fmt.Errorf("fetch the configuration: %w", err)
 	}
 	before := a.store.State()
+	if config, err = before.verify(config); err != nil {
+		return fmt.Errorf("refuse the configuration: %w", err)
+	}
 	after := before
 	after.follow(config)
 	if err := after.validate(); err != nil { // the next start would reject this state

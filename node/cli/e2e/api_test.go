@@ -474,6 +474,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/join":                      {"", marshal(api.Join{Token: token.Secret}), 400},
 		"POST /v1/keys/{ref}/retire":         {"0123456789", "{}", 404},
 		"POST /v1/keys/{ref}/rotate":         {"gossip", "{}", 200},
+		"POST /v1/epochs/draft":              {"", `{"keys":"wireguard"}`, 200},
 		"POST /v1/login":                     {"", `{"name":"user","password":` + password + `}`, 200},
 		"DELETE /v1/login":                   {"", "", atTheEnd},
 		"POST /v1/login/code":                {"", `{"code":"gms1-` + canary + `"}`, 401},

@@ -26,11 +26,14 @@ const maxClockSkew = time.Minute
 
 // Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for
 // refusing it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once
-// the cluster has evicted any gateway, a statement is no longer enough. The signer may not have known of the eviction,
-// and may have admitted a gateway that used the evicted gateway's cluster key.
+// the cluster has replaced all its keys, as in an eviction, a statement is no longer enough. The signer may not have known of that,
+// and may have admitted a gateway that used the old cluster key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	a, ok, err := m.store.Admitted(gateway.IDOf(key))
 	if err != nil || ok {
+		return err
+	}
+	if expected, err := m.store.Expects(gateway.IDOf(key)); err != nil || expected {
 		return err
 	}
 	if a.Key != nil {
@@ -62,7 +65,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if _, ok, err := m.store.Admitted(gateway.IDOf(sponsor)); err != nil || !ok {
 		return errors.Join(errors.New("not admitted, and its admission statement was not signed by a member"), err)
 	}
-	if evictions, err := m.store.Evictions(); err != nil || len(evictions) == 0 {
+	if st, err := m.store.Epochs(); err != nil || !st.Renewed() {
 		return err
 	}
 	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
@@ -100,6 +103,9 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	defer m.admitMu.Unlock()
 	if err := m.checkInstanceLimit(limit); err != nil { // check again, because other gateways may have joined meanwhile
 		return err
+	}
+	if valid, err := m.Secrets(c.Kind, c.ID); err != nil || !slices.Contains(valid, c.Secret) {
+		return cmp.Or(err, errors.New("the cluster key was replaced during the join"))
 	}
 	if err := m.admit(ctx, c.Key, c.Name, limit); err != nil {
 		return fmt.Errorf("record admission: %w", err)
@@ -265,13 +271,13 @@ func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 	return nil, &mesh.RefusedError{Reason: fmt.Sprintf("this gateway does not support the credential kind %.20q", kind)}
 }
 
-// refuseWithoutKey turns an error of clusterKeys into a refusal that reveals no details to the newcomer.
+// refuseWithoutKey turns an error of clusterKeys into an error that reveals no details to the newcomer.
 func (m *Manager) refuseWithoutKey(err error) error {
 	if err == nil {
 		return nil
 	}
 	m.unauthenticated.Warn("cannot accept joins: no valid cluster key", "err", err)
-	return &mesh.RefusedError{Reason: "this gateway has no valid cluster key yet", Hint: "try again in a minute"}
+	return errors.New("this gateway has no valid cluster key yet") // not a RefusedError, so the newcomer retries
 }
 
 // tokenSecrets returns the secret of the join token with this payload. The payload has not been verified yet.

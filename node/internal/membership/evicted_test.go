@@ -1,18 +1,19 @@
 package membership
 
 import (
+	"bytes"
 	"context"
 	"crypto/ed25519"
 	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/membership/datadir"
 )
@@ -54,7 +55,7 @@ func TestEvaluateRefusals(t *testing.T) {
 func TestRefusalsOfNonMembers(t *testing.T) {
 	_, key := datadir.NewSeed()
 	self := gateway.IDOf(key.Public().(ed25519.PublicKey))
-	store, err := cluster.Open(cluster.Config{Node: self})
+	store, err := cluster.Open(cluster.Config{Node: self, Identity: key})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,26 +74,36 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 		_, key = datadir.NewSeed()
 	}
 	refusals := map[gateway.ID]refusal{ids[1]: {evicted: true}, ids[2]: {evicted: true}}
-	if m.dropNonMembers(refusals); len(refusals) != 2 {
+	if m.dropUnfounded(refusals); len(refusals) != 2 {
 		t.Fatalf("%d members refuse", len(refusals))
 	}
-	cause := func(subject, by gateway.ID) []byte { return slices.Concat(subject[:], by[:]) }
-	if !m.isCredible(cause(self, ids[2])) || !m.isCredible(cause(ids[2], ids[1])) {
-		t.Error("an eviction by a member is not believed")
+	removal, renewal := cause{by: ids[1]}, cause{by: ids[1], epoch: shortID{1}}
+	if !m.isCredible(removal.encode()) || !m.isCredible(renewal.encode()) {
+		t.Error("a removal or an epoch of a member is not believed")
 	}
-	if err := store.EvictAndRotateKeys(ctx, ids[2], time.Time{}); err != nil {
+	if err := errors.Join(store.CreateCluster(ctx, nil), store.BeginEpoch(ctx, cluster.EpochRequest{Evict: ids[2]})); err != nil {
 		t.Fatal(err)
 	}
+	current := decodeCause(m.ExclusionCause(ids[2]))
 	for name, c := range map[string][]byte{
-		"by an evicted gateway": cause(self, ids[2]), "by a stranger": cause(self, gateway.ID{1}),
-		"that the store has": cause(ids[2], ids[1]), "that is cut short": cause(self, ids[1])[1:],
+		"by an evicted gateway": cause{by: ids[2], epoch: shortID{1}}.encode(), "by a stranger": cause{epoch: shortID{1}}.encode(),
+		"that the store has": current.encode(), "that is cut short": renewal.encode()[1:],
+		"by a member that has missed the eviction": removal.encode(),
 	} {
 		if m.isCredible(c) {
-			t.Errorf("an eviction %s is believed", name)
+			t.Errorf("an exclusion %s is believed", name)
 		}
 	}
-	if m.dropNonMembers(refusals); len(refusals) != 1 || !refusals[ids[1]].evicted {
+	refusals[ids[1]] = refusal{evicted: true, cause: current.encode()}
+	if m.dropUnfounded(refusals); len(refusals) != 1 || !refusals[ids[1]].evicted {
 		t.Errorf("%v", refusals)
+	}
+	refusals[ids[1]] = refusal{evicted: true, cause: removal.encode()}
+	if m.dropUnfounded(refusals); len(refusals) != 0 {
+		t.Errorf("the refusal of a member that has missed the eviction counts")
+	}
+	if err := store.BeginEpoch(ctx, cluster.EpochRequest{Offline: []epoch.Key{{1}}}); err != nil || m.isCredible(renewal.encode()) {
+		t.Errorf("an epoch under the replaced signing key is believed: %v", err)
 	}
 }
 
@@ -111,4 +122,13 @@ func TestUnreadableEviction(t *testing.T) {
 	if _, err := datadir.Open(dir); !errors.As(err, &path) {
 		t.Errorf("%v", err)
 	}
+}
+
+func FuzzDecodeCause(f *testing.F) {
+	f.Add(cause{by: gateway.ID{1}, epoch: shortID{2}, follows: []shortID{{3}}}.encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if got := decodeCause(b).encode(); !bytes.HasPrefix(b, got) && !bytes.Equal(got, cause{}.encode()) {
+			t.Errorf("%x is read as %x", b, got)
+		}
+	})
 }

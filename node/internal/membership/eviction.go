@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -21,11 +22,11 @@ import (
 // No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it
 // when members refuse its connections. So does a gateway that is suspended, or that was removed as dead and runs again.
 //
-// A refusal names its cause: an eviction, and the gateway W that wrote the eviction. If our store lists W as a member,
-// one refusal is enough, because the store would accept the eviction itself from W. So two gateways that were excluded
-// together both stop, even though they are still connected to each other. If W is not a member, W may be an evicted
-// gateway that retaliated with an eviction of its own. Such a refusal, like a refusal without a cause, is believed only
-// if the refusing members outnumber the connected members.
+// A refusal names its cause: an epoch or a removal, and the gateway W that issued it. If our store lists W as a member,
+// one refusal is enough, because the store would accept the epoch itself from W. So two gateways that were excluded
+// together both stop, even though they are still connected to each other. Any other refusal is believed only if the
+// refusing members outnumber the connected members. A member that has missed one of our epochs may be in a thief's hands.
+// Its refusal is ignored, unless it names an epoch that our chain could accept.
 
 const (
 	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
@@ -86,30 +87,97 @@ func evaluateRefusals(refusals map[gateway.ID]refusal, connected int, credible f
 	return silenced, evicted
 }
 
-// ExclusionCause implements [mesh.Config.ExclusionCause]. It returns two IDs: that of the evicted or removed gateway, and that of
-// the gateway that wrote the eviction or removal. It reveals nothing else, because the evicted gateway must not learn the hash of
-// the eviction.
-func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
-	subject, by, ok, err := m.store.ExclusionCause(peer)
-	if err != nil || !ok {
-		return nil // without a cause, the peer relies on the number of members that refuse it
-	}
-	return slices.Concat(subject[:], by[:])
+// cause is the explanation of a refusal. It names epochs by the first bytes of their IDs.
+type cause struct {
+	by      gateway.ID // the gateway that issued the epoch or wrote the removal; zero: unknown
+	epoch   shortID    // zero for a removal
+	follows []shortID  // the refusing member's offline signing epochs, and its newest renewals that it has entered
 }
 
-// isCredible reports whether the cause of a refusal can be trusted. The cause must be an eviction or removal that was written by a
-// member, and that is missing from our store.
+type shortID [8]byte
+
+// maxFollows keeps a cause within the limit of [mesh.Config.ExclusionCause].
+const maxFollows = 28
+
+func short(e *epoch.Epoch) shortID { return shortID(e.ID[:]) }
+
+func (c cause) encode() []byte {
+	b := slices.Concat(c.by[:], c.epoch[:])
+	for _, id := range c.follows[:min(len(c.follows), maxFollows)] {
+		b = append(b, id[:]...)
+	}
+	return b
+}
+
+// decodeCause returns the zero cause for malformed bytes.
+func decodeCause(b []byte) (c cause) {
+	if len(b) < len(c.by)+len(c.epoch) || len(b)%len(c.epoch) != 0 {
+		return c
+	}
+	c.by, c.epoch = gateway.ID(b), shortID(b[len(c.by):])
+	for id := range slices.Chunk(b[len(c.by)+len(c.epoch):], len(c.epoch)) {
+		c.follows = append(c.follows, shortID(id))
+	}
+	return c
+}
+
+// misses reports whether the refusing member lacks one of the given epochs.
+func (c cause) misses(all []*epoch.Epoch) bool {
+	return slices.ContainsFunc(all, func(e *epoch.Epoch) bool { return len(e.Parents) > 0 && !slices.Contains(c.follows, short(e)) })
+}
+
+// ExclusionCause implements [mesh.Config.ExclusionCause].
+func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
+	x, _, err1 := m.store.ExclusionOf(peer)
+	st, err2 := m.store.Epochs()
+	if err1 != nil || err2 != nil {
+		return nil
+	}
+	c := cause{by: x.By, epoch: shortID(x.Epoch[:])}
+	for _, e := range slices.Backward(st.Chain.All()) {
+		if e.Offline {
+			c.follows = slices.Insert(c.follows, 0, short(e))
+		} else if e.Renews() && slices.ContainsFunc(st.Entered, func(in *epoch.Epoch) bool { return in.Follows(e.ID) }) {
+			c.follows = append(c.follows, short(e))
+		}
+	}
+	return c.encode()
+}
+
+// isCredible reports whether the cause of a refusal can be trusted. The cause must be an epoch or a removal that a member has issued,
+// and that is missing from our store.
 //
-// If our store already has that eviction, the refusal adds no information, and our store decides whether this gateway is a member.
+// If our store already has that epoch, the refusal adds no information, and our store decides whether this gateway is a member.
 // The refusing member may be the outdated one: it may not know yet that this gateway was admitted again.
-func (m *Manager) isCredible(cause []byte) bool {
-	const size = len(gateway.ID{})
-	if len(cause) != 2*size {
+func (m *Manager) isCredible(b []byte) bool {
+	c := decodeCause(b)
+	st, err1 := m.store.Epochs()
+	_, member, err2 := m.store.Admitted(c.by)
+	if err1 != nil || err2 != nil || !member {
 		return false
 	}
-	_, known, err1 := m.store.Evicted(gateway.ID(cause[:size]))
-	_, member, err2 := m.store.Admitted(gateway.ID(cause[size:]))
-	return err1 == nil && err2 == nil && member && !known
+	if c.epoch == (shortID{}) {
+		return !c.misses(st.Chain.Renewals())
+	}
+	offline := slices.DeleteFunc(st.Chain.SigningEpochs(), func(e *epoch.Epoch) bool { return !e.Offline })
+	return !c.misses(offline) && !slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
+}
+
+// HelloData implements [mesh.Config.HelloData]. A member that has missed an eviction learns of it this way, even if a thief has made it
+// believe that no other gateway is a member.
+func (m *Manager) HelloData() []byte {
+	st, err := m.store.Epochs()
+	if err != nil || len(st.Chain.All()) < 2 {
+		return nil
+	}
+	return st.Chain.Newest(mesh.MaxHelloData)
+}
+
+// OnHelloData implements [mesh.Config.OnHelloData].
+func (m *Manager) OnHelloData(from gateway.ID, chain []byte) {
+	if err := m.store.Learn(from, chain); err != nil {
+		m.unauthenticated.Warn("cannot take the epochs of another gateway", "err", err)
+	}
 }
 
 // Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not send to
@@ -155,7 +223,7 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	linked := m.cfg.Peers.View().Linked()
 	m.eviction.mu.Lock()
 	defer m.eviction.mu.Unlock()
-	m.dropNonMembers(m.eviction.refusals)
+	m.dropUnfounded(m.eviction.refusals)
 	connected := 0
 	for _, peer := range linked {
 		if _, refuses := m.eviction.refusals[peer.ID]; !refuses {
@@ -194,10 +262,13 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	return silenced && evicted
 }
 
-// dropNonMembers removes the refusals of gateways that are no longer members.
-func (m *Manager) dropNonMembers(refusals map[gateway.ID]refusal) {
-	for id := range refusals {
-		if _, member, err := m.store.Admitted(id); err == nil && !member {
+// dropUnfounded removes the refusals of gateways that are no longer members, and of members that have missed one of our epochs.
+func (m *Manager) dropUnfounded(refusals map[gateway.ID]refusal) {
+	for id, r := range refusals {
+		_, member, err1 := m.store.Admitted(id)
+		st, err2 := m.store.Epochs()
+		behind := decodeCause(r.cause).misses(slices.Concat(st.Chain.Renewals(), st.Chain.SigningEpochs()))
+		if err1 == nil && err2 == nil && (!member || (behind && !m.isCredible(r.cause))) {
 			delete(refusals, id)
 		}
 	}

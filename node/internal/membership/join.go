@@ -212,7 +212,7 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 	m.cluster = newCluster(pool)
 	err := m.admit(ctx, m.publicKey(), m.name, 0)
 	if err == nil {
-		err = m.store.SetSettings(ctx, m.cluster.settings(key))
+		err = m.store.CreateCluster(ctx, m.cluster.settings(key))
 	}
 	if err != nil {
 		return m.cluster, fmt.Errorf("create cluster: %w", err)
@@ -350,7 +350,8 @@ func (m *Manager) storeIsEmpty() bool {
 		}
 	}
 	_, settings, err2 := m.store.Setting(settingCluster)
-	return err == nil && err2 == nil && !settings && m.store.CountDevices() == 0
+	st, err3 := m.store.Epochs()
+	return errors.Join(err, err2, err3) == nil && st.Chain.IsZero() && !settings && m.store.CountDevices() == 0
 }
 
 // A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any

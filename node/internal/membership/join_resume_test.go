@@ -1,6 +1,8 @@
 package membership
 
 import (
+	"context"
+	"crypto/ed25519"
 	"errors"
 	"log/slog"
 	"net/netip"
@@ -9,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
@@ -29,7 +32,7 @@ func open(t *testing.T, dir string, change func(*Config)) (*Manager, func()) {
 		CheckPool: func(netip.Prefix) error { return nil },
 	}
 	m := New(cfg)
-	if m.store, err = cluster.Open(cluster.Config{Node: m.self}); err != nil {
+	if m.store, err = cluster.Open(cluster.Config{Node: m.self, Identity: key}); err != nil {
 		t.Fatal(err)
 	}
 	if change != nil {
@@ -74,6 +77,53 @@ func TestUnfinishedJoin(t *testing.T) {
 	if err := m.resumeJoin(); !errors.As(err, &hint) {
 		t.Fatalf("a join without a key: %v", err)
 	}
+}
+
+// The first part of a join has only the chain, which already ties the store to that cluster.
+func TestJoinStopsAfterTheChain(t *testing.T) {
+	member, _ := running(t)
+	m, _ := running(t)
+	m.cfg.Key = new(NewClusterKey())
+	if _, err := member.createCluster(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	for part, err := range member.store.Delta(nil) {
+		if _, merged := m.store.Merge(part); errors.Join(err, merged, m.recordJoin("01")) != nil {
+			t.Fatal(err, merged)
+		}
+		break
+	}
+	if all, _ := m.store.Admissions(); len(all) > 0 || m.storeIsEmpty() || m.partialCluster() != "01" {
+		t.Errorf("%d admissions; empty: %v; cluster %q", len(all), m.storeIsEmpty(), m.partialCluster())
+	}
+}
+
+// A key that was valid when the newcomer proved it admits nobody once the keys are replaced.
+func TestKeyIsReplacedDuringAJoin(t *testing.T) {
+	m, ctx := running(t)
+	if _, err := m.createCluster(ctx); err != nil {
+		t.Fatal(err)
+	}
+	join := func(key ClusterKey) error {
+		_, identity := datadir.NewSeed()
+		return m.admitNewcomer(ctx, mesh.Newcomer{Key: identity.Public().(ed25519.PublicKey), Kind: mesh.CredentialKey, Secret: key})
+	}
+	old, err := m.ClusterKey()
+	if err := errors.Join(err, join(old), m.store.BeginEpoch(ctx, cluster.EpochRequest{Renew: true})); err != nil {
+		t.Fatal(err)
+	}
+	if join(old) == nil {
+		t.Error("admitted with the old key")
+	}
+}
+
+// running returns a manager whose store runs until the test ends.
+func running(t *testing.T) (*Manager, context.Context) {
+	m, closeStore := open(t, t.TempDir(), nil)
+	done := make(chan error, 1)
+	go func() { done <- m.store.Run(t.Context()) }()
+	t.Cleanup(func() { closeStore(); <-done })
+	return m, t.Context()
 }
 
 // Over parts of one cluster neither another is joined nor a new one created.

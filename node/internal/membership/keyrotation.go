@@ -31,7 +31,7 @@ func (m *Manager) clusterKeys() ([][32]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read cluster keys: %w", err)
 	}
-	keys := secretsOf(r.Of(cluster.JoinKey))
+	keys := secretsOf(r.ClusterKeys())
 	if len(keys) == 0 {
 		return nil, errNoKey
 	}
@@ -130,16 +130,22 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 // rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
 // case any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
-	r, err := m.store.Keyring()
-	if err != nil {
-		return fmt.Errorf("read keys: %w", err)
-	}
 	members, err := m.Members()
 	if err != nil {
 		return fmt.Errorf("read admissions: %w", err)
 	}
 	if !slices.Contains(members, m.self) {
 		return nil
+	}
+	if err := m.store.FinishEpoch(ctx); err != nil {
+		return fmt.Errorf("undo changes since the theft: %w", err)
+	}
+	r, err := m.store.Keyring()
+	if err != nil {
+		return fmt.Errorf("read keys: %w", err)
+	}
+	if r.Awaiting {
+		return nil // the keys are those of the old epoch, or half of the new one's
 	}
 	view := m.cfg.Peers.View()
 	alive := func(id gateway.ID) bool { return id == m.self || view.Of(id).Alive() }

@@ -40,6 +40,14 @@ var (
 		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "an eviction has suspended gateways, which receive no changes",
 	})
+	EpochAwaited = declare(Kind{
+		Code: "epoch-awaited", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "a gateway has heard of a new epoch, but has not received its data",
+	})
+	EpochSplit = declare(Kind{
+		Code: "epoch-split", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "gateways follow epochs that disagree, as after two gateways have evicted each other",
+	})
 	GatewayRelayed = declare(Kind{
 		Code: "gateway-relayed", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute, Follows: true,
 		Summary: "two gateways reach each other only through a third",

@@ -102,6 +102,9 @@ func backupError(err error) error {
 func ExplainBackup(err error) error {
 	var bad *cluster.BackupError
 	switch {
+	case errors.Is(err, cluster.ErrOtherEpoch):
+		return api.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
+			"the backup is of another epoch: a gateway was evicted, or all keys were replaced, in between")
 	case errors.Is(err, cluster.ErrOldBackup):
 		return api.Hintf("nothing was restored; use the build that made it, or make a new backup with this version", "%w", err)
 	case !errors.As(err, &bad):

@@ -35,6 +35,7 @@ type clientSettings struct {
 	fileSettings
 	key        cluster.Key
 	pin        control.Pin
+	epochs     []byte
 	balancers  cluster.Balancers
 	gatewayMTU int // 0: not set
 	loginURL   string
@@ -55,11 +56,12 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	keys, err5 := s.store.WireGuardKeys()
 	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	loginURL, err7 := c.refreshLogins()
-	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7); err != nil {
+	epochs, err8 := s.store.Epochs() // after the key, so that the chain announces it
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7, err8); err != nil {
 		return false, err
 	}
 	files.gateways = gateways
-	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL}
+	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL, epochs: epochs.Chain.Encode()}
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
@@ -90,7 +92,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks), Login: c.loginOf(d),
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs,
 	}
 	for _, n := range d.Networks {
 		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks

@@ -14,16 +14,11 @@ import (
 	"gatemesh/node/internal/admin/access"
 )
 
-// configUsers returns the users for a configuration document, or nil if there are none. It leaves out the fields of a suspended
-// user that an evicted gateway may have written, so that applying the document cannot make them valid.
+// configUsers returns the users for a configuration document, or nil if there are none.
 func (s *Service) configUsers() (out []api.ConfigUser, err error) {
 	all, err := s.store.Users()
 	for _, u := range all {
-		c := api.ConfigUser{Name: u.Name, Groups: append([]string{}, u.Groups...)}
-		if !u.Suspended {
-			c.Role, c.Enabled = u.Role, exportedEnabled(!u.Disabled)
-		}
-		out = append(out, c)
+		out = append(out, api.ConfigUser{Name: u.Name, Role: u.Role, Enabled: exportedEnabled(!u.Disabled), Groups: append([]string{}, u.Groups...)})
 	}
 	return out, err
 }
@@ -60,7 +55,7 @@ func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRu
 	switch {
 	case w.Password != "" && w.InitialPassword != "":
 		return "", api.Errorf(api.Invalid, "keep either password or initial-password", "two passwords are given")
-	case password == "", w.InitialPassword != "" && old.ID != "", old.Suspended:
+	case password == "", w.InitialPassword != "" && old.ID != "":
 		return "", nil
 	}
 	if err := checkPassword(password); err != nil {
@@ -131,10 +126,6 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 		hash = ""
 	}
 	is := old
-	if old.Suspended { // setting a password would lift the suspension, but the evicted gateway may know the document's password
-		hash = ""
-		p.warnings = append(p.warnings, fmt.Sprintf("user %s is suspended; choose a new password with `gatemesh user password %[1]s`", w.Name))
-	}
 	if w.Role != "" && w.Role != old.Role {
 		is.Role, edit.Role, err = w.Role, &w.Role, access.CheckRole(w.Role)
 		change.Fields = append(change.Fields, api.FieldChangeText("role", old.Role, is.Role))
@@ -173,7 +164,7 @@ func (p *userPlan) people(all cluster.People) cluster.People {
 	}
 	for id, u := range p.after {
 		was, exists := all[id]
-		disabled := (u.Disabled || u.Suspended) && (was.Disabled || !exists)
+		disabled := u.Disabled && (was.Disabled || !exists)
 		out[id] = cluster.Person{ID: id, Source: cluster.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: disabled}
 	}
 	return out

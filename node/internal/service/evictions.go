@@ -20,40 +20,40 @@ const reviewPeriod = 30 * day
 
 // EvictGateway implements [api.EvictGateway].
 func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
-	if o.Since.After(s.cfg.Now()) {
-		return api.Eviction{}, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
-			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
-	}
-	all, err := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
+	r, err := s.epochRequest(ctx, api.EpochChange{Evict: ref, Since: o.Since}, o.Signatures)
 	if err != nil {
 		return api.Eviction{}, err
 	}
-	g, err := cluster.MatchGateway(all, ref)
-	if errors.Is(err, cluster.ErrNotFound) {
-		if v, ok := s.findEvicted(ref); ok {
-			return api.Eviction{}, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
-				"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
-		}
+	if err := s.store.BeginEpoch(ctx, r); err != nil && !errors.Is(err, cluster.ErrEvicted) { // by a concurrent request
+		return api.Eviction{}, epochError(err)
 	}
+	v, _, err := s.store.Evicted(r.Evict)
 	if err != nil {
-		return api.Eviction{}, gatewayError(ref, err)
-	}
-	if g.Node == s.self {
-		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
-		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
-	}
-	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
-		return api.Eviction{}, gatewayError(ref, err)
-	}
-	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
-	if err := s.revokeTokensOf(ctx, g); err != nil {
 		return api.Eviction{}, err
 	}
-	v, _, err := s.store.Evicted(g.Node)
-	if err != nil {
+	s.log.Warn("gateway evicted", "gateway", v.Name, "id", v.Node, "epoch", v.Epoch)
+	if err := s.revokeTokensOf(ctx, cluster.Gateway{Node: v.Node, Name: v.Name}); err != nil {
 		return api.Eviction{}, err
 	}
 	return s.eviction(v)
+}
+
+// findEvictable returns the gateway that a name or an ID refers to, if this gateway can evict it.
+func (s *Service) findEvictable(ref string) (gateway.ID, error) {
+	all, err := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
+	if err != nil {
+		return gateway.ID{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if v, ok := s.findEvicted(ref); ok && errors.Is(err, cluster.ErrNotFound) {
+		return g.Node, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
+			"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
+	}
+	if err == nil && g.Node == s.self {
+		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
+		return g.Node, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
+	}
+	return g.Node, gatewayError(ref, err)
 }
 
 // findEvicted finds an eviction by the name or the ID of the gateway.
@@ -89,7 +89,11 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if err != nil {
 		return api.Eviction{}, err
 	}
-	written, err := s.store.WritesBy(v.Node, v.At.Add(-reviewPeriod))
+	from := v.At.Add(-reviewPeriod)
+	if !v.Since.IsZero() && v.Since.Before(from) {
+		from = v.Since
+	}
+	review, err := s.store.Review(v, from)
 	if err != nil {
 		return api.Eviction{}, err
 	}
@@ -112,19 +116,15 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	}
 	e := api.Eviction{
 		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
-		Written: []api.Written{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
+		Written: written(review.Written, names), Late: written(review.Late, names), Groups: append([]string{}, review.Groups...),
+		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files,
 	}
 	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(directories, receivers...)...)
 	for _, u := range users {
-		if u.Stale || u.Suspended {
+		if u.Stale {
 			e.Passwords = append(e.Passwords, u.Name)
 		}
-	}
-	for _, w := range written {
-		e.Written = append(e.Written, api.Written{
-			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, At: w.At.Truncate(time.Second), UnseenAtEviction: w.Suspect,
-		})
 	}
 	for _, t := range tokens {
 		if t.Issuer == v.Node && t.Revoked {
@@ -137,6 +137,16 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	e.APITokens, e.Invitations, e.RefreshTokens, err = s.cfg.Access.EndedByEviction()
 	err = cmp.Or(err, s.addGateways(&e, v.Node, names))
 	return e, err
+}
+
+func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Written {
+	out := make([]api.Written, len(all))
+	for i, w := range all {
+		out[i] = api.Written{
+			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, Gateway: gatewayName(w.By, names), At: w.At.Truncate(time.Second),
+		}
+	}
+	return out
 }
 
 // addGateways adds the suspended gateways and the members to an eviction report.

@@ -50,6 +50,9 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 			}
 		}
 	}
+	if out.Signing, err = s.signing(); err != nil {
+		return out, err
+	}
 	out.WireGuard, err = s.wireGuardKeys()
 	return out, err
 }
@@ -80,11 +83,14 @@ func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []ga
 // RotateKey implements [api.RotateKey].
 func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (api.KeyRing, error) {
 	k := cluster.KeyKind(kind)
-	if k == cluster.WireGuardKey {
-		return s.rotateWireGuardKey(ctx, q)
+	if kind == api.KeyWireGuard || kind == api.KeySigning || kind == api.KeyAll {
+		return s.rotateByEpoch(ctx, kind, q)
 	}
 	if !slices.Contains(cluster.KeyKinds, k) {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster or wireguard", "there are no keys of kind %q", kind)
+		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster, wireguard, signing or all", "there are no keys of kind %q", kind)
+	}
+	if len(q.OfflineKeys)+len(q.Signatures) > 0 || !q.Since.IsZero() {
+		return api.KeyRing{}, api.Errorf(api.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
 	}
 	members, err := s.membership.Members()
 	if err != nil {
@@ -116,7 +122,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
 	}
 	if err != nil {
-		return api.KeyRing{}, err
+		return api.KeyRing{}, epochError(err)
 	}
 	return s.KeyRing(ctx)
 }
@@ -187,22 +193,6 @@ func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 	return slices.DeleteFunc(needed, func(i int) bool { return i <= 0 })
 }
 
-func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.KeyRing, error) {
-	if len(q.Skip) > 0 {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
-	}
-	k, err := s.store.RotateKey(ctx, cluster.WireGuardKey, false)
-	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
-		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
-		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
-	}
-	if err != nil {
-		return api.KeyRing{}, err
-	}
-	s.log.Info("WireGuard key created", "key", k.ID)
-	return s.KeyRing(ctx)
-}
-
 // RetireKey implements [api.RetireKey].
 func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) ([]api.Key, error) {
 	keys, err := s.wireGuardKeys()
@@ -271,6 +261,8 @@ func (s *Service) checkWireGuardKeys() []api.Check {
 		return problem.Failed("keys", err)
 	case len(keys) == 0:
 		return []api.Check{problem.NoWireGuardKey.New(errNoWireGuardKey.Message, errNoWireGuardKey.Hint)}
+	case len(keys) > 1 && keys[0].Exposed:
+		return []api.Check{problem.OldKeys.New("an evicted gateway may know the current WireGuard key", "replace it with `gatemesh key rotate wireguard`")}
 	case len(keys) > 1:
 		return []api.Check{problem.OldKeys.New(describeOldKeys(keys[1:]))}
 	}
@@ -300,7 +292,7 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error
 	case 0:
 		x.Remedy, x.Done = "replaced and retired", true
 	case len(keys):
-		x.Remedy = "not replaced until all gateways are updated; meanwhile, make sure that devices cannot reach the evicted gateway at its public address"
+		x.Remedy = "not replaced yet: run `gatemesh key rotate wireguard`"
 	default:
 		x.Remedy = "replaced; the old key is valid until you run `gatemesh key retire wireguard`"
 	}

@@ -310,11 +310,11 @@ func (s *Service) directoryExposure() (all []api.Exposure, err error) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{
 			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
-			"change them on the LDAP server, then run `gatemesh directory ldap --bind-password file:PATH`",
+			"change them on the LDAP server, then enter all settings again with `gatemesh directory ldap`; until then its users cannot log in",
 		},
 		{
 			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
-			"revoke all refresh tokens of this client and replace the secret at the provider, then run `gatemesh directory oidc --client-secret file:PATH`",
+			"revoke all refresh tokens of this client and replace the secret at the provider, then enter all settings again with `gatemesh directory oidc`; until then its users cannot log in",
 		},
 	} {
 		_, written, err := s.store.Setting(x.setting)

@@ -14,7 +14,7 @@ import (
 
 // watch registers the checks that need the service's own state. Each is in the file of its subject.
 func (s *Service) watch() {
-	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied)
+	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied, s.checkEpochs)
 	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
 		s.checkFilePorts, s.checkConflicts)
 	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)

@@ -74,6 +74,7 @@ func (s *Service) gatewayRoutes(r *api.Router) {
 	api.ListTokens.Serve(r, noInput(s.ListTokens))
 	api.RevokeToken.Serve(r, byRef(s.RevokeToken))
 	api.ShowKeyRing.Serve(r, noInput(s.KeyRing))
+	api.DraftEpoch.Serve(r, s.DraftEpoch)
 	api.RotateKey.Serve(r, s.RotateKey)
 	api.RetireKey.Serve(r, s.RetireKey)
 	api.ShowPolicy.Serve(r, noInput(s.ShowPolicy))

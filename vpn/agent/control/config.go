@@ -44,6 +44,7 @@ type Config struct {
 	Pin        Pin            `cbor:"13,keyasint"`           // identifies the device port's TLS key that belongs to ClusterKey
 	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
 	Login      Login          `cbor:"15,keyasint,omitzero"`
+	Epochs     []byte         `cbor:"16,keyasint,omitempty"` // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
 }
 
 // Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if two

@@ -243,7 +243,7 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
 	case g.Method == api.ByPassword:
 		u, err := m.store.User(g.Name)
-		if err != nil || u.Suspended || u.Disabled {
+		if err != nil || u.Disabled {
 			return c, orEnded(err)
 		}
 		c.Role = u.Role

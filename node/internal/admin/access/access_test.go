@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -34,18 +35,21 @@ func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
 	defer func() { PasswordMemory = was }()
 	synctest.Test(t, func(t *testing.T) {
 		log := slog.New(slog.DiscardHandler)
-		store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: log})
+		self := gateway.IDOf(identity.Public().(ed25519.PublicKey))
+		store, err := cluster.Open(cluster.Config{Node: self, Identity: identity, Log: log})
 		must(t, err)
 		defer store.Close()
 		go store.Run(t.Context())
 		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
 		m := New(Config{
-			Self: gateway.ID{1}, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
+			Self: self, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
 			Spread: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
 		})
 		test(t, testGateway{m, t, api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1")})})
 	})
 }
+
+var identity = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 
 func must(t *testing.T, err error) {
 	t.Helper()

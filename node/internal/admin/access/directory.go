@@ -162,8 +162,9 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
 		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
-			checks = append(checks, problem.Directory.About(method, "the directory's settings are ignored, because somebody with access to an evicted gateway may have written them",
-				"use `gatemesh directory` to enter the settings again or to remove them"))
+			text := fmt.Sprintf("the directory's settings are ignored, because they predate an eviction or a replacement of all keys, "+
+				"and a thief may have written them (%s); directory users cannot log in, and their accounts are not rechecked", stored.Summary)
+			checks = append(checks, problem.Directory.About(method, text, "use `gatemesh directory` to enter the settings again or to remove them"))
 		} else if fault != nil {
 			checks = append(checks, problem.Directory.About(method, fault.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
 				"local users can log in; `gatemesh directory test` shows details"))
@@ -205,9 +206,14 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 	return ""
 }
 
-// codesOf returns the state of the one-time codes of a person in a directory.
+// codesOf returns the state of the one-time codes of a person in a directory who is logging in. It refuses a person whose codes are stale.
 func (m *Manager) codesOf(method string, p directory.Person) (cluster.Codes, error) {
-	return m.store.Codes(cluster.Account{Name: strings.Map(printable, p.Name), Person: cluster.PersonID(method, p.ID)})
+	codes, err := m.store.Codes(cluster.Account{Name: strings.Map(printable, p.Name), Person: cluster.PersonID(method, p.ID)})
+	if err == nil && codes.Stale {
+		err = api.Errorf(api.Forbidden, "ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
+			"your one-time codes are older than the last eviction, so the evicted gateway may know their secret")
+	}
+	return codes, err
 }
 
 // admit creates a login for a person authenticated by a directory. If the person has one-time codes, the login awaits one.

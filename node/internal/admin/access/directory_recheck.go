@@ -53,7 +53,10 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 		return err
 	}
 	var methods errgroup.Group
-	for method := range directorySettings {
+	for method, setting := range directorySettings {
+		if stored, err := m.store.Directory(setting); err != nil || stored.Suspended {
+			continue // as if the directory could not be reached: people keep their devices and groups
+		}
 		from, roles := m.serverOf(d, method)
 		methods.Go(func() error {
 			return m.recheckDirectory(ctx, recheckRound{method: method, server: from, roles: roles, start: round})
@@ -389,7 +392,6 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
 		o.Name, o.Disabled, o.Secret, o.Groups = g.Name, false, next.encode(), next.AllGroups
-		o.Unverified = false
 	})
 }
 
@@ -480,7 +482,7 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQue
 			} else if v == undecided && next.Failures == 0 {
 				s.Issued = time.Time{}
 			}
-			o.Groups, o.Unverified = s.groupsAfter(v, o.Groups, r.start), o.Unverified && v != confirmed
+			o.Groups = s.groupsAfter(v, o.Groups, r.start)
 			s, o.Disabled = s.after(v, o.Disabled, r.grace)
 			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
 				s.Handle = ""

@@ -219,9 +219,6 @@ func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User) (api.NewLo
 }
 
 func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User, password string) error {
-	if u.Suspended {
-		u.Verifier = ""
-	}
 	return m.limits.try(ctx, who, m.limits.hashes, func() error {
 		ok, err := CheckPassword(ctx, u.Verifier, password)
 		if err == nil && !ok {
@@ -301,7 +298,7 @@ var errHasAdmin = api.Errorf(api.Exists,
 	"the cluster is set up already: it has an administrator")
 
 // IsAdmin reports whether a user can log in as an administrator.
-func IsAdmin(u cluster.User) bool { return u.Role == api.RoleAdmin && !u.Suspended && !u.Disabled }
+func IsAdmin(u cluster.User) bool { return u.Role == api.RoleAdmin && !u.Disabled }
 
 // needsSetup reports whether nobody can log in as an administrator.
 func (m *Manager) needsSetup() (bool, error) {

@@ -36,7 +36,7 @@ func (m *Manager) CreateLoginLink(ctx context.Context, name, origin string) (api
 	return api.Link{URL: origin + "/#/login/" + code, Expires: l.expires}, nil
 }
 
-func mayUseLoginLink(u cluster.User) bool { return !u.Disabled && !u.Suspended && !u.Stale }
+func mayUseLoginLink(u cluster.User) bool { return !u.Disabled && !u.Stale }
 
 // spendLoginLink creates the same login as the user's password would. Whatever ends the user's logins also voids the link.
 func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin, error) {

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"crypto/ed25519"
 	"fmt"
 	"slices"
 	"strings"
@@ -46,6 +47,23 @@ func TestGroupsHaveNoGracePeriod(t *testing.T) {
 	})
 }
 
+// A renewal suspends the directory. Until an administrator enters it again, that is like an outage, and takes no device's access away.
+func TestSuspendedDirectoryEndsNoGroups(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		must(t, g.store.Admit(g.ctx, cluster.Admission{Key: identity.Public().(ed25519.PublicKey)}))
+		must(t, g.store.CreateCluster(g.ctx, nil))
+		p := g.newProvider()
+		p.addOwners("anna")
+		must(t, g.store.BeginEpoch(g.ctx, cluster.EpochRequest{Renew: true}))
+		g.skip(uncheckedLogin)
+		must(t, g.recheckAll(g.ctx, g.cfg.Now()))
+		p.wantInOps("anna")
+		if checks := g.CheckDirectories(); len(checks) != 1 || !strings.Contains(checks[0].Text, "settings are ignored") {
+			t.Errorf("%+v", checks)
+		}
+	})
+}
+
 func TestGroupsAreStoredOnlyWhileRechecked(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		p := g.newProvider()
@@ -69,27 +87,6 @@ func TestGroupsOfRulesAreStoredFirst(t *testing.T) {
 		got := g.boundedGroups(api.ByOIDC, groups)
 		if len(strings.Join(got, "")) > maxGroupBytes || !slices.Contains(got, "team-1999") {
 			t.Errorf("%d groups, the last is %s", len(got), got[len(got)-1])
-		}
-	})
-}
-
-func TestOnlyTheDirectoryVerifiesAnOwner(t *testing.T) {
-	withGateway(t, func(t *testing.T, g testGateway) {
-		const all = "anna bob carl"
-		p := g.newProvider()
-		logins := p.addOwners("anna", "bob", "carl")
-		for name := range strings.FieldsSeq(all) {
-			p.changeOwner(name, func(o *cluster.Owner, _ *ownerState) { o.Unverified = true })
-		}
-		p.answers["bob"], p.answers["carl"] = &directory.Fault{}, &directory.Fault{}
-		p.logIn("carl", "carl!")
-		p.round(all)
-		people, err := g.store.People()
-		must(t, err)
-		for _, l := range logins {
-			if got := people[l.ID].Disabled; got != (l.Name == "bob") {
-				t.Errorf("%s counts as disabled: %v", l.Name, got)
-			}
 		}
 	})
 }

@@ -4,7 +4,7 @@ import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
 import type { Eviction, Gateway, JoinedGateway } from "./types"
-import { Badge, Card, Checks, Table } from "./ui"
+import { Card, Checks, Table } from "./ui"
 
 export const evict = (g: Gateway) =>
   confirm(
@@ -64,6 +64,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
   )
   warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Users")
   warn(e.api_tokens, `these API tokens are suspended: ${names(e.api_tokens)}`, "recreate the ones that you recognise")
+  warn(e.groups, `additions to groups were undone: ${names(e.groups)}`, "repeat the ones that you recognise")
   warn(e.invitations, `invitations were revoked for ${names(e.invitations)}`, "invite them again")
   warn(
     e.refresh_tokens,
@@ -85,40 +86,8 @@ function Review({ eviction: e }: { eviction: Eviction }) {
           ))}
         </div>
       )}
-      {!!e.written?.length && (
-        <More label={`Review its ${count(e.written.length, "recent change")}`}>
-          <Table
-            rows={e.written.slice(0, 500)}
-            id={w => w.kind + w.id}
-            columns={[
-              {
-                head: "Changed",
-                cell: w => (
-                  <>
-                    {w.name || w.id}
-                    <small>{w.kind}</small>
-                  </>
-                ),
-              },
-              { head: "Fields", class: "md prose", cell: w => w.fields?.join(", ") },
-              {
-                head: "When",
-                class: "prose",
-                cell: w => (
-                  <>
-                    {moment(w.at)} {w.unseen_at_eviction && <Badge tone="warn">arrived afterwards</Badge>}
-                  </>
-                ),
-              },
-            ]}
-          />
-          {e.written.length > 500 && (
-            <p>
-              <code>gatemesh gateway evicted</code> lists the rest.
-            </p>
-          )}
-        </More>
-      )}
+      <Changes all={e.written} label={`Review its ${count(e.written?.length ?? 0, "recent change")}`} />
+      <Changes all={e.late} label={`Review ${count(e.late?.length ?? 0, "change")} at gateways that had not heard of the eviction`} />
     </div>
   )
 }
@@ -132,3 +101,33 @@ export const Evictions = () => (
     ))}
   </>
 )
+
+function Changes({ all, label }: { all: Eviction["written"]; label: string }) {
+  if (!all?.length) return null
+  return (
+    <More label={label}>
+      <Table
+        rows={all.slice(0, 500)}
+        id={w => w.gateway + w.kind + w.id}
+        columns={[
+          {
+            head: "Changed",
+            cell: w => (
+              <>
+                {w.name || w.id}
+                <small>{w.kind}</small>
+              </>
+            ),
+          },
+          { head: "Fields", class: "md prose", cell: w => w.fields?.join(", ") },
+          { head: "When", class: "prose", cell: w => `${moment(w.at)} at ${w.gateway}` },
+        ]}
+      />
+      {all.length > 500 && (
+        <p>
+          <code>gatemesh gateway evicted</code> lists the rest.
+        </p>
+      )}
+    </More>
+  )
+}

@@ -624,6 +624,18 @@ export interface Enrolment {
   text?: string
 }
 
+export interface EpochChange {
+  evict?: string
+  keys?: string
+  since?: string
+  offline_keys?: Array<string> | null
+}
+
+export interface EpochDraft {
+  proposal: string
+  offline_keys: Array<string> | null
+}
+
 export interface Error {
   code: string
   message: string
@@ -645,6 +657,7 @@ export interface Event {
 
 export interface EvictOptions {
   since?: string
+  signatures?: Array<string> | null
 }
 
 export interface Eviction {
@@ -654,6 +667,8 @@ export interface Eviction {
   by: string
   tokens: number
   written: Array<Written> | null
+  late: Array<Written> | null
+  groups: Array<string> | null
   since: string | null
   suspended: Array<JoinedGateway> | null
   members: Array<JoinedGateway> | null
@@ -895,6 +910,7 @@ export interface KeyRing {
   keys: Array<Key> | null
   status: Array<KeyStatus> | null
   wireguard: Array<Key> | null
+  signing: Signing
 }
 
 export interface KeyStatus {
@@ -1232,6 +1248,7 @@ export interface Operations {
   createToken: { args: [body: Input<NewToken>]; out: MintedToken }
   diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
   doctor: { args: []; out: Array<Check> }
+  draftEpoch: { args: [body: Input<EpochChange>]; out: EpochDraft }
   drainGateway: { args: [body: Input<Drain>]; out: Drained }
   encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
   evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
@@ -1552,6 +1569,9 @@ export interface RoleChanged {
 
 export interface Rotation {
   skip?: Array<string> | null
+  since?: string
+  offline_keys?: Array<string> | null
+  signatures?: Array<string> | null
 }
 
 export interface Rule {
@@ -1621,6 +1641,11 @@ export interface Side {
   secret?: boolean
   gateway: string
   at: string | null
+}
+
+export interface Signing {
+  epochs: number
+  offline_keys: Array<string> | null
 }
 
 export interface Silence {
@@ -1827,6 +1852,6 @@ export interface Written {
   name: string
   id: string
   fields: Array<string> | null
+  gateway: string
   at: string
-  unseen_at_eviction: boolean
 }

@@ -132,6 +132,8 @@ const flags: [phrase: string, words: string][] = [
   ["use --ttl", "use a duration"],
   ["use --uses", "allow a number of uses from"],
   ["give --host a", "give a"],
+  ["add --signing-key FILE", "make the change on the command line, with the key's file"],
+  ["omit --since", "give no time"],
   ["add the receiver with smtp://", "use smtp://"],
 ]
 

@@ -1,0 +1,329 @@
+package crdt
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// Cells are not signed, so a thief who reaches a replica can write under any name and falsify any vector. Replicas therefore do
+// not judge cells one by one. They exchange cells only with replicas that have entered the same renewals (see package epoch), which
+// each part proves with a hash of the renewals' secrets. [Tx.accepts] is the only place that decides this. A replica that
+// learns of a renewal awaits a base, and then replaces its cells; see base.go.
+//
+// The chain and the secrets are not cells, so no write can overwrite or delete them. They travel in the first part of a delta.
+
+// ErrOtherEpoch says that cells come from a replica that has entered other renewals.
+var ErrOtherEpoch = errors.New("the data is of another epoch")
+
+// Epochs is what a replica knows about the cluster's epochs. It is zero until the replica has created or joined a cluster.
+type Epochs struct {
+	Chain   epoch.Chain
+	secrets []epoch.Secret // of the latest renewals that the replica has entered, sorted
+	partial bool           // the replica has begun to replace its cells by a base
+}
+
+// wireEpochs is Epochs in CBOR, on disk and in the first part of a delta.
+type wireEpochs struct {
+	Chain   []byte         `cbor:"1,keyasint"`
+	Secrets []epoch.Secret `cbor:"2,keyasint,omitempty"` // in a delta only if the delta has all cells
+	Partial bool           `cbor:"3,keyasint,omitempty"`
+}
+
+// ReadEpochs returns the epochs of one state of the store.
+func ReadEpochs(r Reader) (e Epochs, err error) {
+	b, err := r.Get(MetaEpochs)
+	if err != nil || b == nil {
+		return e, err
+	}
+	var w wireEpochs
+	if err = Decoder.Unmarshal(b, &w); err == nil {
+		e.Chain, err = loadChain(w.Chain)
+	}
+	if err != nil {
+		return e, fmt.Errorf("read epochs: %w", err)
+	}
+	e.secrets, e.partial = w.Secrets, w.Partial
+	return e, nil
+}
+
+// loadedChain is a result of epoch.Load, with its argument.
+type loadedChain struct {
+	encoded []byte
+	chain   epoch.Chain
+}
+
+// lastChain spares most reads and each hello the decoding, which is quadratic in the number of epochs. A chain is public and immutable,
+// so stores can share it.
+var lastChain atomic.Pointer[loadedChain]
+
+func loadChain(encoded []byte) (epoch.Chain, error) {
+	if last := lastChain.Load(); last != nil && bytes.Equal(last.encoded, encoded) {
+		return last.chain, nil
+	}
+	chain, err := epoch.Load(encoded)
+	if err == nil {
+		lastChain.Store(&loadedChain{encoded, chain})
+	}
+	return chain, err
+}
+
+// Partial reports whether the replica has begun to replace its cells by a base, and has not finished. That outlasts a crash.
+func (e Epochs) Partial() bool { return e.partial }
+
+// SecretOf returns the secret of a renewal, if that is among the latest that the replica has entered.
+func (e Epochs) SecretOf(renewal *epoch.Epoch) (epoch.Secret, bool) {
+	for _, s := range e.secrets {
+		if s.Commitment() == renewal.Renewal {
+			return s, true
+		}
+	}
+	return epoch.Secret{}, false
+}
+
+// Entered returns the latest renewals that the replica has entered.
+func (e Epochs) Entered() []*epoch.Epoch {
+	return slices.DeleteFunc(slices.Clone(e.Chain.All()), func(r *epoch.Epoch) bool { _, ok := e.SecretOf(r); return !ok })
+}
+
+// Awaited returns the renewals in force that the replica has not entered yet.
+func (e Epochs) Awaited() []*epoch.Epoch {
+	return slices.DeleteFunc(e.Chain.Renewals(), func(r *epoch.Epoch) bool { _, ok := e.SecretOf(r); return ok })
+}
+
+// notFollowed returns those of the renewals from which none of the others descends.
+func notFollowed(renewals, others []*epoch.Epoch) []*epoch.Epoch {
+	return slices.DeleteFunc(slices.Clone(renewals), func(r *epoch.Epoch) bool {
+		return slices.ContainsFunc(others, func(o *epoch.Epoch) bool { return o.Follows(r.ID) })
+	})
+}
+
+// with returns e with further secrets. It keeps only the secrets of the latest renewals.
+func (e Epochs) with(secrets []epoch.Secret) Epochs {
+	both := Epochs{Chain: e.Chain, secrets: slices.Concat(e.secrets, secrets)}
+	next, all := Epochs{Chain: e.Chain}, both.Entered()
+	for i, r := range all {
+		if len(notFollowed(all[i:i+1], all[i+1:])) > 0 { // descendants come later in a chain
+			s, _ := both.SecretOf(r)
+			next.secrets = append(next.secrets, s)
+		}
+	}
+	slices.SortFunc(next.secrets, func(a, b epoch.Secret) int { return bytes.Compare(a[:], b[:]) })
+	return next
+}
+
+// epochSummary is a summary of Epochs. It is stored beside them, so that an exchange of cells need not decode the chain.
+type epochSummary struct {
+	Proof   []byte     `cbor:"1,keyasint,omitempty"` // in a digest, the hash of the proof
+	Chain   []byte     `cbor:"2,keyasint,omitempty"` // hash of the chain; nil if the chain is empty
+	Awaited []epoch.ID `cbor:"3,keyasint,omitempty"`
+}
+
+const (
+	proofSize  = 16
+	maxAwaited = 64
+)
+
+func (e Epochs) summary() epochSummary {
+	h := sha256.New()
+	for _, s := range e.secrets {
+		value := s.Derive("proof")
+		h.Write(value[:])
+	}
+	for _, id := range epoch.IDs(e.Chain.Renewals()) {
+		h.Write(id[:])
+	}
+	chain, awaited := e.Chain.Hash(), epoch.IDs(e.Awaited())
+	st := epochSummary{Proof: h.Sum(nil)[:proofSize], Chain: chain[:proofSize], Awaited: awaited[:min(len(awaited), maxAwaited)]}
+	if e.partial {
+		st.Proof = nil
+	}
+	return st
+}
+
+func readSummary(r Reader) (st epochSummary, err error) {
+	b, err := r.Get(MetaEpochSummary)
+	if err != nil || b == nil {
+		return st, err
+	}
+	return st, Decoder.Unmarshal(b, &st)
+}
+
+// public returns the summary for a digest, which may reach a gateway that has just been evicted.
+func (st epochSummary) public() epochSummary {
+	if st.Proof != nil {
+		sum := sha256.Sum256(st.Proof)
+		st.Proof = sum[:proofSize]
+	}
+	return st
+}
+
+// matches reports whether a proof is the replica's own. A replica whose cells are partial has no proof, and one without a chain needs none.
+func (st epochSummary) matches(proof []byte) bool {
+	return bytes.Equal(st.Proof, proof) && (st.Chain == nil || st.Proof != nil)
+}
+
+// accepts returns ErrOtherEpoch unless this replica takes the cells of a part with the given proof. Every received cell passes here,
+// whether it comes in a delta, a repair or a backup. The only exception is a base, which must prove the secrets themselves.
+func (t *Tx) accepts(proof []byte) error {
+	st, err := readSummary(t)
+	if err == nil && !st.matches(proof) {
+		return ErrOtherEpoch
+	}
+	return err
+}
+
+// setEpochs stores the epochs, and tells the schema.
+func (t *Tx) setEpochs(was, e Epochs) error {
+	t.SetKey(MetaEpochs, must(Encoder.Marshal(wireEpochs{e.Chain.Encode(), e.secrets, e.partial})))
+	t.SetKey(MetaEpochSummary, must(Encoder.Marshal(e.summary())))
+	return t.schema.EpochsChanged(t, was, e)
+}
+
+// Begin adds an epoch that this gateway has issued. If the epoch is a renewal, the replica enters it with the given secret, and the
+// replica's cells become the base. The errors are those of [epoch.Chain.Append].
+func (t *Tx) Begin(next *epoch.Epoch, secret epoch.Secret) error {
+	was, err := ReadEpochs(t)
+	if err != nil {
+		return err
+	}
+	e := was
+	if e.Chain, err = was.Chain.Append(next); err != nil {
+		return err
+	}
+	if next.Renews() {
+		e = e.with([]epoch.Secret{secret})
+	}
+	return t.setEpochs(was, e)
+}
+
+// Learn adds the acceptable epochs of an encoded chain to a replica that has a chain. The bytes may come from anybody who has
+// proven the given ID. Learn blocks like Merge if there is a new epoch. An error wraps ErrInvalidPart if the chain is at fault.
+func (s *Store) Learn(from gateway.ID, chain []byte) error {
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.leave()
+	_, _, err := s.learn(from, &wireEpochs{Chain: chain})
+	return err
+}
+
+// learn merges the chain of another replica, and returns the result and whether that is new. The sender is zero for a delta, which only
+// members send. A replica without a chain takes the secrets as well, because it has no cells that a thief could have written.
+func (s *Store) learn(from gateway.ID, theirs *wireEpochs) (e Epochs, learned bool, err error) {
+	var ignored []epoch.Ignored
+	merge := func(r Reader) (was Epochs, changed bool, err error) {
+		if was, err = ReadEpochs(r); err != nil || (was.Chain.IsZero() && len(theirs.Secrets) == 0) {
+			return was, false, err
+		}
+		e = was
+		if e.Chain, ignored, err = was.Chain.Merge(theirs.Chain); err != nil {
+			return was, false, fmt.Errorf("%w: %w", ErrInvalidPart, err)
+		}
+		if was.Chain.IsZero() {
+			e = e.with(theirs.Secrets)
+		}
+		return was, len(e.Chain.All()) > len(was.Chain.All()), nil
+	}
+	err = s.read(func(txn Snapshot) (err error) { // verify outside the committer first
+		if _, learned, err = merge(txn); err != nil || len(ignored) == 0 {
+			return err
+		}
+		return s.noteIgnored(txn, from, ignored)
+	})
+	if err != nil || !learned {
+		return e, false, err
+	}
+	err = s.receive(func(t *Tx) error {
+		was, changed, err := merge(t)
+		if err != nil || !changed {
+			return err
+		}
+		return t.setEpochs(was, e)
+	})
+	s.NotifyChanged()
+	return e, true, err
+}
+
+// receive runs a transaction with data of another gateway, and waits for it.
+func (s *Store) receive(run func(*Tx) error) error {
+	r := newRequest(run)
+	r.local, r.received = false, true
+	return s.enqueue(context.Background(), r)
+}
+
+// ignoredEpochs are the epochs that one sender has last presented in vain.
+type ignoredEpochs struct {
+	all      []epoch.Ignored
+	at       time.Time
+	departed bool // the sender is no longer a member
+}
+
+// ignoredFor is how long an ignored epoch is reported after another gateway has last presented it.
+const ignoredFor = time.Hour
+
+// noteIgnored records ignored epochs, if their sender was ever a member. A split needs such a gateway on the other side, whereas anybody
+// with an old signing key can make an epoch.
+func (s *Store) noteIgnored(txn Snapshot, from gateway.ID, all []epoch.Ignored) error {
+	members, err := s.schema.Members(txn)
+	if departed, known := members[from]; err == nil && (known || from.IsZero()) {
+		s.ignored.Store(from, ignoredEpochs{all, time.Now(), departed})
+	}
+	return err
+}
+
+// Ignored returns the valid epochs that other gateways have lately presented, and that this replica has refused. Those of members come
+// before those of former members, so that a thief cannot hide a split.
+func (s *Store) Ignored() (all []epoch.Ignored, err error) {
+	var ofFormer []epoch.Ignored
+	for _, v := range s.ignored.Range {
+		switch last := v.(ignoredEpochs); {
+		case time.Since(last.at) > ignoredFor:
+		case last.departed:
+			ofFormer = append(ofFormer, last.all...)
+		default:
+			all = append(all, last.all...)
+		}
+	}
+	for _, some := range [][]epoch.Ignored{all, ofFormer} {
+		slices.SortFunc(some, func(a, b epoch.Ignored) int { return bytes.Compare(a.ID[:], b.ID[:]) })
+	}
+	all = slices.CompactFunc(append(all, ofFormer...), func(a, b epoch.Ignored) bool { return a.ID == b.ID })
+	err = s.View(func(txn Snapshot) error {
+		e, err := ReadEpochs(txn)
+		all = slices.DeleteFunc(all, func(x epoch.Ignored) bool { return e.Chain.Find(x.ID) != nil })
+		return err
+	})
+	return all, err
+}
+
+// offer decides what a delta holds for a replica with the given summary: the first part, if one is needed, and whether cells follow.
+// If the first part has secrets and the receiver has a chain, the delta is a base, and must have all cells.
+func offer(txn Snapshot, ours, theirs epochSummary) (first *wireEpochs, cells bool, err error) {
+	sameEpoch := ours.public().matches(theirs.Proof)
+	if ours.Chain == nil || (sameEpoch && bytes.Equal(ours.Chain, theirs.Chain)) {
+		return nil, sameEpoch, nil
+	}
+	e, err := ReadEpochs(txn)
+	if err != nil {
+		return nil, false, err
+	}
+	awaited := slices.ContainsFunc(e.Entered(), func(r *epoch.Epoch) bool { return slices.Contains(theirs.Awaited, r.ID) })
+	switch {
+	case theirs.Chain == nil && e.partial:
+		return nil, false, fmt.Errorf("%w: this gateway is entering a new epoch", ErrOtherEpoch)
+	case theirs.Chain == nil, awaited && !e.partial:
+		return &wireEpochs{Chain: e.Chain.Encode(), Secrets: e.secrets}, true, nil
+	case bytes.Equal(ours.Chain, theirs.Chain):
+		return nil, false, nil
+	}
+	return &wireEpochs{Chain: e.Chain.Encode()}, sameEpoch, nil
+}

@@ -1,0 +1,373 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know about an epoch.
+const (
+	kindEpoch           = "epoch"  // the ID is the epoch's
+	fieldBegun          = "begun"  // what the epoch changes, for the audit log
+	fieldVector         = "vector" // the issuer's version vector; the epoch signs its hash
+	fieldLate           = "late/"  // followed by a member's ID: the vector of its writes that the base lacked
+	maxChainForRotation = 96 << 10 // size of the chain in bytes from which only renewals are issued
+)
+
+var _ = declare(kind{
+	name: kindEpoch, flags: unreviewed, automatic: true,
+	fields: []field{{name: fieldBegun, flags: public | revokes}, {name: "*", flags: crdt.Unbounded}},
+	audit: func(rec *AuditRecord, _ []byte, _, is *entity) {
+		rec.Action, rec.Object, rec.Changes = "begin", string(is.Value(fieldBegun)), nil
+	},
+})
+
+func epochRef(id epoch.ID) ref { return crdt.RefOf(kindEpoch, id[:]) }
+
+// Refusals of [Store.BeginEpoch].
+var (
+	ErrNeedsSignature error = &refusal{
+		"the cluster's signing key is offline, and this change needs it", "invalid", "add --signing-key FILE",
+	}
+	ErrWrongSignature error = &refusal{
+		"the change is not signed with the cluster's signing key", "invalid",
+		"use a key that `gatemesh key status` lists; if the cluster has changed meanwhile, try again",
+	}
+	ErrAwaitingEpoch error = &refusal{
+		"this gateway has not received the data of the newest epoch yet", "unavailable",
+		"try again in a moment, or at another gateway; `gatemesh status` says more",
+	}
+	ErrDisputed error = &refusal{
+		"this gateway follows an epoch that other gateways ignore, and that may be a thief's", "unavailable",
+		"make the change at a gateway that ignores it, or accept that epoch for the whole cluster with `gatemesh key rotate all`",
+	}
+	errTwoSigningKeys error = &refusal{
+		"the signing key went offline while other gateways still used the old one", "invalid",
+		"if the epochs under the old key are yours, accept them for the whole cluster with `gatemesh key rotate signing`",
+	}
+	errChainFull error = &refusal{
+		"the cluster has had too many epochs", "invalid", "create a new cluster with the output of `gatemesh config export`",
+	}
+)
+
+// ErrOtherEpoch says that a backup was made in another epoch than that of the store.
+var ErrOtherEpoch = crdt.ErrOtherEpoch
+
+// EpochRequest describes the next epoch.
+type EpochRequest struct {
+	// Renew replaces all shared keys, and ends all passwords and grants. Evict implies it.
+	Renew bool
+	// Evict is the gateway whose membership ends for good; zero: none.
+	Evict gateway.ID
+	// Since, if not zero, is the earliest time of a theft. Other gateways that joined at or after that time are suspended until a
+	// member admits them again. If this gateway itself joined after that time, it cannot tell when the others joined, so it suspends
+	// them all. See also [Store.FinishEpoch].
+	Since time.Time
+	// WireGuard makes a new WireGuard key. A renewal does that anyway.
+	WireGuard bool
+	// Offline, if not empty, are the only keys that may sign later epochs.
+	Offline []epoch.Key
+	// Signatures are needed if the signing key is offline. They sign the result of [Store.DraftEpoch].
+	Signatures []epoch.Signature
+}
+
+func (r *EpochRequest) renews() bool { return r.Renew || !r.Evict.IsZero() }
+
+// describe returns the value of fieldBegun.
+func (r *EpochRequest) describe() string {
+	switch {
+	case !r.Evict.IsZero():
+		return "eviction"
+	case r.Renew:
+		return "new keys"
+	case len(r.Offline) > 0:
+		return "offline signing key"
+	}
+	return "new WireGuard key"
+}
+
+// CreateCluster writes the first epoch and the first settings of a cluster in one transaction. It fails if the store has a chain.
+func (s *Store) CreateCluster(ctx context.Context, settings map[string][]byte) error {
+	return s.update(ctx, func(t *tx) error {
+		if err := t.setSettings(settings); err != nil {
+			return err
+		}
+		var none epoch.Chain
+		secret := randomSecret(s.random)
+		proposal := epoch.Proposal{Issuer: epoch.KeyOf(s.identity), Renewal: secret.Commitment(), Members: []gateway.ID{s.node}}
+		return t.Begin(epoch.Issue(none.Draft(proposal, secret), epoch.Metadata{At: s.now().UnixMilli()}, s.identity), secret)
+	})
+}
+
+// epochSeed is the random value from which the secrets of one epoch derive.
+type epochSeed epoch.Secret
+
+func (seed epochSeed) renewal() epoch.Secret { return epoch.Secret(seed).Derive("renewal") }
+
+func (seed epochSeed) wireGuard() Key { return epoch.Secret(seed).Derive("wireguard") }
+
+func randomSecret(from io.Reader) (secret epoch.Secret) {
+	_, _ = io.ReadFull(from, secret[:]) // never fails, crypto/rand
+	return secret
+}
+
+// DraftEpoch returns the proposal that an offline key must sign for a request. The proposal is valid until the chain or the members
+// change, another is drafted, or the process ends. The errors are those of BeginEpoch.
+func (s *Store) DraftEpoch(r EpochRequest) (proposal epoch.Proposal, err error) {
+	seed := epochSeed(randomSecret(s.random))
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		proposal, err = s.draft(txn, v, &r, seed)
+		return err
+	})
+	if err == nil {
+		s.drafted.Store(&seed)
+	}
+	return proposal, err
+}
+
+func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSeed) (proposal epoch.Proposal, err error) {
+	if err := s.mayIssue(from, v, r); err != nil {
+		return proposal, err
+	}
+	keys, err := readKeyring(from, v)
+	if err != nil {
+		return proposal, err
+	}
+	secret := seed.renewal()
+	proposal = epoch.Proposal{Issuer: epoch.KeyOf(s.identity), Signers: r.Offline, Offline: len(r.Offline) > 0}
+	if r.WireGuard || (r.renews() && keys.hasHad(WireGuardKey)) {
+		proposal.WireGuard = epoch.Key(PublicKeyOf(seed.wireGuard()))
+	}
+	if n := len(keys.Of(WireGuardKey)); r.WireGuard && !r.renews() && n >= MaxKeys && keys.HasSafeKey(WireGuardKey) {
+		return proposal, &LimitError{What: "number of wireguard keys", Got: n + 1, Max: MaxKeys}
+	}
+	if r.renews() {
+		proposal.Renewal = secret.Commitment()
+		proposal.Members, err = s.staying(from, v, r)
+	}
+	if !r.Evict.IsZero() {
+		proposal.Evicts = []gateway.ID{r.Evict}
+	}
+	return v.Chain.Draft(proposal, secret), err
+}
+
+// mayIssue returns an error unless this gateway may issue an epoch now. A gateway that awaits a base would make its own, unverified
+// cells the base of all others. So it may only renew the keys, which is the way out if no base can arrive any more. Not even
+// that is allowed once it has begun to replace its cells, because its vector may then cover cells that it has dropped.
+func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
+	if _, member, err := v.memberAdmission(from, s.node); err != nil || !member || v.Chain.IsZero() {
+		return cmp.Or(err, ErrNotMember)
+	}
+	onlyRenews := r.Renew && r.Evict.IsZero()
+	twoKeys := v.Chain.OfflineKeys() != nil && len(v.Chain.SigningEpochs()) > 1
+	switch {
+	case len(v.awaited) > 0 && (!onlyRenews || v.Partial()):
+		return ErrAwaitingEpoch
+	case len(v.awaited) == 0 && twoKeys && len(r.Offline) == 0:
+		return errTwoSigningKeys
+	case v.Chain.Disputed() != nil && !onlyRenews && !twoKeys:
+		return ErrDisputed
+	case !r.renews() && len(v.Chain.Encode()) > maxChainForRotation:
+		return errChainFull
+	case r.Evict.IsZero():
+		return nil
+	}
+	if _, evicted := v.evicted[r.Evict]; evicted {
+		return ErrEvicted
+	}
+	if a, _, err := v.admissionOf(from, r.Evict); err != nil || a.Key == nil || r.Evict == s.node {
+		return cmp.Or(err, fmt.Errorf("gateway %s: %w", r.Evict, ErrNotFound))
+	}
+	return nil
+}
+
+// staying returns the members of a renewal.
+func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []gateway.ID, err error) {
+	for _, n := range admissionNodes(from) {
+		a, valid, err1 := v.memberAdmission(from, n)
+		seen, err2 := crdt.ReadNumber(from, crdt.KeyAt(atFirstSeen, n[:])) // own record of when it joined; a.At may be forged
+		if err := cmp.Or(err1, err2); err != nil {
+			return nil, err
+		}
+		recent := !r.Since.IsZero() && max(a.At.UnixMilli(), int64(seen)) >= r.Since.UnixMilli() && n != s.node
+		if valid && !recent && n != r.Evict {
+			members = append(members, n)
+		}
+	}
+	return members, nil
+}
+
+// BeginEpoch issues an epoch. The epoch and its new keys are one transaction, and a refused request changes nothing.
+//
+// After a renewal the old cluster keys are invalid at once. The old gossip keys become invalid when all present members have the new
+// gossip key. Old WireGuard keys stay valid until they are retired.
+//
+// Errors: ErrNeedsSignature, ErrWrongSignature, ErrAwaitingEpoch, ErrDisputed, ErrNotMember, a *LimitError, and for an eviction
+// ErrEvicted or ErrNotFound (wrapped).
+func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
+	var ended []SharedKey
+	err := s.update(ctx, func(t *tx) (err error) {
+		ended, err = s.beginEpoch(t, &r)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	ctx = context.WithoutCancel(ctx) // the request cannot be repeated
+	s.deleteSecrets(ctx, ended)
+	if err := s.FinishEpoch(ctx); err != nil {
+		s.log.Warn("changes since the theft not undone yet", "err", err)
+	}
+	return nil
+}
+
+// beginEpoch is the transaction of BeginEpoch. It returns the keys that are no longer valid.
+func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error) {
+	v, err := readMembership(t)
+	if err != nil {
+		return nil, err
+	}
+	seed := epochSeed(randomSecret(s.random))
+	if drafted := s.drafted.Load(); drafted != nil && len(r.Signatures) > 0 {
+		seed = *drafted
+	}
+	proposal, err := s.draft(t, &v, r, seed)
+	if err != nil {
+		return nil, err
+	}
+	metadata, fields := epoch.Metadata{At: s.now().UnixMilli()}, map[string][]byte{fieldBegun: []byte(r.describe())}
+	if !r.Since.IsZero() {
+		metadata.Since = max(r.Since.UnixMilli(), 1)
+	}
+	if proposal.Renews() {
+		vector, err := s.KnownWrites()
+		if err != nil {
+			return nil, err
+		}
+		fields[fieldVector] = encodeVector(vector)
+		metadata.Vector = sha256.Sum256(fields[fieldVector])
+	}
+	next := epoch.Issue(proposal, metadata, s.identity, slices.Concat(r.Signatures, v.signatures(&proposal))...)
+	if err := t.Begin(next, seed.renewal()); err != nil {
+		return nil, explainEpoch(err, len(r.Signatures) > 0)
+	}
+	s.drafted.Store(nil)
+	if err := cmp.Or(t.PutChanged(epochRef(next.ID), fields), t.noteEviction(next)); err != nil {
+		return nil, err
+	}
+	return s.keysOfEpoch(t, next, seed.wireGuard())
+}
+
+func explainEpoch(err error, signed bool) error {
+	switch {
+	case signed && (errors.Is(err, epoch.ErrUnsigned) || errors.Is(err, epoch.ErrMalformed)):
+		return ErrWrongSignature
+	case errors.Is(err, epoch.ErrUnsigned):
+		return ErrNeedsSignature
+	case errors.Is(err, epoch.ErrFull):
+		return errChainFull
+	}
+	return err
+}
+
+// signatures signs a proposal with the signing keys that this gateway holds.
+func (v *membership) signatures(proposal *epoch.Proposal) (all []epoch.Signature) {
+	for _, a := range v.Chain.SigningEpochs() {
+		if secret, ok := v.SecretOf(a); ok && !a.Offline {
+			all = append(all, proposal.Sign(secret.SigningKey()))
+		}
+	}
+	return all
+}
+
+// keysOfEpoch creates the keys of an epoch that has just begun, and returns the keys that are no longer valid.
+func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []SharedKey, err error) {
+	v, r, err := t.keyring()
+	if err != nil {
+		return nil, err
+	}
+	if e.WireGuard != (epoch.Key{}) {
+		k, err := s.newKey(&v, &r, WireGuardKey, e.Renews())
+		k.Secret, k.ID = wireGuard, KeyIDOf(WireGuardKey, wireGuard)
+		if err := cmp.Or(err, t.addKey(&k)); err != nil {
+			return nil, err
+		}
+	}
+	if !e.Renews() {
+		return nil, nil
+	}
+	kinds := r.UnsafeKinds()
+	if _, used, err := readAuthorityKey(t, &v); err != nil {
+		return nil, err
+	} else if used {
+		kinds = append(kinds, authorityKey)
+	}
+	_, ended, err = s.replaceKeys(t, &v, &r, kinds...)
+	return ended, err
+}
+
+// epochsChanged implements [crdt.Schema.EpochsChanged]. Membership, keys and credentials depend on the epochs, so subscribers are
+// notified of the admissions of this gateway and of the evicted gateways.
+func (s *Store) epochsChanged(t *crdt.Tx, was, is crdt.Epochs) error {
+	affected := []gateway.ID{s.node}
+	for _, e := range is.Chain.All() {
+		if was.Chain.Find(e.ID) == nil {
+			affected = append(affected, e.Evicts...)
+		}
+	}
+	for _, n := range affected {
+		if _, err := t.Entity(admissionRef(n)); err != nil {
+			return err
+		}
+		t.Touch(admissionRef(n))
+	}
+	return nil
+}
+
+// entered implements [crdt.Schema.Entered]: it records which of this gateway's writes are to be reviewed.
+func (s *Store) entered(t *crdt.Tx, renewals []*epoch.Epoch, late crdt.Vector) error {
+	if len(late) == 0 {
+		return nil
+	}
+	for _, r := range renewals {
+		if err := t.Put(epochRef(r.ID), fieldLate+s.node.String(), encodeVector(late)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func encodeVector(v crdt.Vector) []byte { return must(encoder.Marshal(v.Wire(0))) }
+
+// EpochStatus is what a gateway knows about the cluster's epochs.
+type EpochStatus struct {
+	Chain epoch.Chain
+	// Entered are the renewals whose data the gateway has, the first epoch included.
+	Entered []*epoch.Epoch
+	// Awaited are the renewals in force whose data has not arrived yet. Meanwhile no password, grant or key is valid.
+	Awaited []*epoch.Epoch
+}
+
+// Renewed reports whether the cluster has ever evicted a gateway or replaced all its keys.
+func (st EpochStatus) Renewed() bool {
+	return slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return e.Renews() && len(e.Parents) > 0 })
+}
+
+// Epochs returns the chain, and how far this gateway has followed it. The result must not be modified.
+func (s *Store) Epochs() (st EpochStatus, err error) {
+	err = s.viewMembership(func(_ snapshot, v *membership) error {
+		st = EpochStatus{Chain: v.Chain, Entered: v.entered, Awaited: v.awaited}
+		return nil
+	})
+	return st, err
+}

@@ -1,0 +1,220 @@
+package cluster
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+)
+
+// tell gives a replica the chain of another, as a hello does.
+func tell(t *testing.T, to, from *Store) {
+	t.Helper()
+	check(t, to.Learn(from.node, must(from.Epochs()).Chain.Encode()))
+}
+
+// secondIdentity returns a replica with the data of the stolen gateway, and a key that the thief has made.
+func (c *crew) secondIdentity(stolen *Store) *Store {
+	s := open(c.t, Config{Node: memberNode(accomplice), Now: c.clock.now})
+	check(c.t, stolen.Admit(c.t.Context(), memberAdmission(accomplice)))
+	converge(c.t, stolen, s)
+	return s
+}
+
+// The thief has a member that missed the eviction admit an accomplice and renew the keys. The accomplice presents that renewal.
+func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, away := c.all[0], c.all[1]
+	check(t, a.Evict(ctx, memberNode(2)))
+	check(t, away.Admit(ctx, memberAdmission(accomplice)))
+	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	tell(t, a, away)
+	if member, stranger := must(a.Expects(away.node)), must(a.Expects(memberNode(accomplice))); !member || stranger {
+		t.Errorf("expects the member: %v, the accomplice: %v", member, stranger)
+	}
+}
+
+// The thief evicts a member under a second identity. A member that has taken that epoch reports it, and does not pass it on.
+func TestEpochOfASecondIdentity(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, away := c.all[0], c.all[1]
+	check(t, a.SetSettings(ctx, map[string][]byte{"wireguard": make([]byte, 32)}))
+	c.keyed()
+	check(t, a.Evict(ctx, memberNode(2)))
+	thief := c.secondIdentity(c.all[2])
+	check(t, thief.Evict(ctx, memberNode(3)))
+	converge(t, away, thief)
+	meet(t, a, away)
+	must(away.ReplaceUnsafeKeys(ctx))
+	if err := goOffline(away); !errors.Is(err, ErrDisputed) {
+		t.Errorf("taking the key offline on top of the thief's epoch: %v", err)
+	}
+	meet(t, a, away)
+	admittedAt(t, map[int]bool{3: true, accomplice: false}, a)
+	if must(away.Epochs()).Chain.Disputed() == nil || len(must(a.Ignored())) == 0 {
+		t.Error("the split is not reported on both sides")
+	}
+}
+
+// A directory under an honest name and an old stamp lets nobody log in after the eviction, whenever and wherever it was planted.
+func TestForgedDirectory(t *testing.T) {
+	for _, when := range []string{"before the eviction", "while the renewal is awaited", "before a union"} {
+		c, ctx := newCrew(t, 3), t.Context()
+		a, away, thief := c.all[0], c.all[1], c.all[2]
+		c.clock.move(time.Hour)
+		forged := cell{
+			Field: fieldValue, Rank: 9, Value: encodeDirectory(Directory{Settings: loot}), Seq: 1,
+			Stamp: crdt.Stamp{Time: crdt.WallTime(wallStart), Replica: crdt.NewReplicaID(away.node, 7)},
+		}.Encoded()
+		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(SettingLDAP), forged, 1) }))
+		converge(t, away, thief)
+		if d := must(away.Directory(SettingLDAP)); string(d.Settings) != string(loot) {
+			t.Fatalf("not planted: %+v", d)
+		}
+		if when == "before the eviction" {
+			converge(t, a, away)
+		}
+		check(t, a.BeginEpoch(ctx, EpochRequest{Evict: thief.node, Since: wallStart.Add(time.Minute)}))
+		switch when {
+		case "while the renewal is awaited":
+			tell(t, away, a)
+		case "before a union":
+			check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
+			fallthrough
+		default:
+			converge(t, a, away)
+		}
+		if d := must(away.Directory(SettingLDAP)); !d.Suspended || d.Settings != nil {
+			t.Errorf("planted %s: %+v", when, d)
+		}
+	}
+}
+
+// The one-time codes of a person in a directory end with a renewal. Switching them off at a member that has missed it does not count.
+func TestDirectoryCodesAfterEviction(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, away, thief := c.all[0], c.all[1], c.all[2]
+	anna := Account{Name: "anna", Person: PersonID(SourceLDAP, "anna")}
+	check(t, thief.ChangeAccount(ctx, anna, UserChange{TOTP: new("the thief's")}))
+	converge(t, c.all...)
+	check(t, a.Evict(ctx, thief.node))
+	check(t, away.ChangeAccount(ctx, anna, UserChange{TOTP: new("")}))
+	converge(t, a, away)
+	if codes := must(a.Codes(anna)); !codes.Stale {
+		t.Errorf("after the eviction: %+v", codes)
+	}
+	for _, secret := range []string{"", "new"} {
+		check(t, a.ChangeAccount(ctx, anna, UserChange{TOTP: &secret}))
+		if codes := must(a.Codes(anna)); codes.Stale || codes.TOTP != secret {
+			t.Errorf("set to %q: %+v", secret, codes)
+		}
+	}
+}
+
+// The restrictions and the elements of sets that a member has written while it was away outlast whatever the thief does to them.
+func TestSetsOfAnAbsentMember(t *testing.T) {
+	k := testKey(0)
+	type edit func(*Store) error
+	nothing := func(*Store) error { return nil }
+	undo := func(s *Store) error {
+		return errors.Join(s.EnableDevice(t.Context(), k, true), s.ChangeTags(t.Context(), []Key{k}, []string{"old"}, []string{"new"}))
+	}
+	recreate := func(s *Store) error {
+		return s.submit(t.Context(), func(t *tx) error {
+			r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
+			cells := must(t.Entity(r)).Clone().Cells
+			err := errors.Join(t.Delete(r), t.Create(r))
+			for _, c := range cells {
+				if c.Field != "" && crdt.BaseField(c.Field) != fieldOff {
+					err = errors.Join(err, t.Write(r, cell{Field: c.Field, Rank: c.Rank, Value: c.Value}))
+				}
+			}
+			return err
+		})
+	}
+	for name, x := range map[string]struct {
+		before, after edit // the thief's edits, before and after the member's
+		tags          string
+		conflicts     int
+	}{
+		"undone": {nothing, undo, "new", 0}, "removed": {nothing, func(s *Store) error { return s.RemoveDevice(t.Context(), k) }, "new", 0},
+		"created again afterwards": {nothing, recreate, "new", 0},
+		"created again before":     {recreate, nothing, "", 1}, // the new tag is reported
+	} {
+		c, ctx := newCrew(t, 3), t.Context()
+		a, away, thief := c.all[0], c.all[1], c.all[2]
+		add(t, a, "laptop", k)
+		check(t, a.ChangeTags(ctx, []Key{k}, []string{"old"}, nil))
+		converge(t, c.all...)
+		check(t, errors.Join(a.Evict(ctx, thief.node), x.before(thief)))
+		converge(t, away, thief)
+		check(t, errors.Join(away.EnableDevice(ctx, k, false), away.ChangeTags(ctx, []Key{k}, []string{"new"}, []string{"old"})))
+		converge(t, away, thief)
+		check(t, x.after(thief))
+		converge(t, away, thief)
+		converge(t, a, away)
+		same(t, a, away)
+		conflicts := must(a.Conflicts())
+		if got := deviceStates(a); got != "laptop(off)" || string(a.Devices()[0].Tags) != x.tags || len(conflicts) != x.conflicts {
+			t.Errorf("%s: %+v, conflicts %+v", name, a.Devices(), conflicts)
+		}
+	}
+}
+
+// A member has missed two renewals, and the thief supplies the base of the first, with a vector that claims the member's own write.
+func TestThiefSuppliesAnEarlierBase(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, away, thief := c.all[0], c.all[1], c.all[2]
+	add(t, away, "own", testKey(0))
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, thief)
+	check(t, a.Evict(ctx, thief.node))
+	check(t, thief.submit(ctx, func(t *tx) error {
+		t.SetHead(away.Replica(), crdt.Head{Seq: must(away.KnownWrites())[away.Replica()]})
+		return nil
+	}))
+	meet(t, away, thief)
+	if got := deviceStates(away); got != "" {
+		t.Fatalf("the thief's base has left %s", got)
+	}
+	converge(t, a, away)
+	if got := deviceStates(a); got != "own" {
+		t.Errorf("devices: %q", got)
+	}
+}
+
+// The memory of a process says nothing about the secrets of its later epochs.
+func TestEachDraftHasItsOwnSecrets(t *testing.T) {
+	a, r := wireGuardCrew(t, 1)[0], EpochRequest{Renew: true}
+	check(t, goOffline(a))
+	leaked, next := must(a.DraftEpoch(r)), must(a.DraftEpoch(r))
+	if leaked.Renewal == next.Renewal || leaked.WireGuard == next.WireGuard {
+		t.Error("two drafts have the same secrets")
+	}
+	r.Signatures = []epoch.Signature{next.Sign(offlineKey().SigningKey())}
+	if check(t, a.BeginEpoch(t.Context(), r)); a.drafted.Load() != nil {
+		t.Error("the seed is kept")
+	}
+}
+
+// A stranger with an old key reports no split, and the evicted gateway hides none.
+func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, away, stolen := c.all[0], c.all[1], c.all[2]
+	check(t, errors.Join(goOffline(a), issue(a, EpochRequest{Evict: stolen.node})))
+	stranger := c.secondIdentity(stolen)
+	for _, s := range []*Store{stranger, away, stolen} {
+		check(t, s.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	}
+	tell(t, a, stranger)
+	if ignored := must(a.Ignored()); len(ignored) > 0 {
+		t.Errorf("of a stranger: %v", ignored)
+	}
+	tell(t, a, away)
+	tell(t, a, stolen)
+	if ignored := must(a.Ignored()); len(ignored) != 2 || ignored[0].IssuerID() != away.node {
+		t.Errorf("of a member and of the evicted gateway: %v", ignored)
+	}
+}

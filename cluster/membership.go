@@ -1,0 +1,272 @@
+package cluster
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// membership says who is a member in one state of the store. No reader has to ask whether a cell counts: what an evicted gateway wrote
+// after its eviction does not stay in the store (see package crdt). But a renewal ends what was valid before it. So admissions, keys,
+// passwords and grants name the renewals under which they were written.
+type membership struct {
+	crdt.Epochs
+	evicted map[gateway.ID]*epoch.Epoch
+	removed map[gateway.ID]crdt.Stamp // without the gateways that were also evicted
+
+	renewals         []*epoch.Epoch // in force, except the cluster's first epoch, which ends nothing
+	entered, awaited []*epoch.Epoch // see EpochStatus
+	// marks has a value for each of the renewals that this gateway has entered. Nobody whom a renewal excludes can compute its mark.
+	marks map[epoch.ID][]byte
+}
+
+// cachedMembership caches the membership for one version of the admissions.
+type cachedMembership struct {
+	version    uint64
+	membership membership
+}
+
+// viewMembership reads one committed state together with its membership.
+func (s *Store) viewMembership(fn func(txn snapshot, v *membership) error) error {
+	return s.View(func(txn snapshot) error {
+		version, err := crdt.ReadNumber(txn, metaAdmissionsVersion)
+		if err != nil {
+			return err
+		}
+		j := s.membership.Load()
+		if j == nil || j.version != version {
+			v, err := readMembership(txn)
+			if err != nil {
+				return err
+			}
+			j = &cachedMembership{version, v}
+			s.membership.Store(j)
+		}
+		return fn(txn, &j.membership)
+	})
+}
+
+// raiseAdmissionsVersion invalidates the cached membership when an admission or the epochs change. The version is part of the same
+// transaction, so no reader combines a new state with an old membership.
+func (t *tx) raiseAdmissionsVersion() error {
+	n, err := crdt.ReadNumber(t, metaAdmissionsVersion)
+	t.SetNumber(metaAdmissionsVersion, n+1)
+	return err
+}
+
+func readMembership(s source) (v membership, err error) {
+	if v.Epochs, err = crdt.ReadEpochs(s); err != nil {
+		return v, err
+	}
+	v.evicted, v.removed, v.marks = map[gateway.ID]*epoch.Epoch{}, map[gateway.ID]crdt.Stamp{}, map[epoch.ID][]byte{}
+	for _, e := range slices.Backward(v.Chain.All()) {
+		for _, n := range e.Evicts {
+			v.evicted[n] = e
+		}
+	}
+	v.entered, v.awaited = v.Entered(), v.Awaited()
+	v.renewals = filter(v.Chain.Renewals(), func(e *epoch.Epoch) bool { return len(e.Parents) > 0 })
+	for _, r := range v.renewals {
+		if secret, ok := v.SecretOf(r); ok {
+			mark := secret.Derive("mark")
+			v.marks[r.ID] = mark[:16]
+		}
+	}
+	return v, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
+		for i := range e.Cells {
+			if len(id) == len(gateway.ID{}) && isRemoval(&e.Cells[i]) && v.evicted[gateway.ID(id)] == nil && !v.expects(gateway.ID(id)) {
+				v.removed[gateway.ID(id)] = e.Cells[i].Stamp
+			}
+		}
+		return nil
+	})
+}
+
+// awaitingMark is the mark while this gateway awaits a renewal. Nothing is stored with it, so nothing is valid meanwhile.
+var awaitingMark = []byte(rand.Text())
+
+// mark returns the value with which a key, a password, a grant or a directory is stored, and without which it is no longer valid. It is nil until the
+// first renewal.
+func (v *membership) mark() []byte {
+	switch {
+	case len(v.awaited) > 0:
+		return awaitingMark
+	case len(v.renewals) == 0:
+		return nil
+	}
+	sum := sha256.Sum256(bytes.Join(v.allMarks(), nil))
+	return sum[:16]
+}
+
+// currentMark returns the mark for a credential that the transaction writes, or ErrAwaitingEpoch.
+func (t *tx) currentMark() ([]byte, error) {
+	v, err := readMembership(t)
+	if err == nil && len(v.awaited) > 0 {
+		return nil, ErrAwaitingEpoch
+	}
+	return v.mark(), err
+}
+
+// markSeparator precedes the mark at the end of a value.
+const markSeparator = "\x00"
+
+// marked returns a value with the current mark appended, or ErrAwaitingEpoch.
+func (t *tx) marked(value string) (string, error) {
+	mark, err := t.currentMark()
+	if mark != nil {
+		value += markSeparator + string(mark)
+	}
+	return value, err
+}
+
+// unmarked reverses tx.marked. If the value lacks the current mark, the result is the value itself, and valid is false.
+func (v *membership) unmarked(value string) (plain string, valid bool) {
+	if v.mark() == nil {
+		return value, true
+	}
+	return strings.CutSuffix(value, markSeparator+string(v.mark()))
+}
+
+func (v *membership) allMarks() [][]byte {
+	return slices.SortedFunc(maps.Values(v.marks), bytes.Compare)
+}
+
+// lists reports whether a gateway is a member according to every renewal in force. A gateway that a renewal does not list needs an
+// admission with the renewal's mark.
+func (v *membership) lists(n gateway.ID, marks [][]byte) bool {
+	return !slices.ContainsFunc(v.renewals, func(r *epoch.Epoch) bool {
+		mark, entered := v.marks[r.ID]
+		return !r.Lists(n) && !(entered && slices.ContainsFunc(marks, func(t []byte) bool { return bytes.Equal(t, mark) }))
+	})
+}
+
+// expects reports whether this gateway awaits a base, and may get it from gateway n. The local cells about n may be a thief's then, and
+// must not keep n away.
+func (v *membership) expects(n gateway.ID) bool {
+	return len(v.awaited) > 0 && v.evicted[n] == nil && v.lists(n, nil)
+}
+
+// Expects reports whether this gateway awaits the data of a renewal, and all renewals in force list gateway n. It must then
+// accept n as a member, even without an admission.
+func (s *Store) Expects(n gateway.ID) (yes bool, err error) {
+	err = s.viewMembership(func(_ snapshot, v *membership) error {
+		yes = v.expects(n)
+		return nil
+	})
+	return yes, err
+}
+
+// departed reports whether a gateway was a member and has left, or was removed or evicted.
+func (v *membership) departed(s source, n gateway.ID) (bool, error) {
+	if _, removed := v.removed[n]; removed || v.evicted[n] != nil {
+		return true, nil
+	}
+	e, err := s.Entity(admissionRef(n))
+	return err == nil && e.Get(fieldLeft) != nil && !v.expects(n), err
+}
+
+// memberAdmission returns the admission of a gateway and whether it is valid. It returns the zero Admission if the
+// gateway has departed, or was never admitted.
+func (v *membership) memberAdmission(s source, n gateway.ID) (Admission, bool, error) {
+	if gone, err := v.departed(s, n); err != nil || gone {
+		return Admission{}, false, err
+	}
+	return v.admissionOf(s, n)
+}
+
+// admissionOf returns the admission of a gateway, even if the gateway has departed, and whether the renewals let it stand.
+func (v *membership) admissionOf(s source, n gateway.ID) (Admission, bool, error) {
+	e, err := s.Entity(admissionRef(n))
+	if err != nil {
+		return Admission{}, false, err
+	}
+	a, ok := decodeAdmission(n[:], e)
+	return a, ok && v.lists(n, a.marks), nil
+}
+
+// each calls fn for every gateway that has not departed, in order of gateway ID.
+func (v *membership) each(s source, fn func(a Admission, valid bool)) error {
+	for _, n := range admissionNodes(s) {
+		a, valid, err := v.memberAdmission(s, n)
+		if err != nil {
+			return err
+		}
+		if a.Key != nil {
+			fn(a, valid)
+		}
+	}
+	return nil
+}
+
+// admissionNodes returns the sorted IDs of all gateways that have an admission, valid or not.
+func admissionNodes(s source) (all []gateway.ID) {
+	found := map[ref]struct{}{}
+	s.ListRefs(kindAdmission, found)
+	for _, r := range slices.Sorted(maps.Keys(found)) {
+		if len(r.ID()) == len(gateway.ID{}) {
+			all = append(all, gateway.ID(r.ID()))
+		}
+	}
+	return all
+}
+
+// admittedNodes implements [crdt.Schema.Members].
+func admittedNodes(s source) (departed map[gateway.ID]bool, err error) {
+	v, err := readMembership(s)
+	if err != nil {
+		return nil, err
+	}
+	departed = map[gateway.ID]bool{}
+	return departed, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) (err error) {
+		if _, ok := decodeAdmission(id, e); ok {
+			departed[gateway.ID(id)], err = v.departed(s, gateway.ID(id))
+		}
+		return err
+	})
+}
+
+// Suspended returns the gateways that must be readmitted to be members, sorted by ID. A renewal suspends every gateway that it
+// does not list, until a member that has entered the renewal admits that gateway.
+func (s *Store) Suspended() (all []Admission, err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		return v.each(txn, func(a Admission, valid bool) {
+			if !valid {
+				all = append(all, a)
+			}
+		})
+	})
+	return all, err
+}
+
+// Exclusion is the reason for which a gateway is not a member.
+type Exclusion struct {
+	By    gateway.ID // the gateway that issued the epoch, or wrote the removal
+	Epoch epoch.ID   // zero for a removal
+}
+
+// ExclusionOf returns the eviction, removal or suspension of gateway n. The result ok is false if there is none.
+func (s *Store) ExclusionOf(n gateway.ID) (x Exclusion, ok bool, err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		if at, removed := v.removed[n]; removed {
+			x, ok = Exclusion{By: at.Replica.Node()}, true
+			return nil
+		}
+		a, _, err := v.admissionOf(txn, n)
+		by := v.evicted[n]
+		if i := slices.IndexFunc(v.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) }); by == nil && i >= 0 && !v.lists(n, a.marks) {
+			by = v.renewals[i]
+		}
+		if by != nil {
+			x, ok = Exclusion{by.IssuerID(), by.ID}, true
+		}
+		return err
+	})
+	return x, ok, err
+}

@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/epoch"
+	"gatemesh/node/api"
+)
+
+// An offline signing key never leaves the machine on which the command runs. The gateway drafts the proposal of the next epoch, and the
+// command signs the metadata.
+
+// signingKeyPrefix begins a file with a signing key. The Ed25519 seed follows in hex.
+const signingKeyPrefix = "gms1-"
+
+var signingKeyFlag = &cli.PathFlag{Name: "signing-key", Usage: "`FILE` with the cluster's signing key or its spare, if the key is offline"}
+
+func readSigningKey(path string) (ed25519.PrivateKey, error) {
+	const hint = "name a file that `gatemesh key rotate signing` has written"
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, api.Hintf(hint, "cannot read the signing key: %w", err)
+	}
+	defer f.Close()
+	b, err := io.ReadAll(io.LimitReader(f, 1<<10))
+	text, ok := strings.CutPrefix(strings.TrimSpace(string(b)), signingKeyPrefix)
+	seed, malformed := hex.DecodeString(text)
+	if err != nil || !ok || malformed != nil || len(seed) != ed25519.SeedSize {
+		return nil, api.Hintf(hint, "%s holds no signing key", path)
+	}
+	return ed25519.NewKeyFromSeed(seed), nil
+}
+
+func publicText(key ed25519.PrivateKey) string {
+	return hex.EncodeToString(key.Public().(ed25519.PublicKey))
+}
+
+// signChange returns the signature of a change by the key that --signing-key names, or nil without that flag. It fails if the gateway
+// would refuse the change for its key, and if the gateway's draft does more than the change asks for.
+func signChange(c *cli.Context, change api.EpochChange) (signatures []string, err error) {
+	path := c.Path(signingKeyFlag.Name)
+	if path == "" && len(change.OfflineKeys) == 0 {
+		return nil, nil
+	}
+	var key ed25519.PrivateKey
+	if path != "" {
+		if key, err = readSigningKey(path); err != nil {
+			return nil, err
+		}
+	}
+	var draft api.EpochDraft
+	err = ask(c, func(s *api.Client) (err error) {
+		draft, err = api.DraftEpoch.Call(c.Context, s, "", change)
+		return err
+	})
+	switch offline := len(draft.OfflineKeys) > 0; {
+	case err != nil, key == nil && !offline:
+		return nil, err
+	case key == nil:
+		return nil, api.Hintf("add --signing-key FILE", "the cluster's signing key is offline, and this change needs it")
+	case !offline:
+		return nil, api.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
+	case !slices.Contains(draft.OfflineKeys, publicText(key)):
+		return nil, api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", path)
+	}
+	proposal, err := checkDraft(draft, change)
+	if err != nil {
+		return nil, api.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
+	}
+	signature := proposal.Sign(key)
+	return []string{hex.EncodeToString(signature[:])}, nil
+}
+
+// checkDraft returns the proposal of a draft if it matches the change. Above all, a gateway must not slip in a signing key.
+func checkDraft(draft api.EpochDraft, change api.EpochChange) (epoch.Proposal, error) {
+	b, _ := hex.DecodeString(draft.Proposal) // DecodeProposal refuses what is cut short
+	proposal, err := epoch.DecodeProposal(b)
+	if err != nil {
+		return proposal, err
+	}
+	var signers []string
+	for _, k := range proposal.Signers {
+		signers = append(signers, hex.EncodeToString(k[:]))
+	}
+	evicts := change.Evict != ""
+	if !slices.Equal(signers, change.OfflineKeys) || proposal.Offline != (len(signers) > 0) || len(proposal.Evicts) > 1 ||
+		(len(proposal.Evicts) == 1) != evicts || proposal.Renews() != (evicts || change.Keys == api.KeyAll) ||
+		(change.Keys == api.KeySigning && proposal.WireGuard != epoch.Key{}) {
+		return proposal, errors.New("the gateway's draft is not the change that you asked for")
+	}
+	return proposal, nil
+}
+
+// makeOfflineKeys completes a replacement of the signing key. It writes the new keys before the cluster hears of them, so that the
+// cluster never depends on a key that does not exist.
+func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
+	paths := []string{c.Path("out"), c.Path("spare")}
+	if slices.Contains(paths, "") || paths[0] == paths[1] {
+		return usagef("name two new files with --out and --spare")
+	}
+	var keys []ed25519.PrivateKey
+	for range paths {
+		_, key, _ := ed25519.GenerateKey(rand.Reader) // never fails, crypto/rand
+		keys, r.OfflineKeys = append(keys, key), append(r.OfflineKeys, publicText(key))
+	}
+	if r.Signatures, err = signChange(c, api.EpochChange{Keys: api.KeySigning, Since: r.Since, OfflineKeys: r.OfflineKeys}); err != nil {
+		return err
+	}
+	for i, path := range paths {
+		if err := atomicfile.Create(path, fmt.Appendf(nil, "%s%x\n", signingKeyPrefix, keys[i].Seed())); err != nil {
+			if i > 0 {
+				_ = os.Remove(paths[0]) // a key that the cluster does not know is harmless
+			}
+			return api.Hintf("name a file that does not exist yet", "cannot write the signing key to %s: %w", path, err)
+		}
+	}
+	return nil
+}
+
+// signingText describes who holds the signing key.
+func signingText(s api.Signing) string {
+	if len(s.OfflineKeys) == 0 {
+		return "held by the gateways"
+	}
+	var short []string
+	for _, k := range s.OfflineKeys {
+		short = append(short, fmt.Sprintf("%.12s", k))
+	}
+	return "offline: " + strings.Join(short, ", ")
+}

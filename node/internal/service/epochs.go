@@ -1,0 +1,147 @@
+package service
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+)
+
+// A gateway that has just heard of an epoch needs a moment to enter it. A request waits for that.
+const (
+	entryWait = 5 * time.Second
+	entryPoll = 50 * time.Millisecond
+)
+
+// DraftEpoch implements [api.DraftEpoch].
+func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (api.EpochDraft, error) {
+	r, err := s.epochRequest(ctx, c, nil)
+	if err != nil {
+		return api.EpochDraft{}, err
+	}
+	proposal, err := s.store.DraftEpoch(r)
+	if err != nil {
+		return api.EpochDraft{}, epochError(err)
+	}
+	signing, err := s.signing()
+	return api.EpochDraft{Proposal: hex.EncodeToString(proposal.Encode()), OfflineKeys: signing.OfflineKeys}, err
+}
+
+// epochRequest checks a change, and returns it in the store's form. It first waits until this gateway has entered the newest epoch.
+func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, signatures []string) (r cluster.EpochRequest, err error) {
+	for end := time.Now().Add(entryWait); time.Now().Before(end); {
+		if st, err := s.store.Epochs(); err != nil || len(st.Awaited) == 0 || loop.Sleep(ctx, entryPoll) != nil {
+			break
+		}
+	}
+	r = cluster.EpochRequest{Renew: c.Keys == api.KeyAll, WireGuard: c.Keys == api.KeyWireGuard, Since: c.Since}
+	switch {
+	case c.Since.After(s.cfg.Now()):
+		return r, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
+			"%s is in the future", c.Since.UTC().Format(time.RFC3339))
+	case (c.Evict == "") != slices.Contains([]string{api.KeyAll, api.KeyWireGuard, api.KeySigning}, c.Keys):
+		return r, api.Errorf(api.Invalid, "name a gateway to evict, or the keys all, wireguard or signing", "there is no such change")
+	case (c.Keys == api.KeySigning) != (len(c.OfflineKeys) > 0), len(c.OfflineKeys) > epoch.MaxSigners:
+		return r, api.Errorf(api.Invalid, "use `gatemesh key rotate signing --out FILE --spare FILE`",
+			"the signing key, and no other, is replaced by 1 to %d offline keys", epoch.MaxSigners)
+	case !c.Since.IsZero() && c.Evict == "" && !r.Renew:
+		return r, api.Errorf(api.Invalid, "omit --since", "only an eviction and the replacement of all keys take the time of a theft")
+	}
+	for _, text := range c.OfflineKeys {
+		r.Offline = append(r.Offline, epoch.Key{})
+		err = errors.Join(err, decodeHex(r.Offline[len(r.Offline)-1][:], text))
+	}
+	for _, text := range signatures {
+		r.Signatures = append(r.Signatures, epoch.Signature{})
+		err = errors.Join(err, decodeHex(r.Signatures[len(r.Signatures)-1][:], text))
+	}
+	if err != nil {
+		return r, api.Errorf(api.Invalid, "use Ed25519 keys and signatures in hex", "a signing key or a signature is malformed")
+	}
+	if c.Evict != "" {
+		r.Evict, err = s.findEvictable(c.Evict)
+	}
+	return r, err
+}
+
+// decodeHex fills to with the bytes of a text.
+func decodeHex(to []byte, text string) error {
+	if len(text) != hex.EncodedLen(len(to)) {
+		return hex.ErrLength
+	}
+	_, err := hex.Decode(to, []byte(text))
+	return err
+}
+
+// epochError converts an error of [cluster.Store.BeginEpoch].
+func epochError(err error) error {
+	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
+		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
+		return api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
+	}
+	if errors.Is(err, cluster.ErrNotMember) {
+		return api.Errorf(api.Unavailable, "make the change at another gateway", "%v", err)
+	}
+	return storeError("gateway", "", err)
+}
+
+// rotateByEpoch replaces keys of which the chain must tell: the WireGuard key, the signing key, or all.
+func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation) (api.KeyRing, error) {
+	if len(q.Skip) > 0 {
+		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "this rotation does not wait for gateways, so there are none to skip")
+	}
+	r, err := s.epochRequest(ctx, api.EpochChange{Keys: kind, Since: q.Since, OfflineKeys: q.OfflineKeys}, q.Signatures)
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	if err := s.store.BeginEpoch(ctx, r); err != nil {
+		return api.KeyRing{}, epochError(err)
+	}
+	s.log.Info("keys replaced", "kind", kind)
+	return s.KeyRing(ctx)
+}
+
+// signing returns the state of the chain and of the signing key.
+func (s *Service) signing() (api.Signing, error) {
+	st, err := s.store.Epochs()
+	out := api.Signing{Epochs: len(st.Chain.All()), OfflineKeys: []string{}}
+	for _, k := range st.Chain.OfflineKeys() {
+		out.OfflineKeys = append(out.OfflineKeys, hex.EncodeToString(k[:]))
+	}
+	return out, err
+}
+
+const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/operations.md"
+
+// checkEpochs reports that this gateway waits for the data of an epoch, or that gateways follow different epochs.
+func (s *Service) checkEpochs() (found []api.Check) {
+	st, err1 := s.store.Epochs()
+	ignored, err2 := s.store.Ignored()
+	names, err3 := s.store.GatewayNames()
+	if err := errors.Join(err1, err2, err3); err != nil {
+		return problem.Failed("epochs", err)
+	}
+	if len(st.Awaited) > 0 {
+		e := st.Awaited[0]
+		found = append(found, problem.EpochAwaited.New(
+			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun", e.ID, gatewayName(e.IssuerID(), names)),
+			"connect a gateway that has entered that epoch; if none is left, run `gatemesh key rotate all` here"))
+	}
+	if len(ignored) > 0 {
+		x := ignored[0]
+		found = append(found, problem.EpochSplit.New(fmt.Sprintf("the cluster is split: another gateway follows epoch %s of %s, which is %v",
+			x.ID, gatewayName(x.IssuerID(), names), x.Reason), splitHint))
+	} else if e := st.Chain.Disputed(); e != nil {
+		found = append(found, problem.EpochSplit.New(fmt.Sprintf("the cluster is split: this gateway follows epoch %s of %s, which is %v",
+			e.ID, gatewayName(e.IssuerID(), names), e.Reason), splitHint))
+	}
+	return found
+}
