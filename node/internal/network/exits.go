@@ -45,7 +45,7 @@ type Exits struct {
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
 	gateways map[gateway.ID]cluster.Gateway
-	view     peers.View               // as of the last call of OnPeers
+	view     peers.View               // as of the last call of followView
 	own      peers.Probes             // this gateway's report; its map is replaced, never modified
 	lostAt   map[gateway.ID]time.Time // while a gateway carries no flows: when they are given up; see deadline
 	started  time.Time                // when this gateway started, or last stopped being unfit
@@ -125,6 +125,7 @@ func (x *Exits) read() error {
 func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.followView() // the mesh has no event for a refusal from a gateway that is down already
 	if f == x.own.Fitness && cutOff == x.own.CutOff {
 		return x.own
 	}
@@ -143,11 +144,16 @@ func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 func (x *Exits) OnPeers() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.followView()
+}
+
+// followView applies the changes of the view since the last call. The caller holds x.mu.
+func (x *Exits) followView() {
 	view, changed := x.cfg.Peers.View(), false
 	for was, is := range view.Changes(x.view) {
 		a, b := was.Report, is.Report
-		if was.Down() != is.Down() || was.HasReport() != is.HasReport() || (is.Presence == peers.Left && was.Presence != peers.Left) ||
-			a.Fitness != b.Fitness || a.CutOff != b.CutOff {
+		downChanged := was.Down() != is.Down() || (is.Down() && was.Presence != is.Presence)
+		if downChanged || was.HasReport() != is.HasReport() || a.Fitness != b.Fitness || a.CutOff != b.CutOff {
 			x.updateDeadline(was, is)
 			changed = true
 		}
@@ -467,10 +473,11 @@ func exitState(g peers.Gateway, lostAt, now time.Time) vpn.ExitState {
 // process holds its NAT mappings.
 func nextDeadline(lostAt time.Time, was, is peers.Gateway, inKernel bool, now time.Time) time.Time {
 	wentDown := is.Down() && !was.Down()
+	exited := is.Exited() && !was.Exited() // the host's refusal may arrive after the gateway has been found silent
 	switch {
-	case is.Presence == peers.Left, is.Report.CutOff, exitState(was, lostAt, now) == vpn.ExitLost, wentDown && is.Exited() && !inKernel:
+	case is.Presence == peers.Left, is.Report.CutOff, exitState(was, lostAt, now) == vpn.ExitLost, exited && !inKernel:
 		return now
-	case wentDown && is.Exited():
+	case exited:
 		return now.Add(restartWait)
 	case wentDown, carries(was):
 		return now.Add(silenceWait)

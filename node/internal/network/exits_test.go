@@ -8,11 +8,13 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
@@ -140,6 +142,7 @@ func TestExitStates(t *testing.T) {
 		"exited":                  {[]peers.Gateway{exited}, false, restartWait},
 		"exited in userspace":     {[]peers.Gateway{exited}, true, 0},
 		"silent in userspace":     {[]peers.Gateway{silent}, true, silenceWait},
+		"silent, then exited":     {[]peers.Gateway{silent, exited}, false, restartWait},
 		"unfit":                   {[]peers.Gateway{unfit}, false, silenceWait},
 		"back, but unfit":         {[]peers.Gateway{exited, unfit}, false, restartWait},
 		"cut off":                 {[]peers.Gateway{cutOff}, false, 0},
@@ -157,4 +160,23 @@ func TestExitStates(t *testing.T) {
 			t.Errorf("%s: the gateway does not carry flows again", name)
 		}
 	}
+}
+
+// A busy host may refuse connections only after its gateway has been found silent. That must still change how long flows wait.
+func TestExitFollowsLateRefusal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		member := mesh.Member{ID: gateway.ID{2}, Key: make([]byte, 32), Status: mesh.Failed}
+		var state vpn.ExitState
+		x := NewExits(ExitsConfig{Self: gateway.ID{1}, Peers: new(peers.Tracker)})
+		x.set, x.setNAT = func(e vpn.Exits) { state = e.Gateways[member.ID].State }, func([]NATAddress) {}
+		x.gateways = map[gateway.ID]cluster.Gateway{member.ID: {Dataplane: "userspace"}} // its mappings end with its process
+		for _, want := range []vpn.ExitState{vpn.ExitAway, vpn.ExitLost} {
+			x.cfg.Peers.Apply(peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: member}})
+			x.Report(peers.Reluctant, false) // the next heartbeat; in a pair of gateways nothing calls OnPeers
+			if state != want {
+				t.Errorf("exited: %t; the state is %v, want %v", member.Exited, state, want)
+			}
+			member.Exited = true
+		}
+	})
 }
