@@ -62,9 +62,15 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 				return
 			}
 			atRest(f.t, f.devices, f.gateways...)
-			f.gateways[1].Kill()
+			victim := f.gateways[1]
+			for _, d := range f.devices {
+				if shown := f.shown(g, d); shown.Reach.Failures[0].Successor == g.Name {
+					victim = f.gateways[shown.Gateway[0]-'a']
+				}
+			}
+			victim.Kill()
 			time.Sleep(500 * time.Millisecond)
-			if f.Logged(`msg="took over"`) != f.Logged(`"by handshake"=0`) {
+			if n := f.Logged(`msg="took over"`); n == 0 || n != f.Logged(`"by handshake"=0`) {
 				f.t.Error("the gateway has not got new standby copies")
 			}
 			f.allReplyAfter(0)

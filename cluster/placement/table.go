@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"iter"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -125,7 +126,7 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		devices: map[cluster.Key][]*row{}, counts: map[gateway.ID]int{},
 		indices: map[uint32]cluster.Key{}, unsaved: map[cluster.Key]struct{}{},
 	}
-	t.writerOf(t.self)
+	t.newest[t.self.node] = t.writerOf(t.self)
 	return t
 }
 
@@ -301,31 +302,42 @@ func (t *Table) Expire(before time.Time) {
 	}
 }
 
-// writerOf returns the rows of a writer, creating them if needed. Once a newer run of a gateway is known, the rows of its
-// earlier runs own no devices.
+// writerOf returns the rows of a writer, creating them if needed.
 func (t *Table) writerOf(at writer) *writerRows {
-	if c := t.writers[at]; c != nil {
-		return c
-	}
-	c := &writerRows{writer: at, rows: map[cluster.Key]*row{}}
-	t.writers[at] = c
-	old := t.newest[at.node]
-	if old != nil && old.incarnation > at.incarnation {
-		return c
-	}
-	if old != nil {
-		for k := range old.rows {
-			t.recount(k, -1)
-		}
-	}
-	t.newest[at.node] = c
-	if old != nil {
-		for k := range old.rows {
-			t.recount(k, 1)
-			t.noteMove(k)
-		}
+	c := t.writers[at]
+	if c == nil {
+		c = &writerRows{writer: at, rows: map[cluster.Key]*row{}}
+		t.writers[at] = c
 	}
 	return c
+}
+
+// isNewer reports whether c is a later run of its gateway than the run whose rows own devices.
+func (t *Table) isNewer(c *writerRows) bool {
+	old := t.newest[c.node]
+	return old == nil || old.incarnation < c.incarnation
+}
+
+// promote makes c its gateway's latest run. The rows of earlier runs then own no devices. before is called with each device that may
+// be affected, before anything changes.
+func (t *Table) promote(c *writerRows, before func(cluster.Key)) {
+	affected := maps.Clone(c.rows)
+	if old := t.newest[c.node]; old != nil {
+		maps.Copy(affected, old.rows)
+	}
+	for k := range affected {
+		before(k)
+		t.recount(k, -1)
+	}
+	for k := range c.rows {
+		defer t.noteContact(k, t.contact(k))
+	}
+	t.newest[c.node] = c
+	t.turnover += uint64(len(c.rows)) // as if the rows arrived now
+	for k := range affected {
+		t.recount(k, 1)
+		t.noteMove(k)
+	}
 }
 
 // recount adds n to the device count of the gateway that owns k.

@@ -51,6 +51,7 @@ type wireWriter struct {
 	From        uint64    `cbor:"3,keyasint,omitempty"`
 	To          uint64    `cbor:"4,keyasint,omitempty"`
 	Rows        []wireRow `cbor:"5,keyasint,omitempty"`
+	More        bool      `cbor:"6,keyasint,omitempty"` // the writer is known to have rows after To; see mergeRows
 }
 
 // wireRow is a row in CBOR. Times are Unix milliseconds, 0 for none.
@@ -99,15 +100,15 @@ func (t *Table) Digest() []byte {
 	t.mu.Lock()
 	var w []wireWriter
 	for _, c := range t.known() {
-		w = append(w, wireWriter{Node: c.node[:], Incarnation: c.incarnation, To: c.head})
+		w = append(w, wireWriter{Node: c.node[:], Incarnation: c.incarnation, To: c.head, More: t.isNewer(c)})
 	}
 	t.mu.Unlock()
 	b, _ := encoder.Marshal(w) // never fails: bytes and numbers
 	return b
 }
 
-func decodeSessionDigest(b []byte) (map[writer]uint64, error) {
-	known := map[writer]uint64{}
+func decodeSessionDigest(b []byte) (map[writer]wireWriter, error) {
+	known := map[writer]wireWriter{}
 	if len(b) == 0 {
 		return known, nil
 	}
@@ -126,7 +127,7 @@ func decodeSessionDigest(b []byte) (map[writer]uint64, error) {
 		if err != nil {
 			return nil, err
 		}
-		known[at] = c.To
+		known[at] = c
 	}
 	return known, nil
 }
@@ -151,16 +152,18 @@ func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	}
 }
 
-// missing returns copies of the rows that a peer lacks. The map holds the peer's head for each writer.
-func (t *Table) missing(known map[writer]uint64) (w []wireWriter) {
+// missing returns copies of the rows that a peer lacks. The map holds the peer's digest.
+func (t *Table) missing(known map[writer]wireWriter) (w []wireWriter) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, c := range t.known() {
-		from, ok := known[c.writer]
-		if ok && from >= c.head {
+		theirs, ok := known[c.writer]
+		from := theirs.To
+		awaited := theirs.More && !t.isNewer(c) // the peer waits for a last part, and the writer may have died
+		if ok && from >= c.head && !awaited {
 			continue
 		}
-		m := wireWriter{Node: c.node[:], Incarnation: c.incarnation, From: from, To: c.head}
+		m := wireWriter{Node: c.node[:], Incarnation: c.incarnation, From: from, To: max(from, c.head), More: t.isNewer(c)}
 		for r := c.last; r != nil && r.seq > from; r = r.previous {
 			m.Rows = append(m.Rows, wireOf(r))
 		}
@@ -178,7 +181,7 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 		for len(c.Rows) > room {
 			cut := c
 			cut.Rows, c.Rows = c.Rows[:room], c.Rows[room:]
-			cut.To = c.Rows[0].Seq - 1
+			cut.To, cut.More = c.Rows[0].Seq-1, true
 			c.From = cut.To
 			parts = append(parts, append(part, cut))
 			part, room = nil, maxRows
@@ -264,6 +267,7 @@ func (w wireRow) session(owner gateway.ID) (Session, error) {
 type sessionRows struct {
 	at       writer
 	from, to uint64
+	more     bool
 	seqs     []uint64
 	sessions []Session
 }
@@ -285,7 +289,7 @@ func decodeSessionPart(b []byte) ([]sessionRows, error) {
 		if err != nil {
 			return nil, err
 		}
-		p := sessionRows{at: at, from: c.From, to: c.To}
+		p := sessionRows{at: at, from: c.From, to: c.To, more: c.More}
 		last := c.From
 		for _, r := range c.Rows {
 			s, err := r.session(at.node)
@@ -341,13 +345,15 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 
 // mergeRows merges the rows of one writer and reports whether earlier rows are missing. In that case the writer's head is
 // not advanced, so the next digest requests the missing rows.
+//
+// A gateway's new run replaces the earlier run only when its rows are complete. After [Table.Renew] the gateway's devices would
+// otherwise have no owner between two parts.
 func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
-	if old := t.newest[p.at.node]; old != nil && old.incarnation < p.at.incarnation {
-		for k := range old.rows {
-			w.note(k)
-		}
-	}
 	c := t.writerOf(p.at)
+	behind = p.from > c.head
+	if t.isNewer(c) && (t.newest[c.node] == nil || (!behind && !p.more && p.to >= c.head)) {
+		t.promote(c, w.note)
+	}
 	for i, s := range p.sessions {
 		old, seen := c.rows[s.Device], c.head
 		if old != nil {
@@ -359,11 +365,10 @@ func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 		w.note(s.Device)
 		t.setRow(c, s, p.seqs[i])
 	}
-	if p.from > c.head {
-		return true
+	if !behind {
+		c.head = max(c.head, p.to)
 	}
-	c.head = max(c.head, p.to)
-	return false
+	return behind
 }
 
 // Renew rewrites this gateway's rows under a higher incarnation, which is at least the given one. It is for a process that may have
@@ -382,6 +387,7 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	old := t.writers[t.self]
 	t.self.incarnation = incarnation
 	c := t.writerOf(t.self)
+	t.promote(c, func(cluster.Key) {})
 	for r := old.first; r != nil; r = r.next {
 		c.head++
 		t.setRow(c, r.Session, c.head)

@@ -214,7 +214,6 @@ func TestEarlierRunAhead(t *testing.T) {
 	consistent(t, peer)
 }
 
-// TestExpired: expired rows do not come back from gateways that still have them.
 // A gateway that was restored from a snapshot numbers its rows as it has done before.
 func TestRenewAfterRestore(t *testing.T) {
 	lost, restored, peer := table(1, 5), table(1, 5), table(2, 1)
@@ -230,6 +229,57 @@ func TestRenewAfterRestore(t *testing.T) {
 	}
 }
 
+// The devices of a gateway keep their owner while its renewed rows arrive in parts, also at a gateway that learns them second hand.
+func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
+	const devices = 2*maxRows + 1
+	owner, peer, third := table(1, 5), table(2, 1), table(3, 1)
+	for device := range devices {
+		owner.Confirm(session(device, 0), 10)
+	}
+	meet(t, owner, peer, third)
+	owner.Renew(0)
+	for part, err := range owner.Delta(peer.Digest()) {
+		if _, merr := peer.Merge(part); err != nil || merr != nil {
+			t.Fatal(err, merr)
+		}
+		pull(t, peer, third)
+		pull(t, third, peer)
+		for _, s := range []*Table{peer, third} {
+			if n := len(s.OwnedBy(testNode(1))); n != devices {
+				t.Fatalf("the gateway owns %d devices, want %d", n, devices)
+			}
+			consistent(t, s)
+		}
+	}
+	owner.Confirm(session(devices, 0), 20)
+	meet(t, owner, peer, third)
+	if n := third.Count(testNode(1)); n != devices+1 {
+		t.Errorf("in the end the gateway owns %d devices, want %d", n, devices+1)
+	}
+}
+
+// A gateway dies between two parts of its new run. Another peer has had an earlier state of that run as a whole.
+func TestUnfinishedRunConverges(t *testing.T) {
+	earlier, owner, peer, third := table(1, 5), table(1, 6), table(2, 1), table(3, 1)
+	earlier.Confirm(session(0, 0), 10)
+	meet(t, earlier, peer, third)
+	meet(t, owner, third)
+	for device := range maxRows + 1 {
+		owner.Confirm(session(device+1, 0), 20)
+	}
+	for part := range owner.Delta(peer.Digest()) {
+		if _, err := peer.Merge(part); err != nil {
+			t.Fatal(err)
+		}
+		break
+	}
+	meet(t, peer, third)
+	if a, b := answers(peer, 4, 4), answers(third, 4, 4); a != b {
+		t.Errorf("one peer has\n%s\nand the other has\n%s", a, b)
+	}
+}
+
+// TestExpired: expired rows do not come back from gateways that still have them.
 func TestExpired(t *testing.T) {
 	a, b, c := table(0, 1), table(1, 1), table(2, 1)
 	for i := range 4 {

@@ -204,8 +204,8 @@ func (m *Manager) OnRestore(sign snapshot.Sign) {
 		m.gate.mu.Unlock()
 	}
 	m.engine.RetireKeys()
-	m.table.Renew(m.store.Stamp())
 	m.mesh.Relink()
+	m.table.Renew(m.store.Stamp())
 	loop.Wake(m.keysRetired)
 	m.log.Warn("replacing all session keys, in case this machine was restored from a snapshot", "sign", string(sign))
 }
