@@ -53,6 +53,9 @@ func (m *Manager) pollIfDue() {
 	due, all, shared := !time.Now().Before(m.nextPoll), m.settings.rules, m.rank(gateway.ID{}) == 0
 	if due {
 		m.nextPoll = time.Now().Add(pollPeriod)
+		if last := m.doubtEnds.Add(-gatherTime); time.Now().Before(last) {
+			m.nextPoll = last // the result of this poll may be obsolete when the alerts are no longer held back
+		}
 	}
 	m.mu.Unlock()
 	if !due {
