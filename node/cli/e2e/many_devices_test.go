@@ -84,7 +84,7 @@ func (b *timedBuild) atOne(file string) {
 	b.time("device list, first call", 1+manyDevices, data, "device", "list")
 	for range 5 {
 		b.time("device list", 1+manyDevices, data, "device", "list")
-		b.time("device list --json", 2+manyDevices*25, data, "device", "list", "--json")
+		b.time("device list --json", 2+manyDevices*26, data, "device", "list", "--json")
 	}
 	b.time("config apply, unchanged", 0, data, "config", "apply", file)
 	stop()
