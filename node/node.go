@@ -396,7 +396,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck, n.uplink.Check, n.paths.Check,
 		n.host.Check, n.natSync.Check, names.Check, web.check, tcp.check, n.access.CheckDirectories, n.alerts.Checks, n.history.Check,
 		n.host.CheckAnnounced, n.membership.CheckCopies, func() []api.Check { return n.checkRestart(setup) })
-	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers)
+	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,

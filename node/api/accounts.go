@@ -167,7 +167,8 @@ type TOTPChange struct {
 
 // OneTimeCode holds a one-time code or a recovery code.
 type OneTimeCode struct {
-	Code string `json:"code"`
+	Code    string `json:"code"`
+	Browser string `json:"-"` // as in Credentials
 }
 
 // Confirmation re-authenticates the caller.

@@ -258,6 +258,8 @@ type NewLogin struct {
 type OpenIDLogins interface {
 	BeginOpenID(ctx context.Context) (OpenIDStart, error)
 	FinishOpenID(ctx context.Context, c OpenIDCallback) (NewLogin, error)
+	// ConfirmLogin returns the next value of OneTimeCode.Browser, or "" to keep the value.
+	ConfirmLogin(ctx context.Context, c OneTimeCode) (browser string, err error)
 }
 
 // OpenIDCallbackPath is appended to Caller.Origin to form the redirect URI.
@@ -287,8 +289,12 @@ func setCookie(w http.ResponseWriter, name, value string, life time.Duration, si
 
 func (l NewLogin) setCookies(w http.ResponseWriter) {
 	setCookie(w, LoginCookie, l.Token, 0, http.SameSiteStrictMode)
-	if l.Browser != "" {
-		setCookie(w, browserCookie, l.Browser, 365*24*time.Hour, http.SameSiteStrictMode)
+	setBrowserCookie(w, l.Browser)
+}
+
+func setBrowserCookie(w http.ResponseWriter, value string) {
+	if value != "" {
+		setCookie(w, browserCookie, value, 365*24*time.Hour, http.SameSiteStrictMode)
 	}
 }
 
@@ -330,8 +336,22 @@ func ServeLogins(mux *Router, s Logins) {
 // used, because anybody could then craft a link that puts their own text on the page.
 const RefusalCookie = "__Host-gatemesh-refusal"
 
-// ServeOpenID serves [BeginOpenID] and [FinishOpenID].
+func serveConfirmLogin(mux *Router, s OpenIDLogins) {
+	mux.add(ConfirmLogin.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		var code OneTimeCode
+		if err := readBody(w, r, maxLoginBody, &code); err != nil {
+			return err
+		}
+		code.Browser = cookie(r, browserCookie)
+		browser, err := s.ConfirmLogin(r.Context(), code)
+		setBrowserCookie(w, browser)
+		return replyWith(w, None(nil), err)
+	})
+}
+
+// ServeOpenID serves [BeginOpenID], [FinishOpenID] and [ConfirmLogin].
 func ServeOpenID(mux *Router, s OpenIDLogins) {
+	serveConfirmLogin(mux, s)
 	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
 		if err != nil && r.Context().Err() == nil { // a cancelled context means that the browser has disconnected
 			e := asError(err)

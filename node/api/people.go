@@ -21,6 +21,7 @@ type Person struct {
 	Groups   []string `json:"groups"`   // the Group.Name of each group, sorted
 	Disabled bool     `json:"disabled"` // no rule selects the person's devices by user or group
 	Devices  int      `json:"devices"`  // number of devices that the person owns
+	TOTP     bool     `json:"totp"`     // the person has one-time codes
 }
 
 // MaxPersonDevices is the maximum length of PersonDetails.Owned.
@@ -30,7 +31,6 @@ const MaxPersonDevices = 50
 type PersonDetails struct {
 	Person
 	User  *User    `json:"user"`  // nil for a person in a directory
-	TOTP  bool     `json:"totp"`  // the person has one-time codes
 	Owned []Device `json:"owned"` // the first devices by name
 	Rules []Rule   `json:"rules"` // the rules that name the person or one of their groups
 }

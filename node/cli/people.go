@@ -28,13 +28,16 @@ func groupChangeCommand(name, usage string, field func(*api.UserChange) *[]strin
 var groupTable = asTable(table.Row{"name", "source", "people", "in rules"},
 	func(g api.Group) table.Row { return table.Row{g.Name, g.Source, g.People, g.Selector} })
 
-var personTable = asTable(table.Row{"name", "source", "state", "devices", "in rules", "groups"},
+var personTable = asTable(table.Row{"name", "source", "state", "totp", "devices", "in rules", "groups"},
 	func(p api.Person) table.Row {
-		state := "enabled"
+		state, totp := "enabled", "off"
 		if p.Disabled {
 			state = "disabled"
 		}
-		return table.Row{p.Name, p.Source, state, p.Devices, p.Selector, strings.Join(p.Groups, ",")}
+		if p.TOTP {
+			totp = "on"
+		}
+		return table.Row{p.Name, p.Source, state, totp, p.Devices, p.Selector, strings.Join(p.Groups, ",")}
 	})
 
 var ownerFlag = &cli.StringFlag{Name: "owner", Usage: "`PERSON` who owns the device and whose rules apply to it; see 'gatemesh user people'"}

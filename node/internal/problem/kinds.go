@@ -384,4 +384,8 @@ var (
 		Code: "directory", Scope: Gateway, Category: "logins", AlertAfter: 5 * time.Minute,
 		Summary: "a directory (LDAP or OpenID) fails, or does not confirm device owners",
 	})
+	SeparateCodes = declare(Kind{
+		Code: "separate-codes", Scope: Cluster, Category: "logins", AlertAfter: 5 * time.Minute,
+		Summary: "LDAP and OpenID both give a role that requires one-time codes",
+	})
 )

@@ -137,8 +137,8 @@ func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	return s.cfg.Access.SetTOTP(ctx, c)
 }
 
-// ConfirmLogin implements [api.ConfirmLogin].
-func (s *Service) ConfirmLogin(ctx context.Context, code api.OneTimeCode) error {
+// ConfirmLogin implements [api.OpenIDLogins].
+func (s *Service) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	return s.cfg.Access.ConfirmLogin(ctx, code)
 }
 

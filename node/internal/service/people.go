@@ -30,14 +30,21 @@ func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
 	}
 	all := make([]api.Person, 0, len(people))
 	for id, p := range people {
-		all = append(all, describePerson(namesakes[p.Name], p, len(owned[id].Devices)))
+		person, err := s.describePerson(namesakes[p.Name], p, len(owned[id].Devices))
+		if errors.Is(err, cluster.ErrNotFound) { // removed meanwhile
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		all = append(all, person)
 	}
 	slices.SortFunc(all, func(a, b api.Person) int { return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID)) })
 	return all, nil
 }
 
 // describePerson converts p. The people must include p's namesakes.
-func describePerson(people cluster.People, p cluster.Person, devices int) api.Person {
+func (s *Service) describePerson(people cluster.People, p cluster.Person, devices int) (api.Person, error) {
+	codes, err := s.store.Codes(accountOf(p))
 	groups := make([]string, len(p.Groups))
 	for i, id := range p.Groups {
 		groups[i] = describeGroup(id).Name
@@ -45,7 +52,8 @@ func describePerson(people cluster.People, p cluster.Person, devices int) api.Pe
 	slices.Sort(groups)
 	return api.Person{
 		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups, Disabled: p.Disabled, Devices: devices,
-	}
+		TOTP: codes.TOTP != "",
+	}, err
 }
 
 // ShowPerson implements [api.ShowPerson].
@@ -59,13 +67,10 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	if err != nil {
 		return out, err
 	}
-	codes, err := s.store.Codes(accountOf(p))
-	if err != nil {
+	keys := s.cfg.Access.DevicesOf(p.ID)
+	if out.Person, err = s.describePerson(people, p, len(keys)); err != nil {
 		return out, err
 	}
-	out.TOTP = codes.TOTP != ""
-	keys := s.cfg.Access.DevicesOf(p.ID)
-	out.Person = describePerson(people, p, len(keys))
 	out.Rules = describeRules(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r cluster.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
 	if p.Source == cluster.SourceLocal {
 		u, err := s.showUser(p.Name)

@@ -122,7 +122,6 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.ChangeOwnPassword.Serve(r, actionByInput(s.ChangeOwnPassword))
 	api.NewTOTP.Serve(r, noInput(s.NewTOTP))
 	api.SetTOTP.Serve(r, byInput(s.SetTOTP))
-	api.ConfirmLogin.Serve(r, actionByInput(s.ConfirmLogin))
 	api.RenewOwnRecoveryCodes.Serve(r, byInput(s.RenewOwnRecoveryCodes))
 	api.CreateAPIToken.Serve(r, byInput(s.CreateAPIToken))
 	api.ListAPITokens.Serve(r, noInput(s.ListAPITokens))

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -433,26 +434,64 @@ func TestOneTimeCodesInADirectory(t *testing.T) {
 		}
 		_, err = g.SetTOTP(as(old, true), api.TOTPChange{Secret: s.Secret, Code: code()})
 		refused(t, err, api.Unauthenticated, "from the last 5 minutes")
+		resumed, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "anna", Authenticated: time.Now().Add(-time.Hour)})
+		must(t, err)
+		_, err = g.SetTOTP(as(resumed.Token, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		refused(t, err, api.Unauthenticated, "has not authenticated you")
+		if g.maxProviderAge() == 0 {
+			t.Error("the provider is not asked to authenticate the person again")
+		}
 		recovery, err := g.SetTOTP(as(first, true), api.TOTPChange{Secret: s.Secret, Code: code()})
 		must(t, err)
 		as(first, false)
 		g.hasRole(old, "")
 
+		var browser string
+		confirm := func(ctx context.Context, c api.OneTimeCode) error {
+			cookie, err := g.ConfirmLogin(ctx, c)
+			browser = cmp.Or(cookie, browser)
+			return err
+		}
 		second, used := logIn(), code()
 		_, err = g.SetTOTP(as(second, true), api.TOTPChange{Secret: s.Secret, Code: used})
 		refused(t, err, api.Forbidden, "still needs a one-time code")
-		refused(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{}), api.Invalid, "is needed")
-		refused(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
-		must(t, g.ConfirmLogin(as(second, true), api.OneTimeCode{Code: used}))
+		refused(t, confirm(as(second, true), api.OneTimeCode{}), api.Invalid, "is needed")
+		refused(t, confirm(as(second, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
+		must(t, confirm(as(second, true), api.OneTimeCode{Code: used}))
 		as(second, false)
 		third := logIn()
-		refused(t, g.ConfirmLogin(as(third, true), api.OneTimeCode{Code: used}), api.Invalid, "used before")
-		must(t, g.ConfirmLogin(as(third, true), api.OneTimeCode{Code: recovery.Codes[0]}))
+		refused(t, confirm(as(third, true), api.OneTimeCode{Code: used}), api.Invalid, "used before")
+		must(t, confirm(as(third, true), api.OneTimeCode{Code: recovery.Codes[0]}))
 
+		// Somebody who gets past the provider cannot lock out a browser that has confirmed a login.
 		waiting := logIn()
+		for range maxCodeFailures {
+			refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
+		}
+		refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: code(), Browser: g.markBrowser("anna", "")}), api.TooMany, "too many")
+		must(t, confirm(as(logIn(), true), api.OneTimeCode{Code: code(), Browser: browser}))
+
+		third = logIn()
+		must(t, confirm(as(third, true), api.OneTimeCode{Code: code(), Browser: browser}))
 		_, err = g.SetTOTP(as(third, false), api.TOTPChange{Code: code()})
 		must(t, err)
 		as(third, true)
 		g.hasRole(waiting, "")
+	})
+}
+
+func TestTwoDirectoriesGiveARoleThatNeedsCodes(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		d := api.Directory{
+			LDAP: &api.LDAP{Groups: map[string]string{"admins": api.RoleAdmin, "staff": api.RoleUser}},
+			OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleUser}},
+		}
+		must(t, g.SetDirectory(g.ctx, d))
+		for roles, want := range map[string]int{"": 0, "admin": 0, "admin,user": 1} {
+			must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(roles)}))
+			if got := g.CheckSeparateCodes(); len(got) != want {
+				t.Errorf("totp-roles %q: %v", roles, got)
+			}
+		}
 	})
 }

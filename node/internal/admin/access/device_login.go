@@ -26,8 +26,6 @@ const (
 	detailAuthenticated = "authenticated"
 )
 
-var errNotFresh = api.Errorf(api.Unauthenticated, logInAgain, "connecting a device needs a login from the last %.0f minutes", freshLogin.Minutes())
-
 // freshLoginOf returns the caller's login, or an *api.Error if that login cannot create device logins.
 func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	if c.Method != api.ByPassword && c.Method != api.ByLDAP && c.Method != api.ByOIDC {
@@ -41,15 +39,20 @@ func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	if err != nil {
 		return g, orEnded(err)
 	}
+	return g, m.checkFresh(g, "connecting a device")
+}
+
+// checkFresh returns an *api.Error unless the person has authenticated recently. The action is the subject of the message.
+func (m *Manager) checkFresh(login cluster.Grant, action string) error {
 	now := m.cfg.Now()
-	if now.Sub(g.Created).Abs() > freshLogin {
-		return g, errNotFresh
+	if now.Sub(login.Created).Abs() > freshLogin {
+		return api.Errorf(api.Unauthenticated, logInAgain, "%s needs a login from the last %.0f minutes", action, freshLogin.Minutes())
 	}
-	if at, err := time.Parse(time.RFC3339, g.Details[detailAuthenticated]); err == nil && now.Sub(at) > freshLogin {
-		return g, api.Errorf(api.Unauthenticated, "log in again; if that does not help, first log out at the OpenID provider",
+	if at, err := time.Parse(time.RFC3339, login.Details[detailAuthenticated]); err == nil && now.Sub(at) > freshLogin {
+		return api.Errorf(api.Unauthenticated, "log in again; if that does not help, first log out at the OpenID provider",
 			"the OpenID provider has not authenticated you in the last %.0f minutes", freshLogin.Minutes())
 	}
-	return g, nil
+	return nil
 }
 
 // IsFresh reports whether the caller's login can create device logins.
@@ -170,10 +173,12 @@ func loginDetails(p directory.Person) map[string]string {
 	return map[string]string{detailAuthenticated: p.Authenticated.UTC().Format(time.RFC3339)}
 }
 
-// maxProviderAge returns [directory.OpenID.MaxAge] for a new login. While any device needs a login, an old session at the provider
-// must not be enough.
+// maxProviderAge returns [directory.OpenID.MaxAge] for a new login. While any device needs a login, or any role needs one-time
+// codes, an old session at the provider must not be enough.
 func (m *Manager) maxProviderAge() time.Duration {
-	if p, err := m.store.LoginPolicy(); err == nil && len(p.Requirements) == 0 {
+	p, err1 := m.store.LoginPolicy()
+	roles, err2 := m.store.AdminSetting(cluster.SettingTOTPRoles)
+	if err1 == nil && err2 == nil && len(p.Requirements) == 0 && roles == "" {
 		return 0
 	}
 	return providerMaxAge

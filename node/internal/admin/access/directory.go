@@ -173,6 +173,24 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 	return checks
 }
 
+// CheckSeparateCodes warns if both directories give a role that requires one-time codes. A person has separate codes for each directory.
+// So if one password works at both, its thief can set up codes at the directory that the person does not use.
+func (m *Manager) CheckSeparateCodes() (checks []api.Check) {
+	d, _ := m.Directory() // damaged settings admit nobody
+	if d.LDAP == nil || d.OIDC == nil {
+		return nil
+	}
+	for _, role := range api.Roles {
+		gives := func(groups map[string]string) bool { return slices.Contains(slices.Collect(maps.Values(groups)), role) }
+		if required, _ := m.store.RequiresTOTP(role); required && gives(d.LDAP.Groups) && gives(d.OIDC.Groups) {
+			checks = append(checks, problem.SeparateCodes.About(role,
+				fmt.Sprintf("LDAP and OpenID both give the role %s; if they share passwords, a person's one-time codes protect only one of the two logins", role),
+				"give the role in only one of the directories: see `gatemesh directory`"))
+		}
+	}
+	return checks
+}
+
 // uncheckedLogin is the lifetime of a login that cannot be rechecked with its directory.
 const uncheckedLogin = time.Hour
 

@@ -140,7 +140,7 @@ func lockedError(d time.Duration) error {
 }
 
 // markBrowser returns a cookie that proves that the named person has logged in, or "" if no key is available. id is the local
-// user's ID, if any.
+// user's ID, if any. After an OpenID login, id is the Caller.ID, and name is empty.
 func (m *Manager) markBrowser(name, id string) string {
 	keys, err := m.cfg.Keys()
 	if err != nil {

@@ -130,8 +130,9 @@ func (m *Manager) confirmForCodes(ctx context.Context, password string) (cluster
 		return cluster.Codes{}, orEnded(err)
 	case strings.HasPrefix(login.Seal, awaitsCode):
 		return cluster.Codes{}, c.CodeError()
-	case m.cfg.Now().Sub(login.Created).Abs() > freshLogin:
-		return cluster.Codes{}, api.Errorf(api.Unauthenticated, logInAgain, "changing one-time codes needs a login from the last %.0f minutes", freshLogin.Minutes())
+	}
+	if err := m.checkFresh(login, "changing one-time codes"); err != nil {
+		return cluster.Codes{}, err
 	}
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
 		return cluster.Codes{}, err
@@ -158,18 +159,18 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 	return err
 }
 
-// ConfirmLogin implements [api.ConfirmLogin].
-func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) error {
+// ConfirmLogin implements [api.OpenIDLogins]. A browser becomes known only here, because the provider's login alone proves too little.
+func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	c := api.CallerOf(ctx)
 	if !c.TOTP || !c.TOTPMissing {
-		return api.Errorf(api.Invalid, "", "your login awaits no one-time code")
+		return "", api.Errorf(api.Invalid, "", "your login awaits no one-time code")
 	}
 	codes, err := m.ownCodes(ctx)
 	if err == nil {
-		err = keepLogin(m.checkCode(ctx, codes, code.Code, false))
+		err = keepLogin(m.checkCode(ctx, codes, code.Code, m.knowsBrowser(code.Browser, "", c.ID)))
 	}
 	if err != nil {
-		return err
+		return "", err
 	}
 	defer m.cfg.Spread(ctx)
 	id, _ := cluster.ParseGrantID(c.Login)
@@ -181,9 +182,9 @@ func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) error 
 		return nil
 	})
 	if err != nil {
-		return orEnded(err)
+		return "", orEnded(err)
 	}
-	return nil
+	return m.markBrowser("", c.ID), nil
 }
 
 // NewTOTP implements [api.NewTOTP].
