@@ -12,38 +12,38 @@ import (
 // Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
 // whichever operation has made the change. The zero value is an administrator, or the gateway itself.
 type Author struct {
-	Namer Namer // recorded for each name that the author gives to a device
+	NameSource NameSource // recorded for each name that the author gives to a device
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
 	// only disabled or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but must not
 	// block. If it is nil, everything is allowed.
 	MayWrite func(was, is Device) error
 }
 
-// Namer says who has chosen a device's name. A greater value deserves less trust.
-type Namer uint8
+// NameSource says who has chosen a device's name. A greater value deserves less trust.
+type NameSource uint8
 
-// The values of Namer.
+// The values of NameSource.
 const (
-	NamedByAdmin  Namer = iota
-	NamedByPerson       // an operator, or the device's owner
-	NamedByDevice       // the device itself, when it enrolled
+	NamedByAdmin  NameSource = iota
+	NamedByPerson            // an operator, or the device's owner
+	NamedByDevice            // the device itself, when it enrolled
 )
 
-// fieldNamedBy holds Device.NamedBy, as Namer.cellValue encodes it. It is written together with the name, so the same write wins
+// fieldNamedBy holds Device.NamedBy, as NameSource.cellValue encodes it. It is written together with the name, so the same write wins
 // both cells in a merge.
 const fieldNamedBy = "named-by"
 
-func (n Namer) String() string { return [...]string{"administrator", "person", "device"}[n] }
+func (n NameSource) String() string { return [...]string{"administrator", "person", "device"}[n] }
 
-func (n Namer) cellValue() []byte {
+func (n NameSource) cellValue() []byte {
 	if n == NamedByAdmin {
 		return nil
 	}
 	return []byte(n.String())
 }
 
-// namerOf returns Device.NamedBy. An unknown value gets the least trust.
-func namerOf(e *entity) Namer {
+// nameSourceOf returns Device.NamedBy. An unknown value gets the least trust.
+func nameSourceOf(e *entity) NameSource {
 	switch string(e.Value(fieldNamedBy)) {
 	case "":
 		return NamedByAdmin
@@ -83,7 +83,7 @@ func (a Author) runs(transaction step) step {
 			if err := a.check(r, t.Before(r), t.Stored(r)); err != nil {
 				return err
 			}
-			if err := t.recordNamer(r, a.Namer); err != nil {
+			if err := t.recordNameSource(r, a.NameSource); err != nil {
 				return err
 			}
 		}
@@ -116,16 +116,16 @@ func wrote(was, is *entity, field string) bool {
 	return after != nil && (before == nil || before.Stamp != after.Stamp || before.Rank != after.Rank)
 }
 
-// recordNamer writes fieldNamedBy if the transaction has written a device's name, or has given the name to the holder of another key.
+// recordNameSource writes fieldNamedBy if the transaction has written a device's name, or has given the name to the holder of another key.
 // A new key alone confirms no name. If the transaction has also written fieldNamedBy, as a restore does, the value with less trust counts.
-func (t *tx) recordNamer(r ref, by Namer) error {
+func (t *tx) recordNameSource(r ref, by NameSource) error {
 	was, is := t.Before(r), t.Stored(r)
 	named := wrote(was, is, fieldName)
-	if !named && (!wrote(was, is, fieldKey) || by <= namerOf(is)) {
+	if !named && (!wrote(was, is, fieldKey) || by <= nameSourceOf(is)) {
 		return nil
 	}
 	if wrote(was, is, fieldNamedBy) {
-		by = max(by, namerOf(is))
+		by = max(by, nameSourceOf(is))
 	}
 	if by == NamedByAdmin && is.Get(fieldNamedBy) == nil {
 		return nil

@@ -294,12 +294,12 @@ func sound(t testing.TB, s *Store) {
 		for i := range e.Cells {
 			c := &e.Cells[i]
 			want[string(crdt.DotKey(r, c))] = []byte{}
-			if kindOf(r).HasTombstones(e) {
+			if e.HasTombstones() {
 				want[string(crdt.TombstoneKey(r))] = []byte{}
 			}
 			cells[c.Stamp.Replica]++
 			print ^= c.Hash(r)
-			if c.Field != "" && c.Generation < e.Generation() {
+			if c.Field != "" && c.Generation < e.Generation() && !c.IsLasting() {
 				t.Errorf("%q has a cell of a life that is over", k)
 			}
 		}

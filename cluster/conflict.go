@@ -46,7 +46,7 @@ type Conflict struct {
 	Other   ConflictSide // the lost write
 	IDs     []string     // for SameName, the device keys
 	order   crdt.Stamp
-	rivals  idList      // for SameKey, the devices of the two sides
+	holders idList      // for SameKey, the devices of the two sides
 	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
 }
 

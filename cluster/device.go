@@ -44,14 +44,15 @@ type Device struct {
 	ID           DeviceID
 	Key          Key
 	Name         string
-	NamedBy      Namer
+	NamedBy      NameSource
 	Addresses    []netip.Addr    // IPv4 first; omits addresses lost to an older device, see AddressConflicts
 	Exact        bool            // in some IP family, the device deliberately has no address or more than one
 	Networks     []BranchNetwork // networks claimed behind the device; Store.Branch returns the routed ones
 	PresharedKey Key             // zero: none
-	Enabled      bool
-	Created      time.Time // to the millisecond
-	RuleID       string    // identifies the device in rules; "" if no rule has ever named it
+	Enabled      bool            // nothing refuses the device, except perhaps its expiry
+	Disabled     bool            // somebody has disabled the device itself; a device can be refused without that
+	Created      time.Time       // to the millisecond
+	RuleID       string          // identifies the device in rules; "" if no rule has ever named it
 	Enrolment    Enrolment
 	Details
 }
@@ -59,7 +60,7 @@ type Device struct {
 const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), OwnStamps: true},
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), NoFutureStamps: true, UndoTime: UndoTime},
 	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
@@ -67,7 +68,8 @@ var _ = declare(kind{
 		{name: fieldNamedBy, flags: public},
 		{name: fieldPSK, flags: conflicts | revokes},
 		{name: fieldKey, flags: public | conflicts | revokes, text: keyCellText},
-		{name: fieldOff, flags: public | restricts | unaudited, label: "enabled", text: enabledText}, // see auditDevice
+		{name: fieldReplacedKeys, flags: lasting | unaudited | unreviewed},
+		{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
@@ -89,9 +91,9 @@ func detailFields() (all []field) {
 		f := field{name: name, flags: public | conflicts, text: detailText}
 		switch name {
 		case DetailTags:
-			f.flags, f.text = f.flags|revokes, nil
+			f.flags, f.text = public|revokes|lasting, nil
 		case DetailExpires:
-			f.flags, f.text = f.flags|restricts&^crdt.Unbounded, nil // each time is another element
+			f.flags, f.text = public|restricts|lasting, nil
 		}
 		all = append(all, f)
 	}
@@ -136,7 +138,7 @@ func claimedDevice(r ref, e *entity) Device {
 	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
-	d.NamedBy = namerOf(e)
+	d.NamedBy, d.Disabled = nameSourceOf(e), e.Has(fieldOff, offDisabled)
 	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d
@@ -163,7 +165,7 @@ func enabled(e *entity) bool {
 	for range e.Additions(fieldOff) {
 		return false
 	}
-	return true
+	return !e.Has(fieldReplacedKeys, string(e.Value(fieldKey)))
 }
 
 // ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,

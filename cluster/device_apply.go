@@ -36,6 +36,7 @@ type DesiredDevice struct {
 	Exact        bool            // if set, the device gets only Addresses, with any number per IP family
 	Networks     []BranchNetwork // networks behind the device, at most MaxNetworks; nil leaves them unchanged
 	Enabled      bool
+	KeepState    bool              // Enabled applies only if the device is added
 	PresharedKey *Key              // nil: unchanged; zero: none
 	Details      map[string]string // in the form of Details.Texts; an omitted detail is unchanged, and "" clears it
 	File         DeviceFile        // recorded when the device is added; zero: none
@@ -108,6 +109,11 @@ func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
 	})
 }
 
+// ChangesEnabled reports whether applying w would enable or disable d. A device that is refused for another reason can still be disabled.
+func (w *DesiredDevice) ChangesEnabled(d *Device) bool {
+	return !w.KeepState && ((w.Enabled && !d.Enabled) || (!w.Enabled && !d.Disabled))
+}
+
 func (w *DesiredDevice) differs(d *Device) bool {
 	has := d.Texts()
 	for name, text := range w.Details {
@@ -115,7 +121,7 @@ func (w *DesiredDevice) differs(d *Device) bool {
 			return true
 		}
 	}
-	return w.Key != d.Key || w.Name != d.Name || w.Enabled != d.Enabled ||
+	return w.Key != d.Key || w.Name != d.Name || w.ChangesEnabled(d) ||
 		(w.PresharedKey != nil && *w.PresharedKey != d.PresharedKey) ||
 		w.ChangesAddresses(d) || w.ChangesNetworks(d)
 }
@@ -234,17 +240,24 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 	return nil
 }
 
-// applyDesired adds or changes a device. It does not approve the device.
+// applyDesired adds or changes a device. It does not approve the device, and does not enable a device that it adds.
 func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error {
 	if old == nil {
 		d, err := t.addDesired(w, cmp.Or(w.Created, created))
 		if err != nil {
 			return err
 		}
-		old = &d
+		old, w.KeepState = &d, w.Enabled
 	}
 	r, e, err := deviceWithKey(t, old.Key)
-	if err == nil && old.Key != w.Key {
+	switch {
+	case err != nil || old.Key == w.Key:
+	case e.Has(fieldReplacedKeys, string(w.Key[:])): // the key may have been stolen, and the file may be older than its replacement
+		err = &refusal{
+			fmt.Sprintf("the key of device %q has been replaced", w.Name), "invalid",
+			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
+		}
+	default:
 		err = t.rekeyDevice(r, w.Key, Key{})
 	}
 	if err != nil {
@@ -253,7 +266,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 	fields := w.addressCells(e)
 	fields[fieldName] = []byte(w.Name)
 	switch err := cmp.Or(t.PutChanged(r, fields), t.putPresharedKey(r, w.PresharedKey), t.putDetails(r, w.Details)); {
-	case err != nil || old.Enabled == w.Enabled:
+	case err != nil || !w.ChangesEnabled(old):
 		return err
 	case w.Enabled:
 		return t.enable(r)
@@ -268,7 +281,7 @@ func (t *tx) addDesired(w DesiredDevice, created time.Time) (Device, error) {
 	}
 	fields := w.addressCells(nil)
 	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(formatTime(created))
-	d, err := t.createDevice(DeviceID(w.Key), w.Key, fields)
+	d, err := t.createNewDevice(w.Key, fields)
 	if err == nil && d.ID != DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
 		err = t.Put(d.ID.ref(), fieldRuleID, []byte(Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
 	}

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 )
 
 type (
@@ -34,6 +35,9 @@ func reportProgress(ctx context.Context, done int) {
 		report(done)
 	}
 }
+
+// UndoTime is how long after TakeDevices a restore still respects a concurrent removal of a tag or of a restriction.
+const UndoTime = 10 * time.Minute
 
 // RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
 type RemovedDevice struct {
@@ -69,7 +73,7 @@ func (t *tx) takeDevice(key Key) (r RemovedDevice, err error) {
 	r.fields = map[string][]byte{}
 	for _, c := range e.Cells {
 		lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.Field))
-		if c.IsAddition() { // keep name and rank, so that a concurrent removal applies to the copy
+		if c.IsAddition() {
 			r.elements = append(r.elements, cell{Field: c.Field, Rank: c.Rank, Value: slices.Clone(c.Value)})
 		} else if c.Field != existence && c.Field != fieldClockReset && !c.InSet() && !lost {
 			r.fields[c.Field] = slices.Clone(c.Value)
@@ -93,7 +97,7 @@ func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) err
 			d, err := t.createDevice(r.ID, r.Key, maps.Clone(r.fields))
 			for _, c := range r.elements {
 				if err == nil {
-					err = t.Write(d.ID.ref(), c)
+					err = t.Restore(d.ID.ref(), c)
 				}
 			}
 			return err

@@ -214,7 +214,9 @@ func (t *tx) putDetails(r ref, texts map[string]string) error {
 	for _, name := range detailNames {
 		switch text, ok := texts[name]; {
 		case err != nil || !ok:
-		case name == DetailTags || name == DetailExpires:
+		case name == DetailExpires:
+			err = t.PutOnly(r, name, text)
+		case name == DetailTags:
 			err = t.PutElements(r, name, splitList(text)...)
 		case !t.IsUnchanged(r, name, []byte(text)):
 			err = t.Put(r, name, []byte(text))
@@ -309,8 +311,20 @@ func ParseTagRoles(s string) (map[string][]string, error) {
 		}
 		all[tag] = roles
 	}
-	if len(all) > maxTagRoles {
-		return nil, fmt.Errorf("too many tags: %d, the limit is %d", len(all), maxTagRoles)
-	}
 	return all, nil
+}
+
+// tagRoleEntries returns the entries of a valid SettingTagRoles.
+func tagRoleEntries(s string) ([]string, error) {
+	_, err := ParseTagRoles(s)
+	return splitList(s), err
+}
+
+// compareTagRoles orders two entries of SettingTagRoles, an entry for administrators alone first.
+func compareTagRoles(a, b string) int {
+	admitsOperators := func(entry string) string {
+		_, roles, _ := strings.Cut(entry, "=")
+		return flagText(strings.Contains(roles, "operator"))
+	}
+	return strings.Compare(admitsOperators(a), admitsOperators(b))
 }

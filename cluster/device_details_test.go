@@ -29,20 +29,36 @@ func TestExpiryInTheStore(t *testing.T) {
 	sound(t, s)
 }
 
-// Each expiry leaves a cell until all members have acknowledged its removal. However many there are, a device can be disabled.
+// A script may renew an expiry for ever, even while a member is away and nothing is purged.
 func TestExpiriesAreBounded(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
-	add(t, s, "guest", testKey(0))
-	var err error
-	for i := 0; err == nil && i < 400; i++ { // longer than real expiries, so that few are needed
-		err = s.update(t.Context(), func(t *tx) error {
-			return t.PutElements(deviceRef(testKey(0)), DetailExpires, fmt.Sprintf("%2000d", i))
-		})
+	add(t, s, "phone", testKey(0))
+	before := len(must(readEntityOf(s, deviceRef(testKey(0)))).Cells)
+	for year := 2030; year < 2040; year++ {
+		changing(DeviceChange{Details: map[string]string{DetailExpires: fmt.Sprint(year, "-01-01T00:00:00Z")}})(t, s)
 	}
-	if !errors.Is(err, ErrTooLarge) {
-		t.Errorf("the last expiry: %v", err)
+	if n := len(must(readEntityOf(s, deviceRef(testKey(0)))).Cells); n != before+1 || must(s.Device(testKey(0))).Expires.Year() != 2039 {
+		t.Errorf("%d cells, %d before: %s", n, before, mergedState(t, s))
 	}
-	check(t, s.ChangeDevices(t.Context(), []Key{testKey(0)}, DeviceChange{Enabled: new(false)}))
+}
+
+// Removed elements stay until all members have acknowledged them. However many there are, access can be taken away.
+func TestFullEntityCanBeRestricted(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	add(t, s, "phone", testKey(0))
+	check(t, s.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	for r, set := range map[ref]string{deviceRef(testKey(0)): DetailTags, userRef("anna"): fieldUsedTOTP} {
+		for i, size := 0, 32<<10; size > 0; i++ {
+			err := s.update(t.Context(), func(t *tx) error { return t.PutElements(r, set, fmt.Sprintf("%*d", size, i)) })
+			if errors.Is(err, ErrTooLarge) {
+				size /= 2
+			} else {
+				check(t, err)
+			}
+		}
+	}
+	changing(DeviceChange{Enabled: new(false), Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}})(t, s)
+	check(t, s.ChangeUser(t.Context(), "anna", UserChange{Role: new("viewer"), Disabled: new(true)}))
 }
 
 // Another gateway can write anything.

@@ -68,9 +68,9 @@ func validKey(k Key) error {
 	return nil
 }
 
-// DeviceID identifies a device's entity, and does not change when the device gets a new key. It equals the device's first key, so
-// that two gateways that add one key at the same time add one device. If an existing device has that ID, the ID is hashed until it is
-// free.
+// DeviceID identifies a device's entity, and does not change when the device gets a new key. It is derived from the device's
+// first key, so that two gateways that add one key at the same time add one device: the ID is that key, hashed as often as it takes to
+// differ from the IDs of existing devices.
 type DeviceID [32]byte
 
 func (id DeviceID) ref() ref { return crdt.RefOf(kindDevice, id[:]) }
@@ -79,6 +79,13 @@ func compareIDs(a, b DeviceID) int { return bytes.Compare(a[:], b[:]) }
 
 // fieldKey holds the public key of a device. Of two concurrent replacements one wins, and the other is listed as a conflict.
 const fieldKey = "key"
+
+// fieldReplacedKeys is the set of the device's last maxReplacedKeys former keys. The device is refused while it has one of them. That
+// happens if a gateway removes the device and brings it back while another gateway replaces its key.
+const (
+	fieldReplacedKeys = "replaced-keys"
+	maxReplacedKeys   = 8
+)
 
 // keyOf returns the key of a device. The result is zero if the device is deleted, or its key has not been replicated yet.
 func keyOf(e *entity) Key {
@@ -181,7 +188,22 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
 	if e.Get(fieldKeyInUse) != nil {
 		fields[fieldKeyInUse] = []byte(KeyText(clusterKey))
 	}
-	return cmp.Or(t.PutChanged(r, fields), t.reindexKey(DeviceID(r.ID()), old, key))
+	if enrolment, ephemeral := bytes.CutSuffix(e.Value(fieldEnrolment), []byte(ephemeralMark)); ephemeral {
+		fields[fieldEnrolment] = enrolment // the holder of the new key cannot enrol again
+	}
+	return cmp.Or(t.PutChanged(r, fields), t.putReplacedKey(r, old, key), t.reindexKey(DeviceID(r.ID()), old, key))
+}
+
+// putReplacedKey records that a device has got a key in place of the old one.
+func (t *tx) putReplacedKey(r ref, old, key Key) error {
+	former := slices.SortedFunc(t.Stored(r).Additions(fieldReplacedKeys), func(a, b *cell) int { return b.Stamp.Compare(a.Stamp) })
+	elements := []string{string(old[:])}
+	for _, c := range former {
+		if len(elements) < maxReplacedKeys && !bytes.Equal(c.Value, key[:]) {
+			elements = append(elements, string(c.Value))
+		}
+	}
+	return t.PutElements(r, fieldReplacedKeys, elements...)
 }
 
 // Concurrent writes can give one key to two devices: a gateway adds the key while another gateway makes it the new key of an
@@ -211,9 +233,9 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 		if err != nil {
 			return nil, err
 		}
-		c := Conflict{Reason: SameKey, Ref: Ref{kindDevice, KeyString(key)}, Field: fieldKey, rivals: ids[:min(len(ids), 2)]}
-		c.ID = derivedID(SameKey, string(c.rivals.encode()))
-		for i, id := range c.rivals {
+		c := Conflict{Reason: SameKey, Ref: Ref{kindDevice, KeyString(key)}, Field: fieldKey, holders: ids[:min(len(ids), 2)]}
+		c.ID = derivedID(SameKey, string(c.holders.encode()))
+		for i, id := range c.holders {
 			e, err := txn.Entity(id.ref())
 			if err != nil || e.Get(fieldKey) == nil {
 				return nil, err
@@ -230,7 +252,7 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 
 // resolveSharedKey removes the device that was not chosen. If that device is disabled, the chosen device is disabled too.
 func (t *tx) resolveSharedKey(c Conflict, other bool) error {
-	chosen, rejected := c.rivals[0].ref(), c.rivals[1].ref()
+	chosen, rejected := c.holders[0].ref(), c.holders[1].ref()
 	if other {
 		chosen, rejected = rejected, chosen
 	}

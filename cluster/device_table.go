@@ -42,8 +42,8 @@ func compareRecords(a, b *DeviceRecord) int {
 type deviceTable struct {
 	files map[[3]string]*DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
 	// Only the committer uses these two.
-	rekeyed map[DeviceID]Key        // the keys that differ from the ID of their device
-	rivals  map[Key][]*DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
+	rekeyed    map[DeviceID]Key        // the keys that differ from the ID of their device
+	sharedKeys map[Key][]*DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
 
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[Key]*DeviceRecord
@@ -60,7 +60,7 @@ type deviceTable struct {
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
 	x.byKey, x.received, x.lastSeen = map[Key]*DeviceRecord{}, map[Key]Received{}, map[Key]int64{}
-	x.rekeyed, x.rivals = map[DeviceID]Key{}, map[Key][]*DeviceRecord{}
+	x.rekeyed, x.sharedKeys = map[DeviceID]Key{}, map[Key][]*DeviceRecord{}
 	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
 		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
 		return nil
@@ -126,14 +126,14 @@ func (x *deviceTable) replace(keys []Key, id DeviceID, d *DeviceRecord) []Key {
 
 // holders returns the devices that have a key.
 func (x *deviceTable) holders(key Key) []*DeviceRecord {
-	if d := x.byKey[key]; d != nil && x.rivals[key] == nil {
+	if d := x.byKey[key]; d != nil && x.sharedKeys[key] == nil {
 		return []*DeviceRecord{d}
 	}
-	return x.rivals[key]
+	return x.sharedKeys[key]
 }
 
 func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
-	delete(x.rivals, key)
+	delete(x.sharedKeys, key)
 	switch len(all) {
 	case 0:
 		delete(x.byKey, key)
@@ -142,7 +142,7 @@ func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
 	default:
 		shown := *slices.MinFunc(all, func(a, b *DeviceRecord) int { return compareIDs(a.ID, b.ID) })
 		shown.Enabled = false
-		x.byKey[key], x.rivals[key] = &shown, all
+		x.byKey[key], x.sharedKeys[key] = &shown, all
 	}
 	if x.changed != nil {
 		x.changed[key] = true

@@ -176,7 +176,7 @@ func TestRekey(t *testing.T) {
 	got, err := a.RekeyDevice(ctx, testKey(0), testKey(1))
 	check(t, err)
 	want := d
-	want.Key, want.PresharedKey, want.Enabled = testKey(1), Key{7}, false
+	want.Key, want.PresharedKey, want.Enabled, want.Disabled = testKey(1), Key{7}, false, true
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, want %v", got, want)
 	}

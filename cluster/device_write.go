@@ -81,7 +81,7 @@ func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Devic
 	if psk != nil && *psk != (Key{}) {
 		fields[fieldPSK] = psk[:]
 	}
-	return t.createDevice(DeviceID(key), key, fields)
+	return t.createNewDevice(key, fields)
 }
 
 // putPresharedKey writes the preshared key of a device. A nil psk keeps the key; a zero psk removes it.
@@ -93,6 +93,17 @@ func (t *tx) putPresharedKey(r ref, psk *Key) error {
 		return t.PutChanged(r, map[string][]byte{fieldPSK: nil})
 	}
 	return t.PutChanged(r, map[string][]byte{fieldPSK: psk[:]})
+}
+
+// createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
+// device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen.
+func (t *tx) createNewDevice(key Key, fields map[string][]byte) (Device, error) {
+	d, err := t.createDevice(DeviceID(key), key, fields)
+	if err != nil || d.Tags == "" {
+		return d, err
+	}
+	d.Tags = ""
+	return d, t.PutElements(d.ID.ref(), DetailTags)
 }
 
 // createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
@@ -236,8 +247,13 @@ func (t *tx) deleteDevice(r ref) error {
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable undoes disable, and does not approve the device. Errors: those of lift.
-func (t *tx) enable(r ref) error { return t.lift(r, offDisabled, offOwner) }
+// enable undoes disable and accepts the device's key, but does not approve the device. Errors: those of lift.
+func (t *tx) enable(r ref) error {
+	if err := t.lift(r, offDisabled, offOwner); err != nil {
+		return err
+	}
+	return t.Remove(r, fieldReplacedKeys, string(t.Stored(r).Value(fieldKey)))
+}
 
 // lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.
 func (t *tx) lift(r ref, reasons ...string) error {
@@ -279,7 +295,7 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 
 // DeviceChange is a partial update of a device. Nil fields are left unchanged.
 type DeviceChange struct {
-	Name *string // is written even if it is unchanged, which makes the author its Namer
+	Name *string // is written even if it is unchanged, which makes the author its NameSource
 	// Enabled enables or disables the device. Enabling neither approves the device, nor undoes a concurrent disable on another
 	// gateway.
 	Enabled    *bool

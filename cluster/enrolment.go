@@ -32,10 +32,10 @@ const (
 
 // EnrolTerms says what an enrol key allows.
 type EnrolTerms struct {
-	Uses      int  `cbor:"1,keyasint"`           // how many devices may enrol
-	Tags      Tags `cbor:"2,keyasint,omitempty"` // tags that each enrolled device gets
-	Approve   bool `cbor:"-"`                    // devices are disabled until somebody approves them; see fieldApproval
-	Ephemeral bool `cbor:"4,keyasint,omitempty"` // devices are removed some time after their last session
+	Uses      int  `cbor:"1,keyasint"` // how many devices may enrol
+	Tags      Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
+	Approve   bool `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
+	Ephemeral bool `cbor:"-"`          // devices are removed some time after their last session
 
 	// WireGuard identifies the cluster's WireGuard key at the time when the enrol key was created. The enrol key's text contains a
 	// pin of the cluster's TLS key, and that pin is derived from this WireGuard key.
@@ -52,7 +52,7 @@ type Enrolment struct {
 func enrolmentOf(e *entity) Enrolment {
 	value := e.Value(fieldEnrolment)
 	if len(value) == 0 {
-		return Enrolment{}
+		return Enrolment{Pending: e.Has(fieldOff, offUnapproved)} // the same key may have enrolled at another gateway
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
@@ -241,7 +241,7 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if err != nil {
 				return err
 			}
-			return cmp.Or(t.Put(id.ref(), fieldName, []byte(free)), t.Put(id.ref(), fieldNamedBy, namerOf(e).cellValue()))
+			return cmp.Or(t.Put(id.ref(), fieldName, []byte(free)), t.Put(id.ref(), fieldNamedBy, nameSourceOf(e).cellValue()))
 		})
 		if err != nil {
 			return err

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 )
 
@@ -33,7 +32,7 @@ func (e *RevokedKeyError) Refusal() (code, hint string) {
 func (s *Store) TryEnrolKeys(edits EnrolKeyEdits) error { return s.dryRun(edits.steps()...) }
 
 func (e EnrolKeyEdits) steps() []step {
-	revoke := func(t *tx, id GrantID) error { return t.Delete(grantRef(GrantEnrolKey, id)) }
+	revoke := func(t *tx, id GrantID) error { return t.deleteGrant(grantRef(GrantEnrolKey, id)) }
 	return slices.Concat(stepsFor(e.Revoke, revoke), stepsFor(e.Add, (*tx).addEnrolKey), stepsFor(e.Change, (*tx).changeEnrolKey))
 }
 
@@ -46,7 +45,7 @@ func (t *tx) addEnrolKey(g Grant) error {
 	if e.Generation() > 0 && !e.Alive() {
 		return &RevokedKeyError{g.Name}
 	}
-	return t.addGrant(g)
+	return cmp.Or(t.addGrant(g), t.Put(grantRef(GrantEnrolKey, g.ID), fieldFromFile, []byte(flagText(true))))
 }
 
 // changeEnrolKey replaces the expiry and the terms of a key. The key keeps its creator and its count of uses. It also keeps the
@@ -57,59 +56,58 @@ func (t *tx) changeEnrolKey(g Grant) error {
 	if err != nil {
 		return err
 	}
-	w, ok := decodeTerms(g.ID[:], e)
-	if !ok {
+	if _, ok := decodeTerms(g.ID[:], e); !ok {
 		return fmt.Errorf("enrol key %q: %w", g.Name, ErrNotFound)
 	}
-	is := wireTerms{Expires: g.Expires.UnixMilli(), Enrol: g.Enrol}
-	for _, c := range changeableTerms {
-		if value := c.get(&is); err == nil && value != c.get(&w) {
-			err = t.Put(r, c.name, []byte(value))
-		}
-	}
-	return cmp.Or(err, t.putApproval(r, g.Enrol))
+	return t.putTerms(r, g)
 }
 
-// fieldApproval is a set of restrictions of an enrol key. Unless the set is empty, each device waits for approval.
-const fieldApproval = "approval"
+// Fields of an enrol key. Those that can change are separate from fieldTerms, so that concurrent changes all stay.
+const (
+	fieldFromFile  = "from-file" // exists if the secret came from a configuration file
+	fieldApproval  = "approval"  // a set; unless it is empty, each device waits for approval
+	fieldExpiries  = "expires"   // a set of Unix milliseconds, of which the least applies
+	fieldUseLimits = "uses"      // a set of numbers, of which the least applies
+	fieldEphemeral = "ephemeral"
+)
 
-func (t *tx) putApproval(r ref, terms EnrolTerms) error {
-	return t.PutElements(r, fieldApproval, strings.Fields(flagText(terms.Approve))...)
+var termFields = []field{
+	{name: fieldFromFile},
+	{name: fieldApproval, flags: public | restricts},
+	{name: fieldExpiries, flags: restricts},
+	{name: fieldUseLimits, flags: public | restricts},
+	{name: DetailTags, flags: public | revokes},
+	{name: fieldEphemeral, flags: public | conflicts | revokes},
 }
 
-// changeableTerms are the fields of an enrol key that override a part of fieldTerms once it has been changed. Each has its own cell,
-// so that concurrent changes of different terms all stay.
-var changeableTerms = []column[wireTerms]{
-	columnOf("expires", termFlags, asMilliseconds, func(w *wireTerms) *int64 { return &w.Expires }),
-	columnOf("uses", termFlags, asInt, func(w *wireTerms) *int { return &w.Enrol.Uses }),
-	columnOf("tags", termFlags, asText, func(w *wireTerms) *string { return (*string)(&w.Enrol.Tags) }),
-	columnOf("ephemeral", termFlags, asFlag, func(w *wireTerms) *bool { return &w.Enrol.Ephemeral }),
+// putTerms writes the expiry and the terms of an enrol key, where they differ from the stored ones.
+func (t *tx) putTerms(r ref, g Grant) error {
+	return cmp.Or(
+		t.PutOnly(r, fieldApproval, flagText(g.Enrol.Approve)),
+		t.PutOnly(r, fieldExpiries, strconv.FormatInt(g.Expires.UnixMilli(), 10)),
+		t.PutOnly(r, fieldUseLimits, strconv.Itoa(g.Enrol.Uses)),
+		t.PutElements(r, DetailTags, g.Enrol.Tags.List()...),
+		t.PutChanged(r, map[string][]byte{fieldEphemeral: []byte(flagText(g.Enrol.Ephemeral))}),
+	)
 }
 
-const termFlags = public | conflicts | revokes
-
-var asMilliseconds = codec[int64]{
-	func(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339Nano) },
-	func(s string) int64 { t, _ := time.Parse(time.RFC3339Nano, s); return t.UnixMilli() },
-}
-
-// termFields declares the fields that applyChanges reads.
-func termFields() []field {
-	all := []field{{name: fieldApproval, flags: public | restricts}}
-	for _, c := range changeableTerms {
-		all = append(all, c.field)
-	}
-	return all
-}
-
-// applyChanges completes the terms of a grant with the fields that are stored separately.
+// applyChanges completes the terms of a grant with what putTerms has written.
 func (w *wireTerms) applyChanges(e *entity) {
-	w.Enrol.Approve = e.Elements(fieldApproval) != nil
-	for _, c := range changeableTerms {
-		if stored := e.Get(c.name); stored != nil {
-			c.set(w, string(stored.Value))
-		}
+	w.Expires, w.Enrol.Uses = leastOf(e, fieldExpiries, w.Expires), int(leastOf(e, fieldUseLimits, int64(w.Enrol.Uses)))
+	w.Enrol.Approve, w.Enrol.Ephemeral, w.Enrol.Tags = e.Elements(fieldApproval) != nil, len(e.Value(fieldEphemeral)) > 0, tagsOf(e)
+}
+
+// leastOf returns the least number in a set, or otherwise if the set is empty. A malformed element counts as 0.
+func leastOf(e *entity, set string, otherwise int64) int64 {
+	var all []int64
+	for c := range e.Additions(set) {
+		n, _ := strconv.ParseInt(string(c.Value), 10, 64)
+		all = append(all, n)
 	}
+	if all == nil {
+		return otherwise
+	}
+	return slices.Min(all)
 }
 
 // EnrolKeyChanges returns the differences between the expiries and the terms of two enrol keys.

@@ -520,7 +520,7 @@ func joined(t *testing.T, s *Store, written map[crdt.ReplicaID]map[uint64][]crdt
 				return err
 			}
 			if e.IsTombstone() {
-				e = &entity{}
+				e.Cells = filter(e.Cells, func(c cell) bool { return c.IsLasting() && c.IsAddition() })
 			}
 			for _, c := range e.Cells {
 				if g := got.Get(c.Field); (g == nil && !c.IsRemoval()) || (g != nil && g.Compare(&c) < 0) {

@@ -14,8 +14,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it. The
-// tombstone of an enrol key is never purged, because a configuration file may present the same secret again at any time.
+// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it. If the
+// secret came from a configuration file, the tombstone is never purged, because the file may present the secret again at any time.
 
 // GrantKind is the kind of a [Grant], and of its entity.
 type GrantKind string
@@ -36,7 +36,7 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
 	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken)}, revokes),
 	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), Kind: crdt.Kind{NotPurged: true}, fields: termFields()}, revokes),
+	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), fields: termFields}, revokes),
 	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
 }
 
@@ -117,7 +117,7 @@ type GrantState struct {
 	Added   string // key of the device that was added with an invitation
 }
 
-// wireTerms is the value of fieldTerms in CBOR. It never changes; see changeableTerms.
+// wireTerms is the value of fieldTerms in CBOR. It never changes; see putTerms.
 type wireTerms struct {
 	Created int64             `cbor:"1,keyasint"` // Unix milliseconds
 	Expires int64             `cbor:"2,keyasint"`
@@ -157,7 +157,10 @@ func (t *tx) addGrant(g Grant) error {
 	if err := t.Write(r, cell{Generation: 1}); err != nil {
 		return err
 	}
-	return cmp.Or(t.PutChanged(r, fields), t.putApproval(r, g.Enrol), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
+	if g.Kind == GrantEnrolKey {
+		err = t.putTerms(r, g)
+	}
+	return cmp.Or(err, t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
 }
 
 // ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
@@ -183,11 +186,19 @@ func (s *Store) RevokeGrants(ctx context.Context, kind GrantKind, ids ...GrantID
 
 func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 	for _, id := range ids {
-		if err := t.Delete(grantRef(kind, id)); err != nil {
+		if err := t.deleteGrant(grantRef(kind, id)); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (t *tx) deleteGrant(r ref) error {
+	e, err := t.Entity(r)
+	if err == nil && e.Get(fieldFromFile) != nil {
+		return t.DeleteForGood(r)
+	}
+	return cmp.Or(err, t.Delete(r))
 }
 
 // PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It deletes only grants that this

@@ -61,10 +61,12 @@ const (
 	revokes                                 // a change may revoke access, see MissingRevocations
 	unaudited                               // the audit log leaves out changes
 	unreviewed                              // Review leaves out changes
+	narrows                                 // the elements of the set only take access away, so a removal revokes nothing
 
 	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
 	// restricts marks a set whose elements take access away. Only a write that has seen an element can remove it.
-	restricts = crdt.Restricts | crdt.Unbounded | revokes
+	restricts = narrows | crdt.Unbounded | revokes
+	lasting   = crdt.Lasting // for the sets of an entity that can be deleted and created again
 )
 
 // kinds has the declared kinds by name. It does not change after initialisation.

@@ -30,7 +30,12 @@ func mergedState(t *testing.T, s *Store) string {
 			words = append(words, fmt.Sprint("until ", d.Expires.Year()))
 		}
 	}
-	words = append(words, must(s.AdminSetting(SettingRequireLogin)), must(s.AdminSetting(SettingPreferences)))
+	for _, name := range []string{SettingRequireLogin, SettingPreferences, SettingTOTPRoles, SettingTagRoles} {
+		words = append(words, must(s.AdminSetting(name)))
+	}
+	for _, g := range must(s.Grants(GrantEnrolKey)) {
+		words = append(words, fmt.Sprintf("%d uses until %d [%s]", g.Enrol.Uses, g.Expires.Year(), g.Enrol.Tags))
+	}
 	book := must(s.Rulebook())
 	if book.Networks == Deny {
 		words = append(words, "networks denied")
@@ -100,6 +105,28 @@ func puttingRule(disabled bool) func(*testing.T, *Store) {
 	}
 }
 
+func removingRule(t *testing.T, s *Store) {
+	check(t, s.ChangeRules(t.Context(), RuleChange{Remove: []string{allowAll("tag:a").ID}}))
+}
+
+func setting(name, value string) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		check(t, s.SetSettings(t.Context(), map[string][]byte{name: []byte(value)}))
+	}
+}
+
+// filingKey adds an enrol key as a file does, and then changes its terms.
+func filingKey(uses, year int, tags Tags) func(*testing.T, *Store) {
+	key := func(uses, year int, tags Tags) []Grant {
+		expires := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC)
+		return []Grant{{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "fleet", Expires: expires, Enrol: EnrolTerms{Uses: uses, Tags: tags}}}
+	}
+	return func(t *testing.T, s *Store) {
+		check(t, s.Apply(t.Context(), Change{EnrolKeys: EnrolKeyEdits{Add: key(10, 2035, "")}}))
+		check(t, s.Apply(t.Context(), Change{EnrolKeys: EnrolKeyEdits{Change: key(uses, year, tags)}}))
+	}
+}
+
 func mergeCases() []mergeCase {
 	disable, enable := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Enabled: new(true)})
 	tag := func(tag string) func(*testing.T, *Store) { return changing(DeviceChange{Tag: []string{tag}}) }
@@ -131,6 +158,10 @@ func mergeCases() []mergeCase {
 		{"two preferences", inTurn(preferring("z", "g1"), preferring("a", "g1")), preferring("y", "g2"), "phone key0 [a,b] y=g2, z=g1, a=g1"},
 		{"two preferences of one tag", preferring("a", "g1"), preferring("a", "g2"), "phone key0 [a,b] a=g? (overwritten: value)"},
 		{"denied, and denied and allowed", defaulting(Deny), inTurn(defaulting(Deny), defaulting(Allow)), "phone key0 [a,b] networks denied"},
+		{"two roles that need codes", setting(SettingTOTPRoles, "admin"), setting(SettingTOTPRoles, "viewer"), "phone key0 [a,b] admin,viewer"},
+		{"two reserved tags", setting(SettingTagRoles, "x=admin,y=operator"), setting(SettingTagRoles, "y=admin,z=operator"), "phone key0 [a,b] x=admin,y=admin,z=operator"},
+		{"the limits of an enrol key", filingKey(9, 2040, "x"), filingKey(100, 2030, "y"), "phone key0 [a,b] 9 uses until 2030 [x,y]"},
+		{"a disabled rule, and the rule added again", puttingRule(true), inTurn(puttingRule(true), removingRule, puttingRule(false)), "phone key0 [a,b] rule disabled: true"},
 		{"a disabled rule, and the same rule", puttingRule(true), inTurn(puttingRule(true), puttingRule(false)), "phone key0 [a,b] rule disabled: true"},
 	}
 }
@@ -298,6 +329,19 @@ func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
 			t.Errorf("got %v", err)
 		}
 		sound(t, s)
+	}
+}
+
+// A client with a plain file cannot enrol again, so its device must not be removed after its last session.
+func TestNewKeyEndsAnEphemeralEnrolment(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	add(t, s, "job", testKey(0))
+	id := GrantIDOf("secret")
+	check(t, s.update(t.Context(), func(t *tx) error {
+		return t.Put(deviceRef(testKey(0)), fieldEnrolment, []byte(id.String()+ephemeralMark))
+	}))
+	if d := must(s.RekeyDevice(t.Context(), testKey(0), testKey(1))); d.Enrolment != (Enrolment{Key: id}) {
+		t.Errorf("got %+v", d.Enrolment)
 	}
 }
 

@@ -46,12 +46,12 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 	switch {
 	case c.Field == "":
 		return !e.Alive()
-	case c.IsRemoval() && hasFlag(r, c.Field, crdt.Restricts):
+	case c.IsRemoval() && hasFlag(r, c.Field, narrows):
 		return false
 	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:
-		return !c.IsRemoval() && Verdict(settingText(c)) != Allow
+		return (!c.IsRemoval() || r == settingRef(SettingTagRoles)) && Verdict(settingText(c)) != Allow
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

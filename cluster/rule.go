@@ -47,7 +47,7 @@ var ruleFields = []field{
 
 var (
 	_ = declare(kind{name: KindRule, fields: append([]field{
-		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | restricts},
+		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | restricts | lasting},
 	}, ruleFields...)})
 	_ = declare(kind{name: KindExpectation, fields: ruleFields})
 )

@@ -18,7 +18,7 @@ const (
 )
 
 var _ = declare(kind{
-	name: kindSetting, Kind: crdt.Kind{OwnStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) }},
+	name: kindSetting, Kind: crdt.Kind{NoFutureStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) }},
 	idText: nameID, flagsOf: settingFlags, audit: auditSetting,
 	fields: []field{{name: fieldValue, flags: conflicts | crdt.Unbounded, text: settingText}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
 })
@@ -29,7 +29,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
 		flags |= public
 	}
-	if isDefault(name) || isLoginDirectory(name) || name == SettingTagRoles || isLoginPolicy(name) {
+	if isDefault(name) || isLoginDirectory(name) || name == SettingTagRoles || name == SettingTOTPRoles || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags
@@ -197,7 +197,7 @@ var AdminSettings = []AdminSetting{
 		SettingSteeringAddresses, AddressesInFile, "", "gateway addresses to which stock devices are steered without a proxy: file (those in the device's file) or any",
 		oneOf(AddressesInFile, AnyAddress),
 	},
-	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
+	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", atMost(maxTagRoles, tagRoleEntries)},
 	{SettingTOTPRoles, "", "none", "roles whose people must use one-time codes, such as admin,operator", checkRoles},
 }
 

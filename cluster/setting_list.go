@@ -16,13 +16,22 @@ type listSetting struct {
 	// stricter orders two entries with one key, the stricter first. If it is nil, the later write wins, and the other write is listed
 	// as a conflict.
 	stricter func(a, b string) int
+	// unordered means that all entries have one position, and so are sorted by key. No entry is then written again because it has moved.
+	unordered bool
 }
 
 var listSettings = map[string]listSetting{
-	SettingPreferences:     {splitList, ", ", func(entry string) string { tag, _, _ := strings.Cut(entry, "="); return tag }, nil},
-	SettingRequireLogin:    {selectorItems, " ", requirementKey, compareLifetimes},
+	SettingPreferences:     {split: splitList, separator: ", ", key: tagOfEntry},
+	SettingRequireLogin:    {split: selectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
+	SettingTagRoles:        {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
+	SettingTOTPRoles:       {split: splitList, separator: ",", key: strings.Clone, unordered: true},
 	settingDefaultDevices:  defaultVerdict,
 	settingDefaultNetworks: defaultVerdict,
+}
+
+func tagOfEntry(entry string) string {
+	tag, _, _ := strings.Cut(entry, "=")
+	return tag
 }
 
 // defaultVerdict is a list of one entry, of which "allow" is the least strict.
@@ -36,9 +45,18 @@ var defaultVerdict = listSetting{
 // NormalSetting returns the value that a setting has after the given value was written.
 func NormalSetting(name, value string) string {
 	if l, ok := listSettings[name]; ok {
-		return strings.Join(l.split(value), l.separator)
+		return strings.Join(l.texts(value), l.separator)
 	}
 	return value
+}
+
+// texts returns the entries of a value, in the order that they have once they are stored.
+func (l listSetting) texts(value string) []string {
+	all := l.split(value)
+	if l.unordered {
+		slices.SortFunc(all, func(a, b string) int { return strings.Compare(l.key(a), l.key(b)) })
+	}
+	return slices.Compact(all)
 }
 
 // listEntry is a stored entry of a listSetting.
@@ -104,10 +122,12 @@ func (l listSetting) put(t *tx, r ref, value string) error {
 	list, lost := l.entries(e)
 	var elements []string
 	var last listEntry
-	for _, text := range l.split(value) {
+	for _, text := range l.texts(value) {
 		next := listEntry{position: last.position + 1, key: l.key(text), text: text}
 		i := slices.IndexFunc(list, func(old listEntry) bool { return old.key == next.key })
-		if i >= 0 && last.compare(list[i]) < 0 {
+		if l.unordered {
+			next.position = 0
+		} else if i >= 0 && last.compare(list[i]) < 0 {
 			next.position = list[i].position
 		}
 		for _, other := range lost { // an unchanged entry keeps its conflicts

@@ -54,7 +54,7 @@ type acknowledged struct {
 // covers reports whether a disk has a cell, or one that supersedes it.
 func (g *testGateway) covers(r *crdt.PlacedCell) bool {
 	e := g.entity(r.Ref)
-	if r.Cell.Generation < e.Generation() {
+	if r.Cell.Generation < e.Generation() && !r.Cell.IsLasting() {
 		return true
 	}
 	c := e.Get(r.Cell.Field)

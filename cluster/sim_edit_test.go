@@ -69,7 +69,7 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 	life := func(alive bool) want {
 		return g.wantDevice(k, existence, func(e *entity) bool { return e.Alive() == alive })
 	}
-	switch w.rnd.IntN(13) {
+	switch w.rnd.IntN(14) {
 	case 0, 1, 2:
 		return fmt.Sprint("adds ", i, " as ", name), []want{life(true), has(fieldName, []byte(name))}, func() error {
 			_, err := s.AddDevice(ctx, name, k)
@@ -77,6 +77,14 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 		}
 	case 3, 4:
 		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevice(ctx, k) }
+	case 13:
+		return fmt.Sprint("removes and restores ", i), nil, func() error {
+			removed, err := s.TakeDevices(ctx, []Key{k})
+			if err == nil {
+				_ = s.RestoreDevices(ctx, removed) // another device may have the name or an address too
+			}
+			return err
+		}
 	case 5:
 		return fmt.Sprint("renames ", i, " to ", name), []want{has(fieldName, []byte(name))}, func() error { return s.RenameDevice(ctx, k, name) }
 	case 6:

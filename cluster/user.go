@@ -64,8 +64,8 @@ var userTable = declareTable(
 		}...),
 	},
 	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
-	columnOf(fieldRole, public|revokes, asText, func(u *User) *string { return &u.Role }),
-	columnOf(fieldDisabled, public|revokes, asFlag, func(u *User) *bool { return &u.Disabled }),
+	columnOf(fieldRole, public|revokes|crdt.Unbounded, asText, func(u *User) *string { return &u.Role }),
+	columnOf(fieldDisabled, public|revokes|crdt.Unbounded, asFlag, func(u *User) *bool { return &u.Disabled }),
 	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see tx.marked
 	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
 )
@@ -100,7 +100,7 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups
 			return err
 		}
 		return cmp.Or(
-			t.Create(r),
+			t.createUser(r, crdt.NextGeneration(e.Generation(), t.Time)),
 			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: password}),
 			t.changeGroups(r, GroupChange{Groups: groups}),
 			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),

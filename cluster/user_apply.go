@@ -50,7 +50,7 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 		return &ExistsError{Field: "user", Value: edit.Name, ID: edit.Name}
 	case edit.generation != 0:
 		err = cmp.Or(
-			t.Write(r, cell{Generation: edit.generation}),
+			t.createUser(r, edit.generation),
 			t.Put(r, fieldCreated, []byte(formatTime(now))),
 			t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}),
 		)
@@ -65,11 +65,10 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 // Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables the
 // devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and join tokens.
 type Owned struct {
-	Owner        string // Owner.ID
-	Devices      []Key
-	KeepDisabled []Key // devices that must stay disabled when the person is enabled
-	Invitations  []GrantID
-	JoinTokens   []TokenID
+	Owner       string // Owner.ID
+	Devices     []Key
+	Invitations []GrantID
+	JoinTokens  []TokenID
 }
 
 func (o Owned) steps() []step {
@@ -84,13 +83,6 @@ func (o Owned) steps() []step {
 		return nil
 	}
 	return slices.Concat(
-		stepsFor(o.KeepDisabled, func(t *tx, key Key) error {
-			r, _, err := deviceWithKey(t, key)
-			if err != nil {
-				return err
-			}
-			return t.disable(r)
-		}),
 		stepsFor(o.Devices, (*tx).followOwner),
 		stepsFor(o.Invitations, func(t *tx, id GrantID) error {
 			return ifDisabled(t, func() error { return t.Delete(grantRef(GrantInvitation, id)) })

@@ -13,8 +13,8 @@ const fieldRoleLimits = "role-limits"
 
 // userRestrictions declares the sets. auditUser logs their effect.
 var userRestrictions = []field{
-	{name: fieldRoleLimits, flags: public | restricts | unaudited, label: fieldRole},
-	{name: fieldOff, flags: public | restricts | unaudited, label: "enabled", text: enabledText},
+	{name: fieldRoleLimits, flags: public | restricts | lasting | unaudited, label: fieldRole},
+	{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText},
 }
 
 func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 || !enabled(e) }
@@ -38,6 +38,12 @@ func (t *tx) putRole(r ref, role string) error {
 		return err
 	}
 	return t.Add(r, fieldRoleLimits, role)
+}
+
+// createUser starts a generation of a user. The new user is another person, and gets none of the restrictions that an earlier user has
+// left behind.
+func (t *tx) createUser(r ref, generation uint64) error {
+	return cmp.Or(t.Write(r, cell{Generation: generation}), t.PutElements(r, fieldRoleLimits), t.PutElements(r, fieldOff))
 }
 
 // putDisabled disables or enables a user that the transaction has read. Like tx.disable, it writes even if the user is disabled.

@@ -100,7 +100,7 @@ func TestConfigUsers(t *testing.T) {
 		applyTwice(ctx, t, a, document(t, `"merge":true,"users":[{"name":"ben","enabled":true}]`), "changed user ben enabled: false → true")
 		wantEnabled(t, "laptop", a, b)
 		succeeds(a.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
-		applyTwice(ctx, t, a, file(`"enabled":true`, `"enabled":false`), "changed user ben enabled: false → true")
+		applyTwice(ctx, t, a, file(`"enabled":true`, `"enabled":false`), "changed device laptop enabled: true → false; changed user ben enabled: false → true")
 		wantEnabled(t, "", a, b)
 		applyTwice(ctx, t, a, file(`"enabled":true`, `"enabled":true`), "changed device laptop enabled: false → true")
 

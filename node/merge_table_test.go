@@ -31,24 +31,61 @@ type subject struct {
 	edits []edit
 }
 
+// A comeback removes an object, and then brings it back.
+type comeback struct {
+	remove, bringBack edit
+	// loses reports whether the object may come back without the restriction of an edit. It may be nil. See trial for "early".
+	loses func(e edit, early bool) bool
+}
+
+// comebacks lists the comebacks by subject.
+func comebacks() map[string][]comeback {
+	remove, rules := changes(api.RemoveDevice.Operation, "$name", ""), api.ChangeRules.Operation
+	return map[string][]comeback{
+		"device": {
+			{remove, changes(api.RestoreDevice.Operation, "$name", ""), nil},
+			{remove, changes(api.RestoreDevices.Operation, "", `{"devices":["$name"]}`), nil},
+			{
+				remove, changes(api.AddDevice.Operation, "", `{"name":"$name","public_key":"$first"}`),
+				func(e edit, early bool) bool { return early && strings.Contains(e.body, `"tag"`) }, // the request chooses the tags
+			},
+		},
+		"user": {{
+			changes(api.RemoveUser.Operation, "$name", ""),
+			changes(api.AddUser.Operation, "", `{"name":"$name","role":"operator","password":"korrekt pferd"}`),
+			func(e edit, early bool) bool { return early || strings.Contains(e.body, `"join"`) }, // the new user is another person
+		}},
+		"rule": {{
+			changes(rules, "", `{"remove":["$rule"]}`), changes(rules, "", `{"force":true,"add":[{"from":"tag:$name","to":"internet"}]}`),
+			func(_ edit, early bool) bool { return early }, // adding a rule enables the rule
+		}},
+	}
+}
+
 // A restriction compares an object after a merge with the object before and after the restricting edit. A removed object is nil.
 type restriction struct {
 	holds func(before, own, merged object) bool
 	// record says that the restriction also outlasts a gateway that has made the same restriction, and then lifted it.
-	record bool
+	record  bool
+	removes bool // the restriction is the removal of the object
 }
 
-var removal = restriction{holds: func(_, _, merged object) bool { return merged == nil }}
+var removal = restriction{holds: func(_, _, merged object) bool { return merged == nil }, removes: true}
 
 // keeps is the restriction that a field keeps the value that the edit has given it.
 func keeps(field string) restriction {
-	return restriction{func(_, own, merged object) bool { return merged == nil || merged[field] == own[field] }, true}
+	return restriction{holds: func(_, own, merged object) bool { return merged == nil || merged[field] == own[field] }, record: true}
 }
 
 // ends is the restriction that a field does not get its former value back.
 func ends(field string) restriction {
 	return restriction{holds: func(before, _, merged object) bool { return merged == nil || merged[field] != before[field] }}
 }
+
+// endsKey is the restriction that a device cannot connect with its former key.
+var endsKey = restriction{holds: func(before, own, merged object) bool {
+	return ends("Key").holds(before, own, merged) || merged["Enabled"] == "false"
+}}
 
 func changes(op *api.Operation, ref, body string) edit { return edit{op: op, ref: ref, body: body} }
 
@@ -75,7 +112,7 @@ func subjects() []subject {
 func deviceSubject() subject {
 	one, many, file := api.ChangeDevice.Operation, api.SetDetails.Operation, api.ApplyConfig.Operation
 	setUp := func(s side, i instance) string {
-		s.must(changes(api.AddDevice.Operation, "", `{"name":"$name","public_key":"$key","tags":["one","two"],"expires":"2035-01-01T00:00:00Z"}`), i)
+		s.must(changes(api.AddDevice.Operation, "", `{"name":"$name","public_key":"$first","tags":["one","two"],"expires":"2035-01-01T00:00:00Z"}`), i)
 		return fmt.Sprint("device ", succeeds(s.store.FindDevice(i.name)).ID)
 	}
 	return subject{"device", 1000, setUp, []edit{
@@ -95,8 +132,8 @@ func deviceSubject() subject {
 		restricts(one, "$name", `{"expires":"2030-01-01T00:00:00Z"}`, keeps("Expires")),
 		restricts(many, "", `{"devices":["$name"],"tag":["needs-login"]}`, keeps("Tags/needs-login")),
 		restricts(many, "", `{"devices":["$name"],"untag":["one"]}`, ends("Tags/one")),
-		restricts(api.RekeyDevice.Operation, "$name", `{"public_key":"$key"}`, ends("Key")),
-		restricts(file, "", inFile("devices", `"key":"$key"`), ends("Key")),
+		restricts(api.RekeyDevice.Operation, "$name", `{"public_key":"$key"}`, endsKey),
+		restricts(file, "", inFile("devices", `"key":"$key"`), endsKey),
 		restricts(api.RemoveDevice.Operation, "$name", "", removal),
 		restricts(api.RemoveDevices.Operation, "", `{"devices":["$name"]}`, removal),
 		lifts(one, "$name", `{"enabled":true}`),
@@ -176,15 +213,18 @@ func tagSubject() subject {
 func enrolKeySubject() subject {
 	file := api.ApplyConfig.Operation
 	setUp := func(s side, i instance) string {
-		s.must(changes(file, "", inFile("enrol_keys", `"secret":"$secret","expires":"2000-12-01T00:00:00Z"`)), i)
+		s.must(changes(file, "", inFile("enrol_keys", `"secret":"$secret","expires":"2000-12-01T00:00:00Z","uses":10`)), i)
 		return "enrol key " + i.name
 	}
 	return subject{"enrol key", 100, setUp, []edit{
 		changes(file, "", inFile("enrol_keys", `"uses":5,"ephemeral":true`)),
 		changes(file, "", inFile("enrol_keys", `"tags":["$side"],"expires":"2000-11-01T00:00:00Z"`)),
 		restricts(file, "", inFile("enrol_keys", `"approve":true`), keeps("Approve")),
+		restricts(file, "", inFile("enrol_keys", `"uses":2`), keeps("Uses")),
+		restricts(file, "", inFile("enrol_keys", `"expires":"2000-10-01T00:00:00Z"`), keeps("Expires")),
+		restricts(file, "", inFile("enrol_keys", `"tags":["needs-login"]`), keeps("Tags/needs-login")),
 		restricts(api.RevokeEnrolKey.Operation, "$name", "", removal),
-		lifts(file, "", inFile("enrol_keys", `"secret":"$secret","expires":"2000-12-01T00:00:00Z","approve":false`)),
+		lifts(file, "", inFile("enrol_keys", `"secret":"$secret","expires":"2000-12-01T00:00:00Z","approve":false,"uses":10,"tags":[]`)),
 	}}
 }
 
@@ -217,7 +257,7 @@ func gatewaySubject() subject {
 func clusterSubject() subject {
 	settings, rules := api.ChangeSettings.Operation, api.ChangeRules.Operation
 	setUp := func(s side, i instance) string {
-		s.must(changes(settings, "", `{"policy":"least-loaded","own-devices":"5"}`), i)
+		s.must(changes(settings, "", `{"policy":"least-loaded","own-devices":"5","totp-roles":"","tag-roles":""}`), i)
 		s.must(changes(rules, "", `{"defaults":{"devices":"deny","networks":"allow"}}`), i)
 		return "cluster"
 	}
@@ -226,6 +266,10 @@ func clusterSubject() subject {
 		changes(api.SetPolicy.Operation, "", `{"policy":"weighted"}`),
 		changes(rules, "", `{"defaults":{"devices":"allow"}}`),
 		restricts(rules, "", `{"defaults":{"networks":"deny"}}`, keeps("Networks")),
+		changes(settings, "", `{"totp-roles":"viewer","tag-roles":"x=operator,$side=admin"}`),
+		restricts(settings, "", `{"totp-roles":"admin"}`, keeps("totp-roles/admin")),
+		restricts(settings, "", `{"tag-roles":"x=admin"}`, keeps("tag-roles/x")),
+		lifts(settings, "", `{"totp-roles":"","tag-roles":""}`),
 		lifts(rules, "", `{"defaults":{"networks":"allow"}}`),
 	}}
 }
@@ -236,8 +280,7 @@ var withoutEdits = map[string][]*api.Operation{
 		api.NewTOTP.Operation, api.Resync.Operation,
 	}),
 	"it creates an object; package cluster tests concurrent creations": {
-		api.AddDevice.Operation, api.AddDevices.Operation, api.AddOwnDevice.Operation, api.ImportServer.Operation, api.AddUser.Operation,
-		api.RestoreDevice.Operation, api.RestoreDevices.Operation, api.AddNetwork.Operation, api.CreateEnrolKey.Operation,
+		api.AddDevices.Operation, api.AddOwnDevice.Operation, api.ImportServer.Operation, api.AddNetwork.Operation, api.CreateEnrolKey.Operation,
 	},
 	"it creates or ends an object that no operation edits": {
 		api.CreateAPIToken.Operation, api.RevokeAPIToken.Operation, api.CreateInvitation.Operation, api.RevokeInvitation.Operation,
@@ -266,6 +309,9 @@ func TestEveryOperationIsMerged(t *testing.T) {
 	for _, s := range subjects() {
 		for _, e := range s.edits {
 			bodies[e.op.String()] += e.body
+		}
+		for _, c := range comebacks()[s.name] {
+			bodies[c.bringBack.op.String()] += c.bringBack.body
 		}
 	}
 	exempt := slices.Concat(slices.Collect(maps.Values(withoutEdits))...)

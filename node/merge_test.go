@@ -12,6 +12,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+	"unicode"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
@@ -25,6 +28,7 @@ type instance struct {
 	name    string
 	n       int
 	gateway string // ID of the first gateway
+	first   string // the first key of a device
 }
 
 func (i instance) ruleID() string {
@@ -40,7 +44,7 @@ func (i instance) expand(text, side string) string {
 	}
 	return strings.NewReplacer(
 		"$name", i.name, "$n", fmt.Sprint(i.n), "$side", side, "$key", key, "$prefix", network+"0/24", "$host", network+"5",
-		"$rule", i.ruleID(), "$secret", fmt.Sprintf("%026d", i.n), "$gateway", i.gateway,
+		"$rule", i.ruleID(), "$secret", fmt.Sprintf("%026d", i.n), "$gateway", i.gateway, "$first", i.first,
 	).Replace(text)
 }
 
@@ -107,6 +111,10 @@ func (s side) objects() map[string]object {
 	for _, name := range []string{cluster.SettingPolicy, cluster.SettingOwnDevices} {
 		all["cluster"][name] = succeeds(s.store.AdminSetting(name))
 	}
+	all["cluster"].with(cluster.SettingTOTPRoles, strings.FieldsFunc(succeeds(s.store.AdminSetting(cluster.SettingTOTPRoles)), unicode.IsPunct))
+	for tag, roles := range succeeds(cluster.ParseTagRoles(succeeds(s.store.AdminSetting(cluster.SettingTagRoles)))) {
+		all["cluster"]["tag-roles/"+tag] = fmt.Sprint(roles)
+	}
 	for _, d := range s.store.Devices() {
 		o := objectOf(d.Device).with("Tags", d.Tags.List())
 		o["file"], all[fmt.Sprint("device ", d.ID)] = fmt.Sprint(*d.File), o
@@ -122,7 +130,7 @@ func (s side) objects() map[string]object {
 		all["rule "+r.ID] = objectOf(r)
 	}
 	for _, g := range succeeds(s.store.Grants(cluster.GrantEnrolKey)) {
-		all["enrol key "+g.Name] = objectOf(g.Enrol, map[string]time.Time{"Expires": g.Expires})
+		all["enrol key "+g.Name] = objectOf(g.Enrol, map[string]time.Time{"Expires": g.Expires}).with("Tags", g.Enrol.Tags.List())
 	}
 	for _, r := range succeeds(s.ListAlertRules(s.t.Context())) {
 		r.Changed = false
@@ -154,24 +162,57 @@ func (s side) addTags(all map[string]object) {
 type trial struct {
 	first, second edit
 	repeats       bool // the second gateway makes the first edit too, before the second edit
+
+	// If bringBack is not nil, the second edit removes the object, and the second gateway then brings the object back. If early is set, it
+	// gets the first edit in between.
+	bringBack *edit
+	early     bool
 }
 
 // trials returns every ordered pair of edits. Each restriction that is a record is also tried against a gateway that repeats it.
 func (s subject) trials() (all []trial) {
 	for _, first := range s.edits {
 		for _, second := range s.edits {
-			if all = append(all, trial{first, second, false}); first.restricts.record {
-				all = append(all, trial{first, second, true})
+			if all = append(all, trial{first: first, second: second}); first.restricts.record {
+				all = append(all, trial{first: first, second: second, repeats: true})
 			}
 		}
 	}
 	return all
 }
 
+// comebackTrials tries each restriction against each comeback. A removal is left out: it loses to a comeback.
+func (s subject) comebackTrials() (all []trial) {
+	for _, first := range s.edits {
+		if r := first.restricts; r.holds == nil || r.removes {
+			continue
+		}
+		for _, c := range comebacks()[s.name] {
+			for _, early := range []bool{false, true} {
+				if c.loses == nil || !c.loses(first, early) {
+					all = append(all, trial{first: first, second: c.remove, bringBack: &c.bringBack, early: early})
+				}
+			}
+		}
+	}
+	return all
+}
+
+// clocks holds how far the gateways' clocks are off.
+type clocks struct {
+	setUp  time.Duration // the first gateway's, while it creates the objects
+	second time.Duration // the second gateway's, from the split on
+}
+
+var allClocks = []clocks{{second: time.Second}, {setUp: 48 * time.Hour}, {second: -48 * time.Hour}, {second: 48 * time.Hour}}
+
 // check compares an object after a merge with the object before the split, and on each side of the split.
 func (x trial) check(before, first, second, merged object) error {
 	if r := x.first.restricts; r.holds != nil && !r.holds(before, first, merged) {
 		return fmt.Errorf("the restriction is lost: %v", merged)
+	}
+	if x.bringBack != nil && merged == nil {
+		return fmt.Errorf("%v has not brought the object back", *x.bringBack)
 	}
 	if r := x.second.restricts; r.holds != nil && !x.repeats && !r.holds(before, second, merged) {
 		return fmt.Errorf("the second restriction is lost: %v", merged)
@@ -194,16 +235,27 @@ func (x trial) check(before, first, second, merged object) error {
 }
 
 // run makes trials during one split, each with an object of its own. The parameter n numbers the first object.
-func (s subject) run(f *fleet, a, b side, trials []trial, n int) {
+func (s subject) run(f *fleet, a, b side, trials []trial, n int, off clocks) {
 	synced := func() {
 		f.Wait("equal stores", time.Minute, func() bool { return bytes.Equal(a.store.Digest(), b.store.Digest()) })
 	}
 	instances, objects, gateway := make([]instance, len(trials)), make([]string, len(trials)), meshID(a.Gateway).String()
+	a.Skew(off.setUp)
 	for i := range trials {
-		instances[i] = instance{fmt.Sprint("x", n+i), n + i, gateway}
+		instances[i] = instance{fmt.Sprint("x", n+i), n + i, gateway, newPublicKey()}
 		objects[i] = s.setUp(a, instances[i])
 	}
+	a.Skew(0)
 	synced()
+	b.Skew(off.second)
+	defer b.Skew(0)
+	bringBack := func(early bool) {
+		for i, x := range trials {
+			if x.bringBack != nil && x.early == early {
+				b.must(*x.bringBack, instances[i])
+			}
+		}
+	}
 	before := a.objects()
 	f.Net.Cut(f.sides(a.Gateway))
 	for i, x := range trials {
@@ -216,17 +268,21 @@ func (s subject) run(f *fleet, a, b side, trials []trial, n int) {
 		}
 	}
 	first, second := a.objects(), b.objects()
+	bringBack(false)
 	f.heal()
+	synced()
+	bringBack(true)
 	synced()
 	merged := b.objects()
 	for i, x := range trials {
 		if err := x.check(before[objects[i]], first[objects[i]], second[objects[i]], merged[objects[i]]); err != nil {
-			f.t.Errorf("%v\nand %v (repeats: %v):\n%v", x.first, x.second, x.repeats, err)
+			f.t.Errorf("%v\nand %v (repeats: %v, then %v, early: %v, clocks: %v):\n%v", x.first, x.second, x.repeats, x.bringBack, x.early, off, err)
 		}
 	}
 }
 
-// Concurrent changes of different fields or elements all survive a merge. A restriction survives any concurrent change.
+// Concurrent changes of different fields or elements all survive a merge. A restriction survives any concurrent change, even a
+// comeback. No clock has a part in that.
 func TestConcurrentOperationsMerge(t *testing.T) {
 	t.Parallel()
 	for _, s := range subjects() {
@@ -238,10 +294,19 @@ func TestConcurrentOperationsMerge(t *testing.T) {
 					trials = append(trials, x)
 				}
 			}
+			trials = append(trials, s.comebackTrials()...)
 			n := 0
-			for some := range slices.Chunk(trials, s.most) {
-				s.run(f, a, b, some, n)
-				n += len(some)
+			for c, off := range allClocks {
+				var mine []trial
+				for i, x := range trials { // a short run makes each trial with one of the clocks
+					if testenv.Long() || (i+i/len(allClocks))%len(allClocks) == c {
+						mine = append(mine, x)
+					}
+				}
+				for some := range slices.Chunk(mine, s.most) {
+					s.run(f, a, b, some, n, off)
+					n += len(some)
+				}
 			}
 		})
 	}
@@ -291,5 +356,84 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		everything(`"enabled":false`)
 		succeeds(a.ApplyConfig(ctx, api.ConfigApply{Config: file}))
 		want("an earlier export is applied", func(d *cluster.DeviceRecord) bool { return !d.Enabled })
+	})
+}
+
+// A file changes the state of a device or a rule if it says so, and only then.
+func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "one gateway", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		a := sideOf(t, g, "a")
+		want := func(name string, enabled bool) {
+			t.Helper()
+			if got := succeeds(a.store.FindDevice(name)).Enabled; got != enabled {
+				t.Errorf("%s is enabled: %v", name, got)
+			}
+		}
+		const rule = `"rules":{"rules":[{"from":"tag:a","to":"internet"%s}]}`
+		succeeds(g.ApplyConfig(ctx, document(t, rule, `,"disabled":true`)))
+		applyTwice(ctx, t, g, document(t, rule, ""), "")
+		applyTwice(ctx, t, g, document(t, rule, `,"disabled":false`), "changed rule from tag:a to internet disabled: true → false")
+
+		old, next := newPublicKey(), newPublicKey()
+		succeeds(g.ApplyConfig(ctx, document(t, `"devices":[{"name":"till","key":%q,"enabled":false}]`, old)))
+		succeeds(g.ApplyConfig(ctx, document(t, `"devices":[{"name":"retired","key":%q},{"name":"till","key":%q}]`, old, next)))
+		want("retired", false)
+		want("till", true)
+
+		id, _ := cluster.ParseGrantID(succeeds(g.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
+		for _, name := range []string{"listed", "exported"} {
+			key := succeeds(cluster.ParseKey(newPublicKey()))
+			succeeds(a.store.EnrolDevice(ctx, id, cluster.Applicant{Key: key, Client: cluster.Client{Hostname: name}}))
+		}
+		listed := succeeds(a.store.FindDevice("listed"))
+		applyTwice(ctx, t, g, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, cluster.KeyString(listed.Key)),
+			"changed device listed enabled: true → false")
+		export := succeeds(g.Config(ctx, false))
+		a.must(changes(api.SetDetails.Operation, "", `{"devices":["listed","exported"],"approve":true}`), instance{})
+		want("listed", false)
+		want("exported", true)
+		noError(t, g.RemoveDevice(ctx, "exported"))
+		succeeds(g.ApplyConfig(ctx, api.ConfigApply{Config: export}))
+		want("exported", false) // the export knows of no approval
+	})
+}
+
+func TestParallelEditsOfAListAllStay(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "healthy cluster", 2, 0, func(f *fleet) {
+		ctx := f.t.Context()
+		f.addTagged("phone")
+		time.Sleep(time.Second)
+		var edits errgroup.Group
+		for i := range 10 {
+			g, tag := f.gateways[i%2], fmt.Sprint("t", i)
+			edits.Go(func() error {
+				return errorOf(g.SetDetails(ctx, api.DetailChange{Devices: []string{"phone"}, Tag: []string{tag}}))
+			})
+			edits.Go(func() error { return errorOf(g.Prefer(ctx, tag, api.NewPreference{Prefer: "a", Force: true})) })
+		}
+		f.ok(edits.Wait())
+		time.Sleep(time.Second)
+		for _, g := range f.gateways {
+			store, _ := node.Inside(g.Node)
+			if tags, preferences := succeeds(store.FindDevice("phone")).Tags.List(), succeeds(store.Preferences()); len(tags) != 10 || len(preferences) != 10 {
+				f.t.Errorf("%s has %v and %v", g.Name, tags, preferences)
+			}
+		}
+	})
+}
+
+func TestGatewayWithAWrongDateRevokesAtOnce(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "two days behind", 2, 6, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		b.Skew(-48 * time.Hour)
+		f.allReplyAfter(10 * time.Second)
+		f.devicesAt(b, 1)
+		succeeds(a.SetDetails(f.t.Context(), api.DetailChange{Devices: []string{"*"}, Enabled: new(false)}))
+		time.Sleep(time.Second)
+		f.wantServed(false, "a second after the revocation")
 	})
 }

@@ -188,6 +188,8 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 			w.fail("%s has a privilege: %+v", d.Name, d.Device)
 		case i >= 0 && before[i].Tags.Has("laptop") && (!d.Tags.Has("laptop") || d.OwnerID != before[i].OwnerID):
 			w.fail("%s needs its owner's login no more", d.Name)
+		case d.NamedBy == cluster.NamedByAdmin && (i < 0 || before[i].Name != d.Name):
+			w.fail("the name %s counts as an administrator's", d.Name)
 		case role == api.RoleUser && (i >= 0 || d.Owner != "ursula" || d.Tags != ""):
 			w.fail("a user has written %+v", d.Device)
 		case role != api.RoleUser && d.Owner == "ursula":
@@ -198,7 +200,7 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 
 func onlyDisabled(was, is *cluster.DeviceRecord) bool {
 	expected := was.Device
-	expected.Enabled = was.Enabled && is.Enabled
+	expected.Enabled, expected.Disabled = was.Enabled && is.Enabled, was.Disabled || is.Disabled
 	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)
 }
 

@@ -97,7 +97,7 @@ func TestRules(t *testing.T) {
 
 	withFleet(t, "disabling wins over a later concurrent enabling", 2, 1, func(f *fleet) {
 		a, b := f.gateways[0], f.gateways[1]
-		ids := []string{f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices", Disabled: true}}}).Added[0].ID}
+		ids := []string{f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices", Disabled: new(true)}}}).Added[0].ID}
 		time.Sleep(time.Second)
 		f.Net.Cut(f.sides(a))
 		f.changeRules(a, api.RuleChange{Enable: ids})
@@ -105,7 +105,7 @@ func TestRules(t *testing.T) {
 		time.Sleep(time.Second)
 		f.changeRules(b, api.RuleChange{Enable: ids})
 		f.heal()
-		f.Wait("the rule is disabled at the other gateway", time.Minute, func() bool { return succeeds(b.ListRules(f.t.Context())).Rules[0].Disabled })
+		f.Wait("the rule is disabled at the other gateway", time.Minute, func() bool { return succeeds(b.ListRules(f.t.Context())).Rules[0].IsDisabled() })
 	})
 
 	withFleet(t, "who would lock themselves out is warned", 1, 1, func(f *fleet) {

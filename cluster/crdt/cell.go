@@ -214,7 +214,7 @@ func (e *Entity) Alive() bool { return e.Generation()%2 == 1 }
 // Merge applies a cell. It returns whether the cell is now part of the entity, and the cells that it replaced. This
 // is the only rule for merging: any order and repetition of the same cells gives the same result.
 func (e *Entity) Merge(c Cell) (taken bool, gone []Cell) {
-	if c.Field != "" && c.Generation < e.Generation() {
+	if c.Field != "" && c.Generation < e.Generation() && !c.IsLasting() {
 		return false, nil
 	}
 	i, ok := e.find(c.Field)
@@ -229,7 +229,7 @@ func (e *Entity) Merge(c Cell) (taken bool, gone []Cell) {
 	}
 	if c.Field == "" {
 		e.Cells = slices.DeleteFunc(e.Cells, func(o Cell) bool {
-			old := o.Generation < c.Generation
+			old := o.Generation < c.Generation && !o.IsLasting()
 			if old {
 				gone = append(gone, o)
 			}

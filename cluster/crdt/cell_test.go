@@ -18,7 +18,7 @@ func someCells(t *rapid.T) []Cell {
 	cells := make([]Cell, n)
 	for i := range cells {
 		c := Cell{
-			Field:      rapid.SampledFrom([]string{"", "name", "off/1", "off/2"}).Draw(t, "field"),
+			Field:      rapid.SampledFrom([]string{"", "name", "off/1", "off/2", "tags#1"}).Draw(t, "field"),
 			Generation: rapid.Uint64Range(1, 5).Draw(t, "life"),
 			Stamp: Stamp{
 				rapid.Uint64Range(1, 4).Draw(t, "time"),
@@ -26,6 +26,9 @@ func someCells(t *rapid.T) []Cell {
 			},
 			Seq:   uint64(i) + 1,
 			Value: []byte(rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "value")),
+		}
+		if c.InSet() { // of a lasting set
+			c.Generation = 0
 		}
 		if len(c.Field) > 4 {
 			c.Rank = rapid.Uint64Range(0, 3).Draw(t, "rank")

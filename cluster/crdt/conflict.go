@@ -36,16 +36,16 @@ type wireLostWrite struct {
 
 // noteLosses is called after cell c was merged, and adds to t.losses each write that lost to a concurrent write. The loser is either
 // a cell that c replaced, or c itself. The parameter e is the entity after the merge. The parameters taken and gone are the results
-// of Entity.Merge.
+// of Entity.Merge. Sets have no conflicts.
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {
-		if kind.has(gone[i].Field, ListConflicts|Restricts) && !c.saw(&gone[i]) {
+		if kind.has(gone[i].Field, ListConflicts) && !gone[i].InSet() && !c.saw(&gone[i]) {
 			t.losses = append(t.losses, PlacedCell{r, gone[i]})
 		}
 	}
 	t.noteRollback(r, e, c, taken, gone)
-	if taken || !kind.has(c.Field, ListConflicts|Restricts) {
+	if taken || !kind.has(c.Field, ListConflicts) || c.InSet() {
 		return
 	}
 	by := e.Get(c.Field)
@@ -66,15 +66,10 @@ func (t *Tx) listConflicts() error {
 		if err != nil {
 			return err
 		}
-		current := e.Get(l.Cell.Field)
-		settled := current != nil && bytes.Equal(current.Value, l.Cell.Value)
-		if l.Cell.InSet() {
-			settled, err = t.settleLostElement(l, e)
+		if current := e.Get(l.Cell.Field); current != nil && bytes.Equal(current.Value, l.Cell.Value) {
+			continue
 		}
-		if err == nil && !settled {
-			err = t.ListConflict(l)
-		}
-		if err != nil {
+		if err := t.ListConflict(l); err != nil {
 			return err
 		}
 	}

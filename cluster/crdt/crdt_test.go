@@ -36,7 +36,7 @@ func check(t testing.TB, err error) {
 
 func testSchema() Schema {
 	return Schema{
-		Kinds:           Kinds{"setting": {OwnStamps: true, Flags: func(string) Flags { return ListConflicts }}},
+		Kinds:           Kinds{"setting": {NoFutureStamps: true, Flags: func(string) Flags { return ListConflicts }}},
 		MayWrite:        func(string) error { return nil },
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },

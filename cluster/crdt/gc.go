@@ -2,6 +2,7 @@ package crdt
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -60,7 +61,7 @@ func (m members) acknowledgedByAll() Vector {
 // tombstone is what remains of a deleted entity, or of an element that was removed from a set.
 type tombstone struct {
 	ref   Ref
-	cells []Cell // the generation first; for an element, only the removal
+	cells []Cell // the greatest generation first; for an element, only the removal
 	whole bool   // the entity is deleted
 	size  int    // bytes of the entity
 }
@@ -94,13 +95,14 @@ func (e *Entity) IsTombstone() bool {
 	if e.Generation() > 0 {
 		return !e.Alive()
 	}
-	return len(e.Cells) > 0 && !slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 })
+	return slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation > 0 }) &&
+		!slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 && !c.InSet() })
 }
 
-// HasTombstones reports whether an entity of the kind has cells that will be purged.
-func (k Kind) HasTombstones(e *Entity) bool {
+// HasTombstones reports whether the entity has cells that will be purged.
+func (e *Entity) HasTombstones() bool {
 	if e.IsTombstone() {
-		return !k.NotPurged || e.Generation() == 0
+		return len(e.Value("")) == 0 // see DeleteForGood
 	}
 	for i := range e.Cells {
 		if e.Cells[i].IsRemoval() {
@@ -112,9 +114,8 @@ func (k Kind) HasTombstones(e *Entity) bool {
 
 // reindexTombstone updates the tombstone index.
 func (t *Tx) reindexTombstone(r Ref) error {
-	kind := t.schema.Kinds.Of(r)
-	is := kind.HasTombstones(t.entities[r])
-	if !is && !kind.HasTombstones(t.before[r]) {
+	is := t.entities[r].HasTombstones()
+	if !is && !t.before[r].HasTombstones() {
 		return nil
 	}
 	was, err := t.Get(TombstoneKey(r))
@@ -154,7 +155,9 @@ func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 func tombstonesOf(r Ref, e *Entity) (all []tombstone) {
 	size := e.size()
 	if e.IsTombstone() {
-		return []tombstone{{r, e.Cells, true, size}}
+		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool { return c.IsLasting() && c.IsAddition() })
+		slices.SortStableFunc(cells, func(a, b Cell) int { return cmp.Compare(b.Generation, a.Generation) })
+		return []tombstone{{r, cells, true, size}}
 	}
 	for i := range e.Cells {
 		if e.Cells[i].IsRemoval() {
@@ -393,8 +396,8 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	}
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
-		if m.whole && m.cells[0].Generation >= t.Time {
-			m.capBelow(have) // withhold the ack: after a purge, our clock could re-create the entity with a lower generation
+		if t.needs(m) {
+			m.capBelow(have) // withhold the acknowledgement
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
@@ -432,6 +435,14 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 		toSync[n] = exclusion{node: n}
 	}
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
+}
+
+// needs reports whether a tombstone must not be purged yet: either this replica's clock could create the entity again with a lower
+// generation, or the deletion can still be undone.
+func (t *Tx) needs(m tombstone) bool {
+	deletion, undo := &m.cells[0], uint64(t.schema.Kinds.Of(m.ref).UndoTime.Milliseconds())<<16
+	recent := undo > 0 && t.Time < deletion.Stamp.Time+undo && deletion.Stamp.Time < t.stampLimit
+	return m.whole && (deletion.Generation >= t.Time || (recent && m.cells[len(m.cells)-1].IsLasting()))
 }
 
 // noteRollback adds a member to t.rolledBack if the member's disk was rolled back. The sign of a rollback is two concurrent

@@ -154,7 +154,7 @@ func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
 // A cell stamped more than maxClockLead ahead of the wall clock shows that one of two gateways has a wrong date (a wrong time zone
 // is off by less). The cell takes effect like any other: the wrong date may be the reader's, and the cell may revoke access. A local
-// edit must win over such a cell. In a kind with [Kind.OwnStamps] the edit does so by a greater rank instead of a later stamp, and
+// edit must win over such a cell. In a kind with [Kind.NoFutureStamps] the edit does so by a greater rank instead of a later stamp, and
 // later edits keep that rank.
 const maxClockLead = 24 * time.Hour
 

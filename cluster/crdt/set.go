@@ -13,9 +13,19 @@ import (
 //
 // Each addition is a cell. The cell's field name consists of the set's name, setMark, and a hash of the element and the adding
 // replica. The value is the element. The rank is odd, and grows with the replica's sequence number. A removal overwrites the cell with
-// the next rank, which is even. So no clock has a part in the result, and a replica's next addition wins even after the removal has
+// a greater rank, which is even. So no clock has a part in the result, and a replica's next addition wins even after the removal has
 // been purged. Removals are purged like the tombstones of entities; see gc.go.
+//
+// The cells of a set with the flag Lasting belong to no generation: their Generation is 0. Deleting the entity removes the additions
+// that the writer has seen. Any other addition stays in the deleted entity, is never purged, and applies if the entity is created again.
 const setMark = "#"
+
+// What a write adds to the rank of an addition. A removal wins over concurrent deletions, and over the restores that undo them.
+const (
+	deletionStep = 1
+	restoreStep  = 2
+	removalStep  = 1<<10 + 1
+)
 
 // BaseField returns the name of the set to which a field belongs, or else the field's own name.
 func BaseField(field string) string {
@@ -31,6 +41,9 @@ func (c *Cell) IsAddition() bool { return c.Rank%2 == 1 && c.InSet() }
 
 // IsRemoval reports whether the cell undoes an addition to a set.
 func (c *Cell) IsRemoval() bool { return c.Rank%2 == 0 && c.InSet() }
+
+// IsLasting reports whether the cell belongs to a set, and to no generation.
+func (c *Cell) IsLasting() bool { return c.Generation == 0 && c.InSet() }
 
 // Additions yields the additions to a set that no removal has undone. Several additions may have the same element.
 func (e *Entity) Additions(set string) iter.Seq[*Cell] {
@@ -65,10 +78,26 @@ func (e *Entity) Has(set, element string) bool {
 
 // Add adds an element to a set. It writes even if the set has the element, so that a concurrent removal does not undo this addition.
 func (t *Tx) Add(r Ref, set, element string) error {
-	sum := sha256.Sum256(append(t.Replica[:], element...))
+	return t.add(r, set, element, element, func(c *Cell) bool { return string(c.Value) == element })
+}
+
+// PutOnly makes a set have one element, or none if the element is "". It writes nothing if that is the case already. A replica uses the
+// same cell for all elements, so the entity does not grow with each call.
+func (t *Tx) PutOnly(r Ref, set, element string) error {
+	e, err := t.Entity(r)
+	if err != nil || slices.Equal(e.Elements(set), []string{element}) {
+		return err
+	} else if element == "" {
+		return t.PutElements(r, set)
+	}
+	return t.add(r, set, "", element, func(*Cell) bool { return true })
+}
+
+// add writes an addition to this replica's cell with the given key, and removes the other additions that it replaces.
+func (t *Tx) add(r Ref, set, key, element string, replaces func(*Cell) bool) error {
+	sum := sha256.Sum256(append(t.Replica[:], key...))
 	field := set + setMark + hex.EncodeToString(sum[:12])
-	// The new addition replaces the earlier ones, which would otherwise pile up.
-	if err := t.removeIf(r, set, func(c *Cell) bool { return string(c.Value) == element && c.Field != field }); err != nil {
+	if err := t.removeIf(r, set, func(c *Cell) bool { return replaces(c) && c.Field != field }); err != nil {
 		return err
 	}
 	if err := t.takeSeq(); err != nil {
@@ -108,24 +137,36 @@ func (t *Tx) removeIf(r Ref, set string, match func(*Cell) bool) error {
 		if !match(c) {
 			continue
 		}
-		if err := t.Write(r, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + 1, Value: c.Value}); err != nil {
+		if err := t.Write(r, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value}); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// settleLostElement handles a cell of a set that a concurrent write has replaced, and reports whether the loss needs no conflict. An
-// entity may have been deleted and created again, or created twice, by a writer who had not seen the cell. The cell is then copied to
-// the new generation if it is a restriction, or if the new generation has an earlier state of the same addition. The copy keeps its
-// field name and rank, so all replicas make the same copy, and one removal undoes all copies.
-func (t *Tx) settleLostElement(l PlacedCell, e *Entity) (settled bool, err error) {
-	c, current := l.Cell, e.Get(l.Cell.Field)
-	switch restricts := c.IsAddition() && t.schema.Kinds.Of(l.Ref).has(c.Field, Restricts); {
-	case current != nil && current.Rank >= c.Rank:
-		return true, nil
-	case e.Alive() && (current != nil || restricts):
-		return true, t.Write(l.Ref, Cell{Field: c.Field, Rank: c.Rank, Value: c.Value, Supersedes: c.History()})
+// removeLasting removes the additions to the lasting sets of an entity that is being deleted.
+func (t *Tx) removeLasting(r Ref, e *Entity) error {
+	for _, c := range e.Cells { // Write replaces the cell in its place
+		if !c.IsLasting() || !c.IsAddition() {
+			continue
+		}
+		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank + deletionStep, Value: c.Value}); err != nil {
+			return err
+		}
 	}
-	return c.IsRemoval() || e.Has(BaseField(c.Field), string(c.Value)), nil
+	return nil
+}
+
+// Restore writes an addition to a lasting set again, after a deletion has removed it. It skips an addition that was also removed or
+// replaced otherwise. The store knows of such a removal for [Kind.UndoTime] after the deletion.
+func (t *Tx) Restore(r Ref, addition Cell) error {
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	c := Cell{Field: addition.Field, Rank: addition.Rank + restoreStep, Value: addition.Value}
+	if stored := e.Get(c.Field); stored != nil && stored.Rank >= c.Rank {
+		return nil
+	}
+	return t.Write(r, c)
 }

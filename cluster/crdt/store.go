@@ -356,13 +356,15 @@ func (all Kinds) Of(r Ref) Kind {
 
 // Kind holds the replication rules for one kind of entity. None of them affects which of two cells wins.
 type Kind struct {
-	IDSize      int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
-	OwnStamps   bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
-	SendLast    bool // its cells come last in a delta
-	NotSetAside bool // a write that another replica displaces is not set aside: it is of no interest, or a secret
-	NotRestored bool // RestorePart skips live entities, which may have been deleted since the backup
-	NotPurged   bool // the tombstone of a deleted entity is kept for good
-	Membership  bool // a change may alter the result of Schema.Members
+	IDSize         int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
+	NoFutureStamps bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
+	SendLast       bool // its cells come last in a delta
+	NotSetAside    bool // a write that another replica displaces is not set aside: it is of no interest, or a secret
+	NotRestored    bool // RestorePart skips live entities, which may have been deleted since the backup
+	Membership     bool // a change may alter the result of Schema.Members
+
+	// UndoTime is how long after a deletion [Tx.Restore] may be called. A tombstone with elements is kept that long.
+	UndoTime time.Duration
 
 	// Flags returns the flags of a field. If it is nil, no field has any.
 	Flags func(field string) Flags
@@ -380,7 +382,7 @@ type Flags uint32
 // Flags known to this package. The caller may define more, starting at FirstFreeFlag.
 const (
 	ListConflicts Flags = 1 << iota // list a write that loses to a concurrent one; see conflict.go
-	Restricts                       // the field is a set of restrictions, which also outlast a new generation whose writer has not seen them
+	Lasting                         // the field is a set, whose additions outlast a deletion that has not seen them; see set.go
 	Unbounded                       // the field can be written even if its entity has reached the size limit
 	FirstFreeFlag
 )

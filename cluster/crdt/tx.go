@@ -284,16 +284,25 @@ func (t *Tx) Create(r Ref) error {
 }
 
 // Delete deletes an entity if it exists.
-func (t *Tx) Delete(r Ref) error {
+func (t *Tx) Delete(r Ref) error { return t.delete(r, nil) }
+
+// DeleteForGood is like Delete, but the tombstone is never purged.
+func (t *Tx) DeleteForGood(r Ref) error { return t.delete(r, []byte("for good")) }
+
+// delete writes a deletion. A tombstone whose deletion has a value is kept.
+func (t *Tx) delete(r Ref, value []byte) error {
 	e, err := t.Entity(r)
 	if err != nil || !e.Alive() {
 		return err
 	}
-	return t.Write(r, Cell{Generation: e.Generation() + 1})
+	if err := t.Write(r, Cell{Generation: e.Generation() + 1, Value: value}); err != nil {
+		return err
+	}
+	return t.removeLasting(r, e)
 }
 
-// Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used. Write adds the overwritten
-// cells' stamps to c.Supersedes, and keeps any stamps that the caller has put there.
+// Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used, except in a lasting set.
+// Write adds the overwritten cells' stamps to c.Supersedes, and keeps any stamps that the caller has put there.
 func (t *Tx) Write(r Ref, c Cell) error {
 	if len(c.Value) > MaxValue || len(r.ID()) > MaxID || len(c.Field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.Kind(), c.Field, ErrTooLarge, MaxValue)
@@ -305,19 +314,21 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	if err != nil {
 		return err
 	}
-	copied := c.InSet() && len(c.Supersedes) > 0 // by a merge, which must not fail; see settleLostElement
-	if c.Generation == 0 {
+	kind := t.schema.Kinds.Of(r)
+	if c.Generation == 0 && !(c.InSet() && kind.has(c.Field, Lasting)) {
 		c.Generation = e.Generation()
 	}
 	c.Stamp = Stamp{t.Time, t.Replica}
 	if c.Field == "" { // creating or deleting the entity supersedes all its fields
 		for i := range e.Cells {
-			c.Supersedes = newestPerNode(c.Supersedes, e.Cells[i].History())
+			if !e.Cells[i].InSet() {
+				c.Supersedes = newestPerNode(c.Supersedes, e.Cells[i].History())
+			}
 		}
 	}
 	if old := e.Get(c.Field); old != nil {
 		c.Supersedes = newestPerNode(c.Supersedes, old.History())
-		switch far := old.Stamp.Time >= t.stampLimit && t.schema.Kinds.Of(r).OwnStamps; {
+		switch far := old.Stamp.Time >= t.stampLimit && kind.NoFutureStamps; {
 		case !far:
 			c.Rank = max(c.Rank, old.Rank)
 			c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)
@@ -330,7 +341,7 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	}
 	c.Seq = t.seq
 	c = c.Encoded()
-	exempt := c.Field == "" || c.IsRemoval() || copied || t.schema.Kinds.Of(r).has(c.Field, Unbounded)
+	exempt := c.Field == "" || c.IsRemoval() || kind.has(c.Field, Unbounded)
 	if n := e.size() + len(c.Raw); n > maxEntity && !exempt {
 		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
 	}

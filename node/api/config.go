@@ -50,6 +50,9 @@ type ConfigDevice struct {
 	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`                                                                    // networks behind the device; nil: keep them
 	Enabled      *bool           `json:"enabled,omitempty" toml:"enabled,omitempty"`                                                                    // nil: unchanged, or true for a new device. An export omits true, so that applying it later undoes no disabling.
 	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"` // nil keeps the current key
+	// AddDisabled applies instead of an omitted Enabled if the device does not exist. An export sets it for a device that is refused
+	// without being disabled itself, such as a device that awaits approval.
+	AddDisabled bool `json:"add_disabled,omitempty" toml:"add-disabled,omitempty" help:"if the device does not exist, it is added disabled"`
 	Details
 }
 

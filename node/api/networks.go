@@ -118,8 +118,13 @@ type NewRule struct {
 	Expect string `json:"expect,omitempty"` // Allow or Deny
 	Note   string `json:"note,omitempty"`
 
-	Disabled bool `json:"disabled,omitempty"` // the rule is kept, but allows nothing; not for expectations
+	// Disabled means that the rule is kept, but allows nothing. It is not for expectations. In a [Config], nil keeps the state of an
+	// existing rule; elsewhere nil means false.
+	Disabled *bool `json:"disabled,omitempty"`
 }
+
+// IsDisabled reports whether Disabled is set to true.
+func (r NewRule) IsDisabled() bool { return r.Disabled != nil && *r.Disabled }
 
 // Rule is a rule or an expectation.
 type Rule struct {

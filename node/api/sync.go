@@ -71,7 +71,7 @@ var (
 // ListAddresses returns the addresses of all devices, including addresses that a device lost to another device.
 var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the addresses of devices")
 
-// Conflict is a pair of concurrent changes, or a change that is dated in the future and not yet in effect.
+// Conflict is a pair of concurrent changes.
 type Conflict struct {
 	ID     string   `json:"id"`
 	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key"

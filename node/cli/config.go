@@ -325,7 +325,7 @@ type ruleTable struct {
 	Verdict string `toml:"verdict,omitempty"` // only for an expectation
 	Note    string `toml:"note,omitempty"`
 
-	Disabled bool `toml:"disabled,omitempty"` // only for a rule
+	Disabled *bool `toml:"disabled,omitempty"` // only for a rule; nil: unchanged
 }
 
 func toRulesTable(rules *api.ConfigRules) *rulesTable {

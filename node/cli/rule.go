@@ -232,7 +232,7 @@ func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 	}
 	rows := make([]table.Row, len(rules))
 	for i, r := range rules {
-		if r.Disabled {
+		if r.IsDisabled() {
 			r.Problem = strings.TrimSuffix("disabled; "+r.Problem, "; ")
 		}
 		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))

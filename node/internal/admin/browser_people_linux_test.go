@@ -3,6 +3,7 @@
 package admin_test
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -19,6 +20,9 @@ func TestBrowserPeople(t *testing.T) {
 	anna.fill("Repeat password", password)
 	anna.click("Create user")
 	anna.inspect("ops and sales")
+	if users := g.CLI("user", "list"); !regexp.MustCompile(`(?m)^bob +user `).MatchString(users) {
+		t.Errorf("the page's default role is not user:\n%s", users)
+	}
 
 	for _, name := range []string{"laptop", "phone", "tablet"} {
 		g.AddDevice(name)

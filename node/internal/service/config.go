@@ -53,7 +53,8 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: exportedEnabled(d.Enabled), Details: apiDetails(d.Texts())}
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled), Details: apiDetails(d.Texts())}
+		c.AddDisabled = !d.Enabled && !d.Disabled
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
 		if secrets {
@@ -163,7 +164,7 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 	if err != nil {
 		return p, configError(err)
 	}
-	owned, err := s.planOwned(a, users, edits)
+	owned, err := s.planOwned(users, edits)
 	if err == nil && !a.Force && !a.DryRun {
 		err = s.checkCallersDevice(ctx, owned)
 	}
@@ -281,9 +282,11 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	if err != nil {
 		return nil, err
 	}
-	want, err := withOmitted(a.Config.Devices, have, a.Merge, trustOfDocument(c, a.Config))
-	if err != nil {
-		return nil, err
+	want := a.Config.Devices
+	if a.Merge {
+		if want, err = withOmittedKeys(want, have, trustOfDocument(c, a.Config)); err != nil {
+			return nil, err
+		}
 	}
 	own, err := s.ownKeys()
 	if err != nil {
@@ -316,7 +319,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled, Exact: w.Exact}
+	d = cluster.DesiredDevice{Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact}
 	d.Networks = convertNetworks[cluster.BranchNetwork](w.Networks)
 	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(cluster.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
 		return d, api.Errorf(api.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
@@ -369,7 +372,7 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	field("key", e.Old.Key != e.New.Key, cluster.KeyString(e.Old.Key), cluster.KeyString(e.New.Key))
 	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
 	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
-	field("enabled", e.Old.Enabled != e.New.Enabled, e.Old.Enabled, e.New.Enabled)
+	field("enabled", e.New.ChangesEnabled(e.Old), !e.New.Enabled, e.New.Enabled)
 	had := e.Old.Texts()
 	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
 		was, is := had[name], e.New.Details[name]

@@ -49,9 +49,8 @@ type ownedPlan struct {
 }
 
 // planOwned makes the devices of a document follow their owners. The device of a disabled owner stays disabled whatever the
-// document says. A device that the document lists as disabled stays disabled when its owner is enabled. Without these two
-// rules, applying the document a second time would change the devices again.
-func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.DeviceEdit) (p ownedPlan, err error) {
+// document says. Otherwise applying the document a second time would change the device again.
+func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p ownedPlan, err error) {
 	owners, err := s.store.Owners()
 	if err != nil {
 		return p, err
@@ -71,8 +70,8 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 	for _, e := range edits {
 		if e.New != nil {
 			d := edited(e)
-			if e.Old != nil && !e.Old.Enabled && e.New.Enabled && (p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
-				if e.New.Enabled = false; p.disabled[d.OwnerID] {
+			if e.Old != nil && e.New.Enabled && e.New.ChangesEnabled(e.Old) && (p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
+				if e.New.KeepState = true; p.disabled[d.OwnerID] {
 					held = append(held, d.Name)
 				} else {
 					pending = append(pending, d.Name)
@@ -94,22 +93,19 @@ func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.
 		p.warnings = append(p.warnings, "these devices await `gatemesh device approve`: "+api.NameFew(pending))
 	}
 	if len(gains) > 0 {
-		p.owned, err = s.ownedAfter(a.Config.Devices, p, gains)
+		p.owned, err = s.ownedAfter(p, gains)
 	}
 	return p, err
 }
 
 // ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited devices.
-func (s *Service) ownedAfter(want []api.ConfigDevice, p ownedPlan, gains map[string][]cluster.Device) (all []cluster.Owned, err error) {
+func (s *Service) ownedAfter(p ownedPlan, gains map[string][]cluster.Device) (all []cluster.Owned, err error) {
 	resources, err := s.cfg.Access.OwnedResources()
-	isEdited, listedOff := map[cluster.Key]bool{}, map[string]bool{}
+	isEdited := map[cluster.Key]bool{}
 	for _, e := range p.edits {
 		if e.Old != nil {
 			isEdited[e.Old.Key] = true
 		}
-	}
-	for _, w := range want {
-		listedOff[w.Name] = w.Enabled != nil && !*w.Enabled
 	}
 	for _, id := range slices.Sorted(maps.Keys(gains)) {
 		owned, devices := resources[id].Of(id), gains[id]
@@ -121,9 +117,6 @@ func (s *Service) ownedAfter(want []api.ConfigDevice, p ownedPlan, gains map[str
 		owned.Devices = nil
 		for _, d := range devices {
 			owned.Devices = append(owned.Devices, d.Key)
-			if listedOff[d.Name] && !p.disabled[id] {
-				owned.KeepDisabled = append(owned.KeepDisabled, d.Key)
-			}
 		}
 		all = append(all, owned)
 	}
@@ -143,7 +136,7 @@ func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
 		disconnects := p.disabled[d.OwnerID]
 		if i := slices.IndexFunc(p.edits, func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }); i >= 0 {
 			is := p.edits[i].New
-			disconnects = is == nil || !is.Enabled || p.disabled[ownerAfter(d.Device, is.Details)] ||
+			disconnects = is == nil || is.ChangesEnabled(&d.Device) || p.disabled[ownerAfter(d.Device, is.Details)] ||
 				is.Key != d.Key || (is.PresharedKey != nil && *is.PresharedKey != d.PresharedKey)
 		}
 		if disconnects {

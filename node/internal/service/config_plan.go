@@ -12,33 +12,26 @@ import (
 	"gatemesh/node/internal/network"
 )
 
-// withOmitted returns a copy of the wanted devices, with missing enabled states filled in from the existing devices. If merge is set,
-// it also fills in missing keys.
-func withOmitted(want []api.ConfigDevice, have []cluster.Device, merge bool, trust nameTrust) ([]api.ConfigDevice, error) {
-	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
+// withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the same names.
+func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust nameTrust) ([]api.ConfigDevice, error) {
+	byName := map[string][]cluster.Device{}
 	for _, d := range have {
-		byKey[cluster.KeyString(d.Key)], byName[d.Name] = d, append(byName[d.Name], d)
+		byName[d.Name] = append(byName[d.Name], d)
 	}
 	want = slices.Clone(want)
-	for i := range want {
-		w := &want[i]
-		old, known := byKey[w.Key]
-		if same := byName[w.Name]; !known && len(same) == 1 {
-			old, known = same[0], true
+	for i, w := range want {
+		if w.Key != "" {
+			continue
 		}
-		if w.Key == "" && merge && !known {
+		same := byName[w.Name]
+		if len(same) != 1 {
 			return nil, api.Errorf(api.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
-				"device %q has no key in the file, and %d devices have that name", w.Name, len(byName[w.Name]))
+				"device %q has no key in the file, and %d devices have that name", w.Name, len(same))
 		}
-		if w.Key == "" && merge {
-			if err := trust.check(old); err != nil {
-				return nil, err
-			}
-			w.Key = cluster.KeyString(old.Key)
+		if err := trust.check(same[0]); err != nil {
+			return nil, err
 		}
-		if w.Enabled == nil && known {
-			w.Enabled = &old.Enabled
-		}
+		want[i].Key = cluster.KeyString(same[0].Key)
 	}
 	return want, nil
 }
@@ -212,6 +205,11 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 		have[r.ID] = r
 		if !wanted[r.ID] && !a.Merge {
 			p.change.Remove = append(p.change.Remove, r.ID)
+		}
+	}
+	for i, w := range want.Rules { // p.add has put one rule for each
+		if r := &p.change.Put[i]; w.Disabled == nil {
+			r.Disabled = have[r.ID].Disabled
 		}
 	}
 	p.change.Put = slices.DeleteFunc(p.change.Put, func(r cluster.Rule) bool {

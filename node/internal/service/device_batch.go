@@ -240,9 +240,11 @@ func alters(c cluster.DeviceChange, d cluster.Device) bool {
 			}
 		}
 	}
+	enables := c.Enabled != nil && *c.Enabled && (d.Disabled || (!d.Enabled && !d.Enrolment.Pending))
+	disables := c.Enabled != nil && !*c.Enabled && !d.Disabled
 	tags, err := c.TagsOf(d.Details)
 	return err != nil || tags != d.Tags || c.ResetClock || (c.Name != nil && *c.Name != d.Name) ||
-		(c.Approve && d.Enrolment.Pending) || (c.Enabled != nil && *c.Enabled != d.Enabled && !d.Enrolment.Pending) ||
+		(c.Approve && d.Enrolment.Pending) || enables || disables ||
 		(c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
 }
 

@@ -95,6 +95,8 @@ func (s *Service) takeDevices(ctx context.Context, devices []cluster.Device) err
 	return nil
 }
 
+const _ = uint64(cluster.UndoTime - api.UndoTime) // the store must keep a tombstone as long as the removal can be undone
+
 // maxRemoved is how many removed devices a gateway remembers. The oldest are forgotten first.
 const maxRemoved = api.MaxUndo
 

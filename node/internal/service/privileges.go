@@ -94,7 +94,7 @@ func (s *Service) authorOf(ctx context.Context) cluster.Author {
 	case err != nil:
 		return cluster.Author{MayWrite: func(_, _ cluster.Device) error { return err }}
 	case p != nil:
-		return cluster.Author{Namer: cluster.NamedByPerson, MayWrite: p.mayWrite}
+		return cluster.Author{NameSource: cluster.NamedByPerson, MayWrite: p.mayWrite}
 	}
 	return cluster.Author{}
 }
@@ -202,9 +202,9 @@ func plannedDevice(w cluster.DesiredDevice) cluster.Device {
 // nameTrust decides whether a name may stand for the device that has it, in a change that gives the device access. Otherwise
 // whoever takes a name would get what was meant for another device.
 type nameTrust struct {
-	least  cluster.Namer     // the least trusted Namer that is accepted
-	named  namedEnds         // an administrator has accepted the devices that rules name already
-	listed map[string]string // the keys that a configuration document gives, by name; may be nil
+	least  cluster.NameSource // the least trusted NameSource that is accepted
+	named  namedEnds          // an administrator has accepted the devices that rules name already
+	listed map[string]string  // the keys that a configuration document gives, by name; may be nil
 }
 
 // check returns an error unless the name of d may stand for d.

@@ -60,7 +60,11 @@ func describeRules(c *network.CompiledRules, rules []cluster.Rule) []api.Rule {
 }
 
 func writtenRule(c *network.CompiledRules, r cluster.Rule) api.NewRule {
-	return api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note, Disabled: r.Disabled}
+	out := api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
+	if r.Disabled {
+		out.Disabled = new(true)
+	}
+	return out
 }
 
 // ruleText describes a rule or an expectation for use in a message.
@@ -176,7 +180,7 @@ func (p *rulePlan) add(rules []api.NewRule) error {
 		if err != nil {
 			return api.Errorf(api.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
 		}
-		if r.Disabled = w.Disabled; r.Disabled && r.Expect != "" {
+		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
 			return errDisabledExpectation
 		}
 		for _, end := range []cluster.Selector{from, to} {

@@ -287,6 +287,7 @@ export interface ConfigDevice {
   networks?: Array<string> | null
   enabled?: boolean | null
   preshared_key?: string | null
+  add_disabled?: boolean
   note?: string | null
   expires?: string | null
   call_at?: string | null
@@ -1176,7 +1177,7 @@ export interface NewRule {
   to: string
   expect?: string
   note?: string
-  disabled?: boolean
+  disabled?: boolean | null
 }
 
 export interface NewSilence {
@@ -1406,6 +1407,7 @@ export interface Person {
   groups: Array<string> | null
   disabled: boolean
   devices: number
+  totp: boolean
 }
 
 export interface PersonDetails {
@@ -1416,8 +1418,8 @@ export interface PersonDetails {
   groups: Array<string> | null
   disabled: boolean
   devices: number
-  user: User | null
   totp: boolean
+  user: User | null
   owned: Array<Device> | null
   rules: Array<Rule> | null
 }
@@ -1580,7 +1582,7 @@ export interface Rule {
   to: string
   expect?: string
   note?: string
-  disabled?: boolean
+  disabled?: boolean | null
   problem?: string
 }
 

@@ -1,0 +1,154 @@
+package cluster
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+)
+
+// A gateway restricts a device while another gateway removes the device and brings it back.
+func TestRestrictionOutlastsARemoval(t *testing.T) {
+	expire := changing(DeviceChange{Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}})
+	for name, tt := range map[string]struct {
+		restrict        func(*testing.T, *Store)
+		restored, added string // see mergedState
+	}{
+		"disabled": {changing(DeviceChange{Enabled: new(false)}), "phone key0 [a,b] disabled", "phone key0 [] disabled"},
+		"expiry":   {expire, "phone key0 [a,b] until 2030", "phone key0 [] until 2030"},
+		"tag":      {changing(DeviceChange{Tag: []string{"c"}}), "phone key0 [a,b,c]", "phone key0 [c]"},
+		"untag":    {changing(DeviceChange{Untag: []string{"a"}}), "phone key0 [b]", "phone key0 []"},
+		"new key":  {rekeying(0, 1), "phone key0 [a,b] disabled", "phone key0 [] disabled"},
+	} {
+		for _, arrival := range []string{"last", "with a wrong clock", "before the return", "before a purge"} {
+			for _, restores := range []bool{true, false} {
+				t.Run(fmt.Sprintf("%s %s, restored: %v", name, arrival, restores), func(t *testing.T) {
+					t.Parallel()
+					want := tt.restored
+					if early := strings.HasPrefix(arrival, "before"); !restores && early && name == "tag" {
+						want = "phone key0 []" // whoever adds a device chooses its tags
+					} else if !restores {
+						want = tt.added
+					}
+					if got, _, _ := strings.Cut(afterReturn(t, tt.restrict, arrival, restores), " ("); got != want {
+						t.Errorf("got %q, want %q", got, want)
+					}
+				})
+			}
+		}
+	}
+}
+
+// afterReturn returns the mergedState at the end of one case of TestRestrictionOutlastsARemoval.
+func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string, restores bool) string {
+	c := newCrew(t, 2)
+	a, b := c.all[0], c.all[1]
+	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+	converge(t, a, b)
+	if arrival == "with a wrong clock" { // a's note gets a stamp that is an hour ahead
+		fast := open(t, Config{Node: testNode(9), Now: func() time.Time { return c.clock.now().Add(time.Hour) }})
+		for i, s := range []*Store{fast, a} {
+			converge(t, a, b, fast)
+			changing(DeviceChange{Details: map[string]string{DetailNote: fmt.Sprint(i)}})(t, s)
+		}
+		converge(t, a, b)
+	}
+	restrict(t, a)
+	removed := must(b.TakeDevices(t.Context(), []Key{testKey(0)}))
+	if strings.HasPrefix(arrival, "before") {
+		converge(t, a, b)
+	}
+	if arrival == "before a purge" {
+		c.clock.move(map[bool]time.Duration{true: 9 * time.Minute, false: time.Hour}[restores])
+		acknowledgeAll(t, a, b)
+	}
+	if restores {
+		check(t, b.RestoreDevices(t.Context(), removed))
+	} else {
+		add(t, b, "phone", testKey(0))
+	}
+	converge(t, a, b)
+	c.clock.move(time.Hour)
+	acknowledgeAll(t, a, b)
+	c.want("at the end", 0, 0)
+	same(t, a, b)
+	sound(t, a)
+	return mergedState(t, a)
+}
+
+// A removal takes along the restrictions and tags that it has seen, and leaves nothing in the end.
+func TestRemovalEndsWhatItHasSeen(t *testing.T) {
+	c := newCrew(t, 2)
+	a, b := c.all[0], c.all[1]
+	restrict := changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}, Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}})
+	inTurn(adding("phone", 0), restrict, rekeying(0, 1), rekeying(1, 0), removingAndRestoring)(t, a)
+	if got, want := mergedState(t, a), "phone key0 [a] disabled until 2030"; got != want {
+		t.Errorf("restored: got %q, want %q", got, want)
+	}
+	inTurn(removing, adding("phone", 0))(t, a)
+	if got, want := mergedState(t, a), "phone key0 []"; got != want {
+		t.Errorf("added again: got %q, want %q", got, want)
+	}
+	inTurn(restrict, removing)(t, a)
+	converge(t, a, b)
+	c.clock.move(time.Hour)
+	acknowledgeAll(t, a, b)
+	c.want("at the end", 0, 0)
+	if e := must(readEntityOf(b, deviceRef(testKey(0)))); len(e.Cells) > 0 {
+		t.Errorf("%d cells are left", len(e.Cells))
+	}
+}
+
+// A device that has come back with a replaced key works once an administrator has chosen a key.
+func TestReplacedKeyCanBeAccepted(t *testing.T) {
+	chooseNew := func(t *testing.T, s *Store) { must(s.ResolveConflict(t.Context(), must(s.Conflicts())[0].ID, true)) }
+	for want, decide := range map[string]func(*testing.T, *Store){
+		"phone key0 [a,b] (overwritten: key)": changing(DeviceChange{Enabled: new(true)}),
+		"phone key1 [a,b]":                    chooseNew,
+	} {
+		a, _, _ := concurrently(t, rekeying(0, 1), removingAndRestoring, time.Second)
+		if decide(t, a); mergedState(t, a) != want {
+			t.Errorf("got %q, want %q", mergedState(t, a), want)
+		}
+	}
+}
+
+func TestFileBringsNoReplacedKeyBack(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	inTurn(adding("phone", 0), rekeying(0, 1), rekeying(1, 2))(t, s)
+	edits := must(PlanDevices([]Device{must(s.Device(testKey(2)))}, []DesiredDevice{{Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
+	if err := s.Apply(t.Context(), Change{Devices: edits}); err == nil || !strings.Contains(err.Error(), "has been replaced") {
+		t.Errorf("got %v", err)
+	}
+	if rekeying(2, 0)(t, s); mergedState(t, s) != "phone key0 []" {
+		t.Errorf("got %q", mergedState(t, s))
+	}
+}
+
+// A user who is added after the merge is another person.
+func TestNewUserInheritsNothing(t *testing.T) {
+	a, b := openReplica(t, 0), openReplica(t, 1)
+	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	converge(t, a, b)
+	check(t, a.ChangeUser(t.Context(), "anna", UserChange{Role: new("viewer"), Disabled: new(true), GroupChange: GroupChange{Join: []string{"staff"}}}))
+	check(t, b.RemoveUser(t.Context(), "anna"))
+	converge(t, a, b)
+	check(t, b.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	if u := must(b.User("anna")); u.Role != RoleAdmin || u.Disabled || u.Groups != nil {
+		t.Errorf("got %+v", u)
+	}
+}
+
+// Only a file can present the secret of a revoked key again.
+func TestTombstoneOfARandomEnrolKeyIsPurged(t *testing.T) {
+	c := newCrew(t, 2)
+	key := Grant{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "job"}
+	check(t, c.all[0].AddGrant(t.Context(), key))
+	check(t, c.all[0].RevokeGrants(t.Context(), GrantEnrolKey, key.ID))
+	converge(t, c.all...)
+	acknowledgeAll(t, c.all...)
+	c.want("at the end", 0, 0)
+	if e := must(readEntityOf(c.all[1], grantRef(GrantEnrolKey, key.ID))); len(e.Cells) > 0 {
+		t.Errorf("%d cells are left", len(e.Cells))
+	}
+}
