@@ -121,7 +121,9 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 	c.Other.Omitted = l.Omitted
 	by := e.Get(l.Cell.Field)
 	switch {
-	case l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
+	case l.Cell.InSet() && (e.Alive() || by == nil || by.IsRemoval()): // the element applies again, or has been removed
+		return c, false
+	case l.Cell.InSet(), l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
 		c.Reason, by = Deleted, e.Get("")
 		if c.Name == "" && l.Cell.Field == fieldName {
 			c.Name = c.Other.Text

@@ -85,7 +85,7 @@ func TestConflicts(t *testing.T) {
 		{
 			"disabling and deletion", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },
 			func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) },
-			nil, // nothing is lost; see TestRestrictionOutlastsARemoval
+			[]string{"deleted device  enabled: deleted, not false"},
 		},
 		{
 			"disabling and a new key", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },

@@ -69,7 +69,7 @@ var _ = declare(kind{
 		{name: fieldPSK, flags: conflicts | revokes},
 		{name: fieldKey, flags: public | conflicts | revokes, text: keyCellText},
 		{name: fieldReplacedKeys, flags: lasting | unaudited | unreviewed},
-		{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
+		{name: fieldOff, flags: public | conflicts | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
@@ -91,9 +91,9 @@ func detailFields() (all []field) {
 		f := field{name: name, flags: public | conflicts, text: detailText}
 		switch name {
 		case DetailTags:
-			f.flags, f.text = public|revokes|lasting, nil
+			f.flags, f.text = f.flags|revokes|lasting, nil
 		case DetailExpires:
-			f.flags, f.text = public|restricts|lasting, nil
+			f.flags, f.text = f.flags|restricts|lasting, nil
 		}
 		all = append(all, f)
 	}
@@ -165,7 +165,7 @@ func enabled(e *entity) bool {
 	for range e.Additions(fieldOff) {
 		return false
 	}
-	return !e.Has(fieldReplacedKeys, string(e.Value(fieldKey)))
+	return !hasReplacedKey(e)
 }
 
 // ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,

@@ -8,6 +8,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 type (
@@ -36,7 +38,7 @@ func reportProgress(ctx context.Context, done int) {
 	}
 }
 
-// UndoTime is how long after TakeDevices a restore still respects a concurrent removal of a tag or of a restriction.
+// UndoTime is how long after TakeDevices a restore still respects a concurrent removal of a tag.
 const UndoTime = 10 * time.Minute
 
 // RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
@@ -96,8 +98,10 @@ func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) err
 			}
 			d, err := t.createDevice(r.ID, r.Key, maps.Clone(r.fields))
 			for _, c := range r.elements {
-				if err == nil {
-					err = t.Restore(d.ID.ref(), c)
+				if set := crdt.BaseField(c.Field); set == DetailTags {
+					err = cmp.Or(err, t.Restore(d.ID.ref(), c))
+				} else { // a restriction must stay even if another gateway has replaced it, and then removed the device too
+					err = cmp.Or(err, t.Add(d.ID.ref(), set, string(c.Value)))
 				}
 			}
 			return err

@@ -87,6 +87,19 @@ const (
 	maxReplacedKeys   = 8
 )
 
+// errReplacedKey says that a device cannot be enabled, because it has a key of fieldReplacedKeys.
+var errReplacedKey error = &refusal{
+	"the device's key has been replaced at another gateway", "invalid", "choose the new key in `gatemesh conflicts`, or use `gatemesh device rekey`",
+}
+
+func hasReplacedKey(e *entity) bool { return e.Has(fieldReplacedKeys, string(e.Value(fieldKey))) }
+
+// wasReplaced reports whether the key had been replaced before the device was deleted. The tombstone shows that until it is purged.
+func wasReplaced(e *entity, key Key) bool {
+	isKey := func(c cell) bool { return crdt.BaseField(c.Field) == fieldReplacedKeys && bytes.Equal(c.Value, key[:]) }
+	return slices.ContainsFunc(e.Cells, isKey) && !e.Has(fieldReplacedKeys, string(key[:]))
+}
+
 // keyOf returns the key of a device. The result is zero if the device is deleted, or its key has not been replicated yet.
 func keyOf(e *entity) Key {
 	if b := e.Value(fieldKey); e.Alive() && len(b) == len(Key{}) {

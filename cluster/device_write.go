@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -98,7 +99,15 @@ func (t *tx) putPresharedKey(r ref, psk *Key) error {
 // createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
 // device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen.
 func (t *tx) createNewDevice(key Key, fields map[string][]byte) (Device, error) {
-	d, err := t.createDevice(DeviceID(key), key, fields)
+	id := DeviceID(key)
+	earlier, err := t.Entity(id.ref())
+	if err != nil {
+		return Device{}, err
+	}
+	if wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
+		id = sha256.Sum256(id[:])
+	}
+	d, err := t.createDevice(id, key, fields)
 	if err != nil || d.Tags == "" {
 		return d, err
 	}
@@ -247,12 +256,12 @@ func (t *tx) deleteDevice(r ref) error {
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable undoes disable and accepts the device's key, but does not approve the device. Errors: those of lift.
+// enable undoes disable, and does not approve the device. Errors: errReplacedKey, and those of lift.
 func (t *tx) enable(r ref) error {
-	if err := t.lift(r, offDisabled, offOwner); err != nil {
-		return err
+	if hasReplacedKey(t.Stored(r)) {
+		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errReplacedKey)
 	}
-	return t.Remove(r, fieldReplacedKeys, string(t.Stored(r).Value(fieldKey)))
+	return t.lift(r, offDisabled, offOwner)
 }
 
 // lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.

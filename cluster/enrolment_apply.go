@@ -12,7 +12,7 @@ import (
 type EnrolKeyEdits struct {
 	Revoke []GrantID
 	Add    []Grant
-	Change []Grant // existing keys; only Expires and Enrol are written
+	Change []Grant // existing keys; only Expires, Enrol and a FromFile that is set are written
 }
 
 // RevokedKeyError says that an enrol key cannot be added, because a key with the same secret was revoked or deleted.
@@ -45,7 +45,8 @@ func (t *tx) addEnrolKey(g Grant) error {
 	if e.Generation() > 0 && !e.Alive() {
 		return &RevokedKeyError{g.Name}
 	}
-	return cmp.Or(t.addGrant(g), t.Put(grantRef(GrantEnrolKey, g.ID), fieldFromFile, []byte(flagText(true))))
+	g.FromFile = true
+	return t.addGrant(g)
 }
 
 // changeEnrolKey replaces the expiry and the terms of a key. The key keeps its creator and its count of uses. It also keeps the
@@ -59,12 +60,15 @@ func (t *tx) changeEnrolKey(g Grant) error {
 	if _, ok := decodeTerms(g.ID[:], e); !ok {
 		return fmt.Errorf("enrol key %q: %w", g.Name, ErrNotFound)
 	}
-	return t.putTerms(r, g)
+	if g.FromFile {
+		err = t.PutChanged(r, map[string][]byte{fieldFromFile: []byte(flagText(true))})
+	}
+	return cmp.Or(err, t.putTerms(r, g))
 }
 
 // Fields of an enrol key. Those that can change are separate from fieldTerms, so that concurrent changes all stay.
 const (
-	fieldFromFile  = "from-file" // exists if the secret came from a configuration file
+	fieldFromFile  = "from-file" // exists only if GrantState.FromFile is set
 	fieldApproval  = "approval"  // a set; unless it is empty, each device waits for approval
 	fieldExpiries  = "expires"   // a set of Unix milliseconds, of which the least applies
 	fieldUseLimits = "uses"      // a set of numbers, of which the least applies
@@ -72,7 +76,6 @@ const (
 )
 
 var termFields = []field{
-	{name: fieldFromFile},
 	{name: fieldApproval, flags: public | restricts},
 	{name: fieldExpiries, flags: restricts},
 	{name: fieldUseLimits, flags: public | restricts},

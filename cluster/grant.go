@@ -54,6 +54,7 @@ func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 		columnOf(fieldSeal, 0, asText, func(g *GrantState) *string { return &g.Seal }),
 		columnOf(fieldSecret, 0, asBytes, func(g *GrantState) *[]byte { return &g.Secret }),
 		columnOf(fieldSpentBy, 0, asText, func(g *GrantState) *string { return &g.SpentBy }),
+		columnOf(fieldFromFile, 0, asFlag, func(g *GrantState) *bool { return &g.FromFile }),
 		columnOf("added", 0, asText, func(g *GrantState) *string { return &g.Added }),
 	)
 }
@@ -115,6 +116,8 @@ type GrantState struct {
 	Secret  []byte // used to query the directory about the person again
 	SpentBy string // ID of the login that used an invitation; if uses are concurrent, one of them wins
 	Added   string // key of the device that was added with an invitation
+
+	FromFile bool // a configuration file has given the secret of this enrol key
 }
 
 // wireTerms is the value of fieldTerms in CBOR. It never changes; see putTerms.

@@ -30,7 +30,10 @@ func TestRestrictionOutlastsARemoval(t *testing.T) {
 					} else if !restores {
 						want = tt.added
 					}
-					if got, _, _ := strings.Cut(afterReturn(t, tt.restrict, arrival, restores), " ("); got != want {
+					if name == "new key" && arrival != "with a wrong clock" { // conflicts depend on stamps
+						want += " (overwritten: key)"
+					}
+					if got := afterReturn(t, tt.restrict, arrival, restores); got != want {
 						t.Errorf("got %q, want %q", got, want)
 					}
 				})
@@ -99,17 +102,58 @@ func TestRemovalEndsWhatItHasSeen(t *testing.T) {
 	}
 }
 
-// A device that has come back with a replaced key works once an administrator has chosen a key.
-func TestReplacedKeyCanBeAccepted(t *testing.T) {
+// A device that has come back with a replaced key works only with another key.
+func TestReplacedKeyCannotBeEnabled(t *testing.T) {
 	chooseNew := func(t *testing.T, s *Store) { must(s.ResolveConflict(t.Context(), must(s.Conflicts())[0].ID, true)) }
 	for want, decide := range map[string]func(*testing.T, *Store){
-		"phone key0 [a,b] (overwritten: key)": changing(DeviceChange{Enabled: new(true)}),
+		"phone key2 [a,b] (overwritten: key)": rekeying(0, 2),
 		"phone key1 [a,b]":                    chooseNew,
 	} {
 		a, _, _ := concurrently(t, rekeying(0, 1), removingAndRestoring, time.Second)
+		if err := a.EnableDevice(t.Context(), testKey(0), true); err == nil || !strings.Contains(err.Error(), "has been replaced") {
+			t.Errorf("enabled: %v", err)
+		}
 		if decide(t, a); mergedState(t, a) != want {
 			t.Errorf("got %q, want %q", mergedState(t, a), want)
 		}
+	}
+}
+
+// Both gateways know what precedes the split. Then one of them removes the device, and brings it back.
+func TestComebackAfterEarlierChanges(t *testing.T) {
+	expire := func(year string) func(*testing.T, *Store) {
+		return changing(DeviceChange{Details: map[string]string{DetailExpires: year + "-01-01T00:00:00Z"}})
+	}
+	disable, tag := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Tag: []string{"c"}})
+	removingNew := func(t *testing.T, s *Store) { check(t, s.RemoveDevice(t.Context(), testKey(1))) }
+	for _, tt := range []struct {
+		before func(*testing.T, *Store)
+		mergeCase
+	}{
+		{inTurn(disable, expire("2035")), mergeCase{
+			"restricted again and removed", inTurn(disable, expire("2030"), removing), removingAndRestoring, "phone key0 [a,b] disabled until 2035",
+		}},
+		{rekeying(0, 1), mergeCase{"a later key is another device", disable, inTurn(removingNew, adding("phone", 1)), "phone key1 [] (deleted: enabled)"}},
+		{rekeying(0, 1), mergeCase{"a replaced key is another device", tag, inTurn(removingNew, adding("thief", 0)), "thief key0 [] (deleted: tags)"}},
+	} {
+		a, b, c := concurrently(t, tt.before, inTurn(), time.Second)
+		tt.left(t, a)
+		tt.right(t, b)
+		converge(t, a, b, c)
+		if got := mergedState(t, c); got != tt.want {
+			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
+	a, b, _ := concurrently(t, inTurn(), inTurn(), time.Second)
+	removed := must(b.TakeDevices(t.Context(), []Key{testKey(0)}))
+	converge(t, a, b)
+	inTurn(adding("phone", 0), changing(DeviceChange{Tag: []string{"a"}}), removing)(t, a)
+	converge(t, a, b)
+	if check(t, b.RestoreDevices(t.Context(), removed)); mergedState(t, b) != "phone key0 [a,b]" {
+		t.Errorf("got %q", mergedState(t, b))
 	}
 }
 

@@ -46,7 +46,8 @@ func (w *world) edit(g *testGateway) {
 	w.note("%d %s: %v", g.i, what, err)
 	var exists *ExistsError
 	switch {
-	case errors.Is(err, ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey):
+	case errors.Is(err, ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey),
+		errors.Is(err, errReplacedKey):
 		return
 	case err != nil:
 		w.fail("unexpected error: %v", err)

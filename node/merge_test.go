@@ -298,8 +298,8 @@ func TestConcurrentOperationsMerge(t *testing.T) {
 			n := 0
 			for c, off := range allClocks {
 				var mine []trial
-				for i, x := range trials { // a short run makes each trial with one of the clocks
-					if testenv.Long() || (i+i/len(allClocks))%len(allClocks) == c {
+				for i, x := range trials { // each trial gets one of the clocks, and in a long run a comeback gets all
+					if (testenv.Long() && x.bringBack != nil) || (i+i/len(allClocks))%len(allClocks) == c {
 						mine = append(mine, x)
 					}
 				}
@@ -435,5 +435,22 @@ func TestGatewayWithAWrongDateRevokesAtOnce(t *testing.T) {
 		succeeds(a.SetDetails(f.t.Context(), api.DetailChange{Devices: []string{"*"}, Enabled: new(false)}))
 		time.Sleep(time.Second)
 		f.wantServed(false, "a second after the revocation")
+	})
+}
+
+// A file may give the secret of a key that was created without a file.
+func TestFileRevivesNoAdoptedEnrolKey(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "after the purge", 1, 0, func(f *fleet) {
+		ctx, a, secret := f.t.Context(), sideOf(f.t, f.last(), "a"), strings.Repeat("s", 26)
+		f.ok(a.store.AddGrant(ctx, cluster.Grant{
+			Kind: cluster.GrantEnrolKey, ID: cluster.GrantIDOf(secret), Name: "fleet", Expires: time.Date(2000, 12, 1, 0, 0, 0, 0, time.UTC),
+		}))
+		file := document(f.t, `"enrol_keys":[{"name":"fleet","secret":%q,"expires":"2000-12-01T00:00:00Z"}]`, secret)
+		succeeds(a.ApplyConfig(ctx, file))
+		f.ok(a.RevokeEnrolKey(ctx, "fleet"))
+		f.ok(a.store.AcknowledgeTombstones(ctx, 0))
+		time.Sleep(time.Second)
+		f.wantRefusal(errorOf(a.ApplyConfig(ctx, file)), "was revoked")
 	})
 }

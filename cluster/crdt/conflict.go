@@ -36,7 +36,7 @@ type wireLostWrite struct {
 
 // noteLosses is called after cell c was merged, and adds to t.losses each write that lost to a concurrent write. The loser is either
 // a cell that c replaced, or c itself. The parameter e is the entity after the merge. The parameters taken and gone are the results
-// of Entity.Merge. Sets have no conflicts.
+// of Entity.Merge. In a set, only an addition that arrives after the deletion of its entity counts as lost.
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {
@@ -45,6 +45,9 @@ func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 		}
 	}
 	t.noteRollback(r, e, c, taken, gone)
+	if taken && c.IsAddition() && e.Generation() > 0 && !e.Alive() && kind.has(c.Field, ListConflicts) {
+		t.losses = append(t.losses, PlacedCell{r, c})
+	}
 	if taken || !kind.has(c.Field, ListConflicts) || c.InSet() {
 		return
 	}
@@ -66,7 +69,12 @@ func (t *Tx) listConflicts() error {
 		if err != nil {
 			return err
 		}
-		if current := e.Get(l.Cell.Field); current != nil && bytes.Equal(current.Value, l.Cell.Value) {
+		current := e.Get(l.Cell.Field)
+		settled := current != nil && bytes.Equal(current.Value, l.Cell.Value)
+		if l.Cell.InSet() {
+			settled = e.Alive() || current == nil || current.IsRemoval()
+		}
+		if settled {
 			continue
 		}
 		if err := t.ListConflict(l); err != nil {

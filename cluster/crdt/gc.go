@@ -76,9 +76,12 @@ func (m *tombstone) covered(v Vector) bool {
 	return true
 }
 
-// capBelow lowers v so that it covers no cell of the tombstone.
+// capBelow lowers v so that it covers no cell of a deleted entity, except removals of elements, which may have been acknowledged before.
 func (m *tombstone) capBelow(v Vector) {
 	for i := range m.cells {
+		if m.cells[i].IsLasting() {
+			continue
+		}
 		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
 		if v[a] = min(v[a], below); v[a] == 0 {
 			delete(v, a)

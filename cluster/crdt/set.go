@@ -157,8 +157,8 @@ func (t *Tx) removeLasting(r Ref, e *Entity) error {
 	return nil
 }
 
-// Restore writes an addition to a lasting set again, after a deletion has removed it. It skips an addition that was also removed or
-// replaced otherwise. The store knows of such a removal for [Kind.UndoTime] after the deletion.
+// Restore writes an addition to a lasting set again, after a deletion has removed it. It skips an addition that was also removed
+// otherwise. The store knows of such a removal for [Kind.UndoTime] after the deletion.
 func (t *Tx) Restore(r Ref, addition Cell) error {
 	e, err := t.Entity(r)
 	if err != nil {
@@ -166,7 +166,10 @@ func (t *Tx) Restore(r Ref, addition Cell) error {
 	}
 	c := Cell{Field: addition.Field, Rank: addition.Rank + restoreStep, Value: addition.Value}
 	if stored := e.Get(c.Field); stored != nil && stored.Rank >= c.Rank {
-		return nil
+		if stored.IsAddition() || stored.Rank%(1<<16) >= removalStep {
+			return nil
+		}
+		c.Rank = stored.Rank - deletionStep + restoreStep // the element was added again, and the entity deleted again
 	}
 	return t.Write(r, c)
 }

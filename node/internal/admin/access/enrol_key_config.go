@@ -96,6 +96,7 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 	if err != nil {
 		return err
 	}
+	g.FromFile = g.FromFile || w.Secret != ""
 	change := api.ConfigChange{What: api.Changed, Object: "enrol key " + w.Name}
 	for _, f := range cluster.EnrolKeyChanges(old, g) {
 		change.Fields = append(change.Fields, api.FieldChangeText(f.Field, f.Before, f.After))
@@ -103,7 +104,7 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 	switch {
 	case kept >= 0 && old.Void && len(change.Fields) > 0:
 		return api.Errorf(api.Invalid, "give it a new secret", "it is suspended, and cannot be changed")
-	case kept >= 0 && len(change.Fields) > 0:
+	case kept >= 0 && (len(change.Fields) > 0 || g.FromFile != old.FromFile):
 		plan.Change = append(plan.Change, g)
 	case kept >= 0:
 		if m.enrolKey(old).State == api.TokenSuspended {
