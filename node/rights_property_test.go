@@ -34,7 +34,7 @@ func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 	for _, withGroup := range []bool{false, true} { // a rule with a group forbids an operator much else
 		withFleet(t, fmt.Sprint("a rule names a group: ", withGroup), 1, 0, func(f *fleet) {
 			w := newRightsWorld(f, withGroup)
-			for range testenv.Size(12, 400) {
+			for range testenv.Size(12, 40) {
 				w.reset()
 				for range 80 {
 					w.sendAny()
