@@ -145,7 +145,7 @@ func (t *tx) suspectCells(e *epoch.Epoch) (all []crdt.PlacedCell, err error) {
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
 	users := crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {
 		for _, c := range user.Cells {
-			if !user.Alive() || !strings.HasPrefix(c.Field, fieldGroup) || !open(&c) {
+			if _, ok := groupOf(&c); !ok || !user.Alive() || !open(&c) {
 				continue
 			}
 			// The stamp may be forged. This gateway's own record of the arrival is not, but says nothing if it joined later.
@@ -288,12 +288,12 @@ func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell)
 func undoneGroups(txn snapshot, by epoch.ID) (all []string, err error) {
 	err = crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
 		for _, c := range e.Cells {
-			if group, ok := strings.CutPrefix(c.Field, fieldGroup); ok && bytes.Equal(c.Value, undoneBy(by)) {
+			if group, ok := groupOf(&c); ok && bytes.Equal(c.Value, undoneBy(by)) {
 				all = append(all, string(name)+" "+group)
 			}
 		}
 		return nil
 	})
 	slices.Sort(all)
-	return all, err
+	return slices.Compact(all), err
 }

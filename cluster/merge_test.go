@@ -357,3 +357,19 @@ func TestCodesUsedAtTwoGatewaysStayUsed(t *testing.T) {
 		}
 	}
 }
+
+// A group may require a login, so only a write that has seen a membership ends it.
+func TestGroupsMergeWithoutClocks(t *testing.T) {
+	change := func(c GroupChange) func(*testing.T, *Store) {
+		return func(t *testing.T, s *Store) { check(t, s.ChangeUser(t.Context(), "anna", UserChange{GroupChange: c})) }
+	}
+	join, leave := change(GroupChange{Join: []string{"new"}}), change(GroupChange{Leave: []string{"new", "old"}})
+	addUser := func(t *testing.T, s *Store) { check(t, s.AddUser(t.Context(), "anna", RoleAdmin, "hash", "old")) }
+	a, b, c := concurrently(t, addUser, inTurn(), 48*time.Hour)
+	join(t, a)
+	inTurn(join, leave)(t, b)
+	converge(t, a, b, c)
+	if got := must(c.User("anna")).Groups; !slices.Equal(got, []string{"new"}) {
+		t.Errorf("got %q", got)
+	}
+}

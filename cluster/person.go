@@ -130,9 +130,7 @@ func (o Owner) AsPerson() Person {
 }
 
 const (
-	// fieldGroup, followed by the name of a local group, is a field of a user that is "yes" while the user is a member. Each
-	// membership has its own cell, so concurrent edits of different groups all take effect, and adding a user to one group never
-	// undoes their removal from another.
+	// fieldGroup, followed by the name of a local group, is a set of a user that has the element "yes" while the user is a member.
 	fieldGroup = "group/"
 
 	// MaxGroups is the number of local groups that one user may be in.
@@ -170,12 +168,19 @@ func NormalGroups(groups []string) ([]string, error) {
 
 // groupsOf returns User.Groups.
 func groupsOf(user *entity) (groups []string) {
-	for _, c := range user.Cells { // sorted by field
-		if name, ok := strings.CutPrefix(c.Field, fieldGroup); ok && string(c.Value) == flagText(true) && checkGroup(name) == nil {
+	for _, c := range user.Cells {
+		if name, ok := groupOf(&c); ok && string(c.Value) == flagText(true) && checkGroup(name) == nil {
 			groups = append(groups, name)
 		}
 	}
-	return groups
+	slices.Sort(groups)
+	return slices.Compact(groups)
+}
+
+// groupOf returns the name of a group, if the cell is an addition to the set of that group.
+func groupOf(c *cell) (name string, ok bool) {
+	name, ok = strings.CutPrefix(crdt.BaseField(c.Field), fieldGroup)
+	return name, ok && c.IsAddition()
 }
 
 // GroupChange is a change of a user's local groups. The zero value changes nothing.
@@ -209,7 +214,7 @@ func (t *tx) changeGroups(user ref, c GroupChange) error {
 	is, err := c.Apply(was)
 	for _, name := range slices.Concat(was, is) {
 		if member := slices.Contains(is, name); err == nil && member != slices.Contains(was, name) {
-			err = t.Put(user, fieldGroup+name, []byte(flagText(member)))
+			err = t.PutOnly(user, fieldGroup+name, flagText(member))
 		}
 	}
 	return err

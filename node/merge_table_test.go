@@ -156,7 +156,7 @@ func userSubject() subject {
 		changes(change, "$name", `{"reset_totp":true}`),
 		restricts(change, "$name", `{"role":"user"}`, keeps("Role")),
 		restricts(change, "$name", `{"disabled":true}`, keeps("Disabled")),
-		restricts(change, "$name", `{"join":["needs-login"]}`, ends("Groups/needs-login")),
+		restricts(change, "$name", `{"join":["needs-login"]}`, keeps("Groups/needs-login")),
 		restricts(change, "$name", `{"leave":["one"]}`, ends("Groups/one")),
 		restricts(api.RemoveUser.Operation, "$name", "", removal),
 		lifts(change, "$name", `{"disabled":false,"groups":["one","two"]}`),
