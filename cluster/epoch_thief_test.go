@@ -127,8 +127,10 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 			cells := must(t.Entity(r)).Clone().Cells
 			err := errors.Join(t.Delete(r), t.Create(r))
 			for _, c := range cells {
-				if c.Field != "" && crdt.BaseField(c.Field) != fieldOff {
-					err = errors.Join(err, t.Write(r, cell{Field: c.Field, Rank: c.Rank, Value: c.Value}))
+				if c.IsAddition() && crdt.BaseField(c.Field) != fieldOff {
+					err = errors.Join(err, t.Restore(r, c))
+				} else if c.Field != "" && !c.InSet() {
+					err = errors.Join(err, t.Put(r, c.Field, c.Value))
 				}
 			}
 			return err
@@ -141,7 +143,7 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 	}{
 		"undone": {nothing, undo, "new", 0}, "removed": {nothing, func(s *Store) error { return s.RemoveDevice(t.Context(), k) }, "new", 0},
 		"created again afterwards": {nothing, recreate, "new", 0},
-		"created again before":     {recreate, nothing, "", 1}, // the new tag is reported
+		"created again before":     {recreate, nothing, "new", 0},
 	} {
 		c, ctx := newCrew(t, 3), t.Context()
 		a, away, thief := c.all[0], c.all[1], c.all[2]

@@ -287,7 +287,7 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 			return err
 		}
 	}
-	for _, c := range lost { // a restriction is copied to the entity's generation, as in any merge
+	for _, c := range lost {
 		t.losses = append(t.losses, PlacedCell{r, c})
 	}
 	err = t.listConflicts()
