@@ -216,13 +216,17 @@ func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []
 // ErrEvicted or ErrNotFound (wrapped).
 func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	var ended []SharedKey
+	var state string
 	err := s.update(ctx, func(t *tx) (err error) {
-		ended, err = s.beginEpoch(t, &r)
+		if ended, err = s.beginEpoch(t, &r); err == nil {
+			state, err = crdt.ReadRenewalState(t)
+		}
 		return err
 	})
 	if err != nil {
 		return err
 	}
+	movePin(ctx, state)
 	ctx = context.WithoutCancel(ctx) // the request cannot be repeated
 	s.deleteSecrets(ctx, ended)
 	if err := s.FinishEpoch(ctx); err != nil {

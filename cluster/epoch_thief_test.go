@@ -220,3 +220,28 @@ func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
 		t.Errorf("of a member and of the evicted gateway: %v", ignored)
 	}
 }
+
+// A request that began before an eviction writes and reads nothing afterwards, at the evicting gateway or at a member that was away.
+// The eviction's own request goes on.
+func TestRequestUnderWayDuringAnEviction(t *testing.T) {
+	c := newCrew(t, 3)
+	a, away := c.all[0], c.all[1]
+	for _, s := range []*Store{a, away} {
+		ctx, sameEpoch := s.PinEpoch(t.Context())
+		check(t, errors.Join(s.AddUser(ctx, "before", RoleAdmin, "v"), sameEpoch()))
+		if s == a {
+			own, sameEpoch := a.PinEpoch(t.Context())
+			check(t, errors.Join(a.Evict(own, memberNode(2)), sameEpoch(), a.AddUser(own, "anna", RoleAdmin, "v")))
+		} else {
+			converge(t, a, away)
+		}
+		for i, err := range []error{
+			s.AddUser(ctx, "eve", RoleAdmin, "v"), s.AddGrant(ctx, Grant{Kind: GrantLogin, ID: GrantIDOf("eve")}),
+			s.Admit(ctx, memberAdmission(accomplice)), s.BeginEpoch(ctx, EpochRequest{Renew: true}), sameEpoch(),
+		} {
+			if !errors.Is(err, ErrEpochChanged) {
+				t.Errorf("step %d: %v", i, err)
+			}
+		}
+	}
+}

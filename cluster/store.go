@@ -278,6 +278,9 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 		if ctx.Err() != nil { // t is stamped before this check, so it precedes any write made after a later cancel
 			return context.Cause(ctx)
 		}
+		if err := checkPin(ctx, t); err != nil {
+			return err
+		}
 		if err := run(t); err != nil || actor == nil {
 			return err
 		}

@@ -157,6 +157,12 @@ func readSummary(r Reader) (st epochSummary, err error) {
 	return st, Decoder.Unmarshal(b, &st)
 }
 
+// ReadRenewalState returns a secret value that changes whenever the replica learns of a renewal or enters one.
+func ReadRenewalState(r Reader) (string, error) {
+	st, err := readSummary(r)
+	return string(st.Proof), err
+}
+
 // public returns the summary for a digest, which may reach a gateway that has just been evicted.
 func (st epochSummary) public() epochSummary {
 	if st.Proof != nil {

@@ -35,7 +35,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Config is what a Server needs. All fields but Proxy are required.
+// Config is what a Server needs. All fields but Proxy and PinEpoch are required.
 type Config struct {
 	Service  api.WebService
 	TLS      *tls.Config
@@ -44,6 +44,8 @@ type Config struct {
 	Log      *slog.Logger
 	Open     map[string]http.Handler // handlers that need no login, by pattern
 	Proxy    Proxy
+	// PinEpoch is called at the start of each request of the API. The response is withheld once check returns an error.
+	PinEpoch func(context.Context) (_ context.Context, check func() error)
 }
 
 // Limits for untrusted clients.
@@ -106,6 +108,9 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 // Handler returns the handler that Serve uses.
 func Handler(cfg Config) http.Handler {
 	operations := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
+	if cfg.PinEpoch != nil {
+		operations = pinEpoch(operations, cfg.PinEpoch)
+	}
 	document := sync.OnceValues(func() ([]byte, error) { return describe(cfg.Version) })
 	mux := newMux(cfg.Open)
 	mux.Handle("/api/", http.StripPrefix("/api", operations))

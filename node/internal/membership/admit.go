@@ -83,6 +83,7 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 }
 
 func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
+	ctx, _ = m.store.PinEpoch(ctx) // the credential is checked again below
 	id := gateway.IDOf(c.Key)
 	if _, ok, err := m.store.Admitted(id); err != nil || ok {
 		return err

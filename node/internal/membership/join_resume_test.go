@@ -115,6 +115,19 @@ func TestKeyIsReplacedDuringAJoin(t *testing.T) {
 	if join(old) == nil {
 		t.Error("admitted with the old key")
 	}
+
+	// The keys are replaced after the last check of the key. The clock is read there, for the time of the admission.
+	reads := 0
+	m.cfg.Now = func() time.Time {
+		if reads++; reads == 2 {
+			err = m.store.BeginEpoch(ctx, cluster.EpochRequest{Renew: true})
+		}
+		return time.Now()
+	}
+	current, _ := m.ClusterKey()
+	if refusal := join(current); err != nil || !errors.Is(refusal, cluster.ErrEpochChanged) {
+		t.Errorf("a renewal just before the admission: %v, %v", err, refusal)
+	}
 }
 
 // running returns a manager whose store runs until the test ends.

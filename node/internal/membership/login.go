@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -21,6 +22,7 @@ const needsCode = "the user needs a one-time code"
 
 // AcceptLogin implements [mesh.Config.Login]: it returns a join token for a newcomer that has an administrator's password.
 func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, password, code string) ([]byte, error) {
+	ctx, sameEpoch := m.store.PinEpoch(ctx)
 	from := c.Addr.Addr()
 	parent, err := m.cfg.Authorize(ctx, from, api.Credentials{Name: user, Password: password, Code: code}, func() error {
 		_, err := m.checkJoinRules(ctx, c)
@@ -33,7 +35,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	log := m.log.With("from", c.Addr, "gateway", c.Name, "user", user)
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: user, Source: "login from " + from.String()})
 	token, err := m.issueTokenFor(ctx, c.Key, parent, "login of "+user)
-	if err != nil {
+	if err := cmp.Or(err, sameEpoch()); err != nil {
 		log.Error("cannot create the token for a login", "err", err)
 		return nil, &mesh.RefusedError{Reason: "cannot create a token", Hint: "the log of that gateway says why"}
 	}
