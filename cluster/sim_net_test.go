@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"time"
 )
@@ -52,6 +53,9 @@ func (w *world) send(g, to *testGateway, digest []byte) {
 	var lag time.Duration
 	n := 0
 	for part, err := range g.store.Delta(digest) {
+		if len(digest) == 0 && w.crime != nil && errors.Is(err, ErrOtherEpoch) {
+			break // a gateway that has crashed while taking a base serves no empty store
+		}
 		w.check(err)
 		if n == end {
 			break

@@ -41,7 +41,8 @@ type crime struct {
 
 	honest, forged map[uint64]bool // hashes of cells, by where they appeared first
 	created        map[ref][]uint64
-	deleted        map[ref]uint64 // greatest generation that an honest gateway has ended
+	deleted        map[ref]uint64    // greatest generation that an honest gateway has ended
+	removed        map[string]uint64 // greatest rank of an honest removal from a set, by entity and field
 	aware          map[*testGateway]bool
 	captured       bool // a member that has missed the eviction has issued an epoch
 
@@ -121,7 +122,7 @@ func (w *world) keyed() {
 func (w *world) watch() *crime {
 	c := &crime{
 		honest: map[uint64]bool{}, forged: map[uint64]bool{}, created: map[ref][]uint64{}, deleted: map[ref]uint64{},
-		aware: map[*testGateway]bool{}, keys: map[KeyID]bool{}, epochs: map[epoch.ID]bool{},
+		removed: map[string]uint64{}, aware: map[*testGateway]bool{}, keys: map[KeyID]bool{}, epochs: map[epoch.ID]bool{},
 	}
 	w.crime = c
 	for _, g := range w.all {
@@ -384,6 +385,8 @@ func (c *crime) examine(g *testGateway) {
 				c.honest[hash], c.deleted[r] = true, max(c.deleted[r], x.Generation)
 			case x.Field == "":
 				c.honest[hash], c.created[r] = true, append(c.created[r], x.Generation)
+			case x.IsRemoval():
+				c.honest[hash], c.removed[string(r)+x.Field] = true, max(c.removed[string(r)+x.Field], x.Rank)
 			default:
 				c.honest[hash] = true
 			}
@@ -491,6 +494,9 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 			return l.Ref == a.Ref && l.Cell.Field == a.Cell.Field && (l.Omitted || l.Cell.Compare(&a.Cell) >= 0)
 		})
 		purged := a.Cell.Generation > 0 && a.Cell.Generation <= c.deleted[a.Ref]
+		if rank, ok := c.removed[string(a.Ref)+a.Cell.Field]; ok && rank >= a.Cell.Rank && g.entity(a.Ref).Get(a.Cell.Field) == nil {
+			purged = true // together with its removal
+		}
 		ofThief := a.Cell.Generation > 0 && !slices.Contains(c.created[a.Ref], a.Cell.Generation) && len(g.entity(a.Ref).Cells) == 0
 		if slices.Contains(writers, a.by) && !c.forged[a.Cell.Hash(a.Ref)] && c.wrote(a) && !g.covers(&a.PlacedCell) && !reported && !purged && !ofThief {
 			g.w.fail("gateway %d was told that it %s, which is lost silently: %s", a.by.i, a.what, fmt.Sprint(a.Cell.Field, a.Cell.Generation))
