@@ -2,12 +2,14 @@ package node_test
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"slices"
 	"strings"
 	"testing"
@@ -286,7 +288,14 @@ func (s subject) run(f *fleet, a, b side, trials []trial, n int, off clocks) {
 func TestConcurrentOperationsMerge(t *testing.T) {
 	t.Parallel()
 	for _, s := range subjects() {
-		withFleet(t, s.name, 2, 0, func(f *fleet) {
+		withFleet(t, s.name, 0, 0, func(f *fleet) {
+			for i, name := range []string{"a", "b"} {
+				f.gateways = append(f.gateways, f.Gateway(i+1, name))
+				f.last().Start(func(c *node.Config) { // a real ping would stop the fake clock
+					c.ProbeExit = func(context.Context, netip.AddrPort) error { return nil }
+				})
+			}
+			f.WaitReady(15*time.Second, f.gateways...)
 			a, b := sideOf(f.t, f.gateways[0], "a"), sideOf(f.t, f.gateways[1], "b")
 			var trials []trial
 			for i, x := range s.trials() { // a short run has all trials in which a restriction may be lifted, and a sample of the others
