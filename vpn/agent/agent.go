@@ -182,6 +182,7 @@ func (a *Agent) Run(ctx context.Context) error {
 func (a *Agent) connect(ctx context.Context) {
 	var queries errgroup.Group
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
+	queries.Go(func() error { a.watchEpochs(ctx); return nil })
 	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
 		if !a.answered.Swap(true) {
 			_ = a.apply() // Agent.follow retries and reports any error
@@ -196,7 +197,7 @@ func (a *Agent) connect(ctx context.Context) {
 	if a.connection().reason == "" {
 		a.save(func(s *State) { s.use(addr, "") }) // the device may have migrated since the last ping
 	}
-	_ = queries.Wait() // explainFailures returns no error
+	_ = queries.Wait() // the goroutines return no error
 }
 
 // stayConnected maintains the connection until a new handshake is needed, and returns the reason.

@@ -17,8 +17,8 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// The client sends device requests to the gateways' device port, outside the tunnel: to enrol a new device, or to learn why a
-// device gets no handshake.
+// The client sends device requests to the gateways' device port, outside the tunnel: to enrol a new device, to learn why a
+// device gets no handshake, or to learn of new epochs (epochs.go).
 
 const (
 	portDialTimeout = 10 * time.Second
@@ -125,7 +125,9 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.log.Debug("cannot ask a gateway about this device", "error", err)
 		}
 		a.setRejection(rejections[result].reason)
-		if result == control.DeviceActive && (rejection != "" || a.store.State().Config.Version != before.Config.Version) {
+		after := a.store.State().Config
+		changed := after.Version != before.Config.Version || after.ClusterKey != before.Config.ClusterKey
+		if result == control.DeviceActive && (rejection != "" || changed) {
 			a.networkChanged.raise() // starts a new search
 		}
 		_ = loop.Sleep(ctx, wait)
@@ -164,21 +166,31 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
 		return answer.State, err
 	}
-	if answer.State == control.DeviceActive {
-		if answer.Config, err = state.verify(answer.Config); err != nil {
-			return "", fmt.Errorf("refuse the configuration: %w", err)
-		}
+	a.save(func(s *State) { err = s.receiveAnswer(answer) })
+	if err != nil {
+		return "", err
 	}
-	state.accept(answer)
-	if err := state.validate(); err != nil { // the next start would reject this state
-		return "", fmt.Errorf("the gateway's configuration: %w", err)
-	}
-	a.save(func(s *State) { s.accept(answer) })
 	if !wasConfigured {
-		a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
+		a.logFailure(a.tunnel.setClusterKey(a.store.State().WorkingKey))
 	}
 	_ = a.apply() // Agent.follow retries and reports any error
 	return answer.State, nil
+}
+
+// receiveAnswer verifies and accepts an answer about an existing device. On error s is unchanged.
+func (s *State) receiveAnswer(answer control.DeviceAnswer) (err error) {
+	if answer.State == control.DeviceActive {
+		if answer.Config, err = s.verify(answer.Config); err != nil {
+			return fmt.Errorf("refuse the configuration: %w", err)
+		}
+	}
+	next := *s
+	next.accept(answer)
+	if err := next.validate(); err != nil { // the next start would reject this state
+		return fmt.Errorf("the gateway's configuration: %w", err)
+	}
+	*s = next
+	return nil
 }
 
 // portConnection is the result of dialing one device port address.

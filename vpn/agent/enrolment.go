@@ -100,6 +100,10 @@ func (s *State) accept(answer control.DeviceAnswer) {
 	if !active {
 		return
 	}
+	if s.configured() && isExposed(s.WorkingKey, answer.Config.Epochs) { // the port's key may be as old
+		s.followChainAtPort(answer.Config)
+		return
+	}
 	if endpoints := endpointsOf(answer.Config.Gateways); !s.configured() && len(endpoints) > 0 {
 		s.WorkingKey, s.FileEndpoint = answer.Config.ClusterKey, endpoints[0]
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"slices"
 	"time"
@@ -78,22 +79,20 @@ func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	if err != nil {
 		return fmt.Errorf("fetch the configuration: %w", err)
 	}
-	before := a.store.State()
-	if config, err = before.verify(config); err != nil {
-		return fmt.Errorf("refuse the configuration: %w", err)
-	}
-	after := before
-	after.follow(config)
-	if err := after.validate(); err != nil { // the next start would reject this state
-		return fmt.Errorf("the gateway's configuration: %w", err)
-	}
-	addr, gateway := a.tunnel.clusterPeer().endpoint, a.connection().pong.Gateway
+	var before, after State
+	addr, under, gateway := a.tunnel.clusterPeer().endpoint, a.tunnel.clusterKey(), a.connection().pong.Gateway
 	a.save(func(s *State) {
-		s.follow(config)
-		s.use(addr, gateway)
+		before = *s
+		if err = s.receive(config, under); err == nil {
+			s.use(addr, gateway)
+		}
+		after = *s
 	})
+	if err != nil {
+		return err
+	}
 	a.fetched.raise()
-	if config.Version != before.Config.Version {
+	if after.Config.Version != before.Config.Version {
 		a.log.Info("new configuration", "gateways", len(config.Gateways), "routes", len(after.Config.Routes))
 	}
 	if after.Config.MTU != before.Config.MTU {
@@ -174,17 +173,22 @@ func (a *Agent) syncBackupPeers(ctx context.Context) error {
 // new key completes. The old key stays on disk until a ping sent with the new key is answered.
 func (a *Agent) adoptKey(ctx context.Context) error {
 	next := key(a.store.State().Config.ClusterKey)
-	if next == a.tunnel.clusterKey() || loop.Sleep(ctx, a.tunnel.bind.untilNextInitiation()) != nil {
+	if next == a.tunnel.clusterKey() {
 		return nil
 	}
 	defer a.tunnel.abandon(next)
-	began := time.Now()
-	if err := a.tunnel.initiate(next, a.tunnel.clusterPeer().endpoint); err != nil {
-		return err
+	var began time.Time
+	answered := false
+	for addr := range a.endpointsForNewKey(ctx) {
+		if loop.Sleep(ctx, a.tunnel.bind.untilNextInitiation()) != nil {
+			return nil
+		}
+		began = time.Now()
+		if answered = a.tryKey(ctx, next, addr); answered {
+			break
+		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, newKeyTimeout)
-	defer cancel()
-	if !a.tunnel.awaitHandshake(ctx, next) {
+	if !answered {
 		return errors.New("no handshake response for the cluster's new key; the old key stays in use")
 	}
 	if err := a.tunnel.setClusterKey(next); err != nil {
@@ -196,4 +200,29 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 	a.raiseRoundTrip(time.Since(began))
 	a.checkNow.raise()
 	return nil
+}
+
+// endpointsForNewKey yields the current endpoint. If the key in use is exposed, that endpoint may be a thief's, and all others follow.
+func (a *Agent) endpointsForNewKey(ctx context.Context) iter.Seq[netip.AddrPort] {
+	return func(yield func(netip.AddrPort) bool) {
+		state := a.store.State()
+		if !yield(a.tunnel.clusterPeer().endpoint) || !isExposed(a.tunnel.clusterKey(), state.Config.Epochs) {
+			return
+		}
+		for _, endpoint := range distinct(slices.Concat(state.Former, state.order())) {
+			addrs, _ := a.resolve(ctx, endpoint) // an HTTP proxy may still know the name
+			for _, addr := range append(addrs, a.tcp.address(state.overTCP([]string{endpoint})[0])) {
+				if !yield(addr) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// tryKey reports whether a handshake with a key completes at addr. The current session is not affected.
+func (a *Agent) tryKey(ctx context.Context, k key, addr netip.AddrPort) bool {
+	ctx, cancel := context.WithTimeout(ctx, newKeyTimeout)
+	defer cancel()
+	return a.tunnel.initiate(k, addr) == nil && a.tunnel.awaitHandshake(ctx, k)
 }

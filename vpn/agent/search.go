@@ -366,7 +366,13 @@ func (s *State) plan(round int) (key, []string) {
 	return keys[round%len(keys)], order
 }
 
-func (s *State) clusterKeys() []key { return slices.Compact([]key{s.WorkingKey, s.Config.ClusterKey}) }
+// clusterKeys returns the keys in the order in which a search tries them. A key that a thief may have is the last resort.
+func (s *State) clusterKeys() []key {
+	if s.WorkingKey != s.Config.ClusterKey && isExposed(s.WorkingKey, s.Config.Epochs) {
+		return []key{s.Config.ClusterKey, s.WorkingKey}
+	}
+	return slices.Compact([]key{s.WorkingKey, s.Config.ClusterKey})
+}
 
 // pass returns how many times each cluster key was tried before the given round.
 func (s *State) pass(round int) int { return round / len(s.clusterKeys()) }
@@ -403,6 +409,8 @@ func (s *State) follow(c control.Config) {
 		return e == s.FileEndpoint || slices.Contains(listed, e)
 	})
 	s.Enrolment.Used = s.used()
+	s.Ports.add(c)
+	c.Pin = s.Ports.Pin
 	s.Config, s.Former = s.FileSettings.fill(c), former[:min(len(former), maxFormer)]
 	if e := &s.Enrolment; e.exists() {
 		e.Key.Pin, e.NamedPin = cmp.Or(c.Pin, e.Key.Pin), control.Pin{}

@@ -72,6 +72,7 @@ type State struct {
 	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the gateway list, newest first
 	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // cached DNS results, by endpoint
 	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded
+	Ports      knownPorts                  `json:"ports,omitzero"`
 	Config     control.Config              `json:"config"`
 
 	// newer is set only while the device from previousFile is being restored. It holds the device that stateFile contains. The
