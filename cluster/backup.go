@@ -90,8 +90,12 @@ func (b *Backup) addEndpoint(body []byte) bool {
 
 // Backup writes a snapshot of the store to w, with the metadata in b. It returns b with the counts filled in. The store accepts
 // writes during the backup, but Close blocks until the backup ends. After an error the stream is incomplete, and ReadBackup
-// rejects it.
+// rejects it. The error is ErrAwaitingEpoch while the gateway awaits a renewal: a gateway that is restored from such a backup could never
+// become a member.
 func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
+	if err := s.CheckEntered(); err != nil {
+		return b, err
+	}
 	b.Cells, b.Devices = 0, 0
 	bw := &backupWriter{w: w, sum: sha256.New()}
 	bw.raw([]byte(backupMagic))

@@ -17,18 +17,24 @@ import (
 
 // The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know about an epoch.
 const (
-	kindEpoch           = "epoch"  // the ID is the epoch's
-	fieldBegun          = "begun"  // what the epoch changes, for the audit log
-	fieldVector         = "vector" // the issuer's version vector; the epoch signs its hash
-	fieldLate           = "late/"  // followed by a member's ID: the vector of its writes that the base lacked
-	maxChainForRotation = 96 << 10 // size of the chain in bytes from which only renewals are issued
+	kindEpoch           = "epoch"        // the ID is the epoch's
+	fieldBegun          = "begun"        // what the epoch changes, for the audit log
+	fieldVector         = "vector"       // the issuer's version vector; the epoch signs its hash
+	fieldLate           = "late/"        // followed by a member's ID: the vector of its writes that the base lacked
+	fieldDropped        = "dropped/"     // followed by a hash: a wireDropped
+	fieldMoreDropped    = "more-dropped" // set once maxDropped is reached
+	fieldFinished       = "finished"     // set when FinishEpoch has nothing left to do
+	maxChainForRotation = 96 << 10       // size of the chain in bytes from which only renewals are issued
 )
 
 var _ = declare(kind{
 	name: kindEpoch, flags: unreviewed, automatic: true,
 	fields: []field{{name: fieldBegun, flags: public | revokes}, {name: "*", flags: crdt.Unbounded}},
-	audit: func(rec *AuditRecord, _ []byte, _, is *entity) {
+	audit: func(rec *AuditRecord, _ []byte, was, is *entity) {
 		rec.Action, rec.Object, rec.Changes = "begin", string(is.Value(fieldBegun)), nil
+		if was.Get(fieldBegun) != nil || is.Get(fieldBegun) == nil {
+			rec.Action = ""
+		}
 	},
 })
 
@@ -229,7 +235,7 @@ func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	movePin(ctx, state)
 	ctx = context.WithoutCancel(ctx) // the request cannot be repeated
 	s.deleteSecrets(ctx, ended)
-	if err := s.FinishEpoch(ctx); err != nil {
+	if err := s.FinishEpoch(ctx, nil); err != nil {
 		s.log.Warn("changes since the theft not undone yet", "err", err)
 	}
 	return nil
@@ -374,4 +380,13 @@ func (s *Store) Epochs() (st EpochStatus, err error) {
 		return nil
 	})
 	return st, err
+}
+
+// CheckEntered returns ErrAwaitingEpoch if the gateway awaits the data of a renewal.
+func (s *Store) CheckEntered() error {
+	st, err := s.Epochs()
+	if err == nil && len(st.Awaited) > 0 {
+		return ErrAwaitingEpoch
+	}
+	return err
 }

@@ -203,7 +203,7 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	converge(t, a, b)
 	check(t, a.update(ctx, func(t *tx) error { return second(a.beginEpoch(t, &EpochRequest{Evict: thief.node, Since: since})) }))
 	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"later"}}}))
-	check(t, a.FinishEpoch(ctx))
+	check(t, a.FinishEpoch(ctx, nil))
 	converge(t, a, b)
 	wantPeople(t, b, "anna[later staff] eve0[] eve1[]")
 	x, _, _ := b.Evicted(thief.node)

@@ -16,8 +16,8 @@ import (
 
 // Eviction permanently ends a gateway's membership. It is part of an epoch.
 type Eviction struct {
-	Node  gateway.ID
-	Name  string // at the time of its admission
+	Node  gateway.ID // zero only in a result of Renewals
+	Name  string     // at the time of its admission
 	By    gateway.ID
 	At    time.Time // by the clock of the evicting gateway, to the millisecond
 	Since time.Time // the earliest time of compromise, as given by the administrator; zero if not given
@@ -64,53 +64,71 @@ func (s *Store) Evictions() (all []Eviction, err error) {
 	return all, err
 }
 
-// noteEviction writes fieldEvicted for the gateways that an epoch evicts, and schedules FinishEpoch.
+// Renewals returns all evictions, and an Eviction without a gateway for each other replacement of all keys. Later epochs come first.
+func (s *Store) Renewals() (all []Eviction, err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		for _, e := range slices.Backward(v.Chain.All()) {
+			evicted := e.Evicts
+			if e.Renews() && len(e.Parents) > 0 && len(evicted) == 0 {
+				evicted = []gateway.ID{{}}
+			}
+			for _, n := range evicted {
+				x, err := evictionOf(txn, n, e)
+				if err != nil {
+					return err
+				}
+				all = append(all, x)
+			}
+		}
+		return nil
+	})
+	return all, err
+}
+
+// noteEviction writes fieldEvicted for the gateways that an epoch evicts.
 func (t *tx) noteEviction(e *epoch.Epoch) error {
 	for _, n := range e.Evicts {
 		if err := t.Put(admissionRef(n), fieldEvicted, nil); err != nil {
 			return err
 		}
 	}
-	if e.Since == 0 {
-		return nil
-	}
-	earlier, err := t.Get(metaUnfinished)
-	t.SetKey(metaUnfinished, slices.Concat(earlier, e.ID[:]))
-	return err
+	return nil
 }
 
 // undoBatch limits the cells that one transaction of FinishEpoch writes.
 const undoBatch = 100
 
-// FinishEpoch undoes what would give a thief access again, if it was written since the time that an epoch of this gateway names: it
-// ends group memberships, and suspends receivers of alerts. That may take several transactions. BeginEpoch calls it,
-// and after a crash it must be called again. It does nothing if nothing is left to do.
-func (s *Store) FinishEpoch(ctx context.Context) error {
+// FinishEpoch undoes what would give a thief access again, if it was written since the time that a renewal names: it ends group
+// memberships, and suspends receivers of alerts. That may take several transactions. It does so for the unfinished renewals of this
+// gateway, and of the issuers for which gone returns true; gone may be nil. BeginEpoch calls FinishEpoch, and every member must call
+// it from time to time, because the issuer may crash or be lost.
+func (s *Store) FinishEpoch(ctx context.Context, gone func(issuer gateway.ID) bool) error {
 	for {
-		var ids []byte
-		err := s.View(func(txn snapshot) (err error) {
-			ids, err = txn.Get(metaUnfinished)
-			return err
+		var due *epoch.Epoch
+		err := s.viewMembership(func(txn snapshot, v *membership) error {
+			for _, e := range v.Chain.All() {
+				if by := e.IssuerID(); e.Since == 0 || len(v.awaited) > 0 || (by != s.node && (gone == nil || !gone(by))) {
+					continue
+				}
+				if details, err := txn.Entity(epochRef(e.ID)); err != nil || details.Get(fieldFinished) == nil {
+					due = e
+					return err
+				}
+			}
+			return nil
 		})
-		if err != nil || len(ids) == 0 {
+		if err != nil || due == nil {
 			return err
 		}
-		if err := s.update(ctx, (*tx).undoSome); err != nil {
+		if err := s.update(ctx, func(t *tx) error { return t.undoSome(due, s.node) }); err != nil {
 			return err
 		}
 	}
 }
 
-// undoSome is one transaction of FinishEpoch.
-func (t *tx) undoSome() error {
-	const size = len(epoch.ID{})
-	ids, err1 := t.Get(metaUnfinished)
-	all, err2 := crdt.ReadEpochs(t)
-	if err := cmp.Or(err1, err2); err != nil || len(ids) < size {
-		return err
-	}
-	e := all.Chain.Find(epoch.ID(ids))
-	suspect, err := t.suspectCells(e)
+// undoSome is one transaction of FinishEpoch at the gateway self.
+func (t *tx) undoSome(e *epoch.Epoch, self gateway.ID) error {
+	suspect, err := t.suspectCells(e, self)
 	if err != nil {
 		return err
 	}
@@ -119,12 +137,10 @@ func (t *tx) undoSome() error {
 			return err
 		}
 	}
-	if len(suspect) <= undoBatch && len(ids) > size {
-		t.SetKey(metaUnfinished, ids[size:])
-	} else if len(suspect) <= undoBatch {
-		t.DeleteKey(metaUnfinished)
+	if len(suspect) > undoBatch {
+		return nil
 	}
-	return nil
+	return t.Put(epochRef(e.ID), fieldFinished, nil)
 }
 
 // undoneMark begins the value of a cell that FinishEpoch has overwritten. The ID of the epoch follows.
@@ -137,9 +153,8 @@ func isUndone(value []byte) bool {
 }
 
 // suspectCells returns the cells that FinishEpoch has yet to undo for an epoch.
-func (t *tx) suspectCells(e *epoch.Epoch) (all []crdt.PlacedCell, err error) {
-	vector, err1 := readBaseVector(t, e)
-	self := e.IssuerID()
+func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCell, err error) {
+	vector, err1 := t.firstBaseVector(e)
 	joined, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, self[:]))
 	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && vector.Has(c) }
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
@@ -199,101 +214,22 @@ func readBaseVector(s source, e *epoch.Epoch) (crdt.Vector, error) {
 	return crdt.DecodeDigest(details.Value(fieldVector))
 }
 
-// WrittenEntity lists, for review, the fields of one entity whose current values one gateway has written.
-type WrittenEntity struct {
-	Ref    Ref
-	Name   string   // "" if it has none
-	Fields []string // sorted; the entry "" means that the gateway created or deleted the entity
-	By     gateway.ID
-	At     time.Time // time of the newest write, by the writer's clock
-}
-
-// Review is what an administrator should look at after an eviction. The lists of entities are complete, and sorted newest first. They
-// omit the audit log, and what gateways write about themselves.
-type Review struct {
-	// Written are the evicted gateway's writes that the evicting gateway had, and that therefore count.
-	Written []WrittenEntity
-	// Late are the writes that members made before they heard of the eviction. A thief may have made them through such a member.
-	Late []WrittenEntity
-	// Groups are the memberships that FinishEpoch has ended, as "USER GROUP", sorted.
-	Groups []string
-}
-
-// Review returns the changes around an eviction. Review.Written begins at the given time.
-func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		vector, err1 := readBaseVector(txn, v.Chain.Find(x.Epoch))
-		details, err2 := txn.Entity(epochRef(x.Epoch))
-		if err := cmp.Or(err1, err2); err != nil {
-			return err
-		}
-		if r.Written, err = writesBy(txn, x.Node, nil, func(c *cell) bool { return !c.Stamp.WallTime().Before(since) }); err != nil {
-			return err
-		}
-		for _, c := range details.Cells {
-			late, malformed := crdt.DecodeDigest(c.Value)
-			if !strings.HasPrefix(c.Field, fieldLate) || malformed != nil {
-				continue
-			}
-			some, err := writesBy(txn, c.Stamp.Replica.Node(), vector, late.Has)
-			if r.Late = append(r.Late, some...); err != nil {
-				return err
-			}
-		}
-		r.Groups, err = undoneGroups(txn, x.Epoch)
-		return err
-	})
-	for _, all := range [][]WrittenEntity{r.Written, r.Late} {
-		slices.SortFunc(all, func(a, b WrittenEntity) int { return cmp.Or(b.At.Compare(a.At), compareRefs(a.Ref, b.Ref)) })
+// firstBaseVector returns the version vector of a renewal. If its base was lost, that of the next renewal takes its place.
+func (t *tx) firstBaseVector(e *epoch.Epoch) (crdt.Vector, error) {
+	v, err := readMembership(t)
+	if err == nil && len(v.awaited) > 0 {
+		err = ErrAwaitingEpoch
 	}
-	return r, err
-}
-
-// writesBy lists the entities with cells of gateway n that the vector does not cover, and that a function selects.
-func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell) bool) (all []WrittenEntity, err error) {
-	found := map[ref]*WrittenEntity{}
-	var last ref
-	var e *entity // the entity that was read last; a transaction's cells of one entity are adjacent
-	crdt.EachDot(txn, n[:], after, func(r ref, field string) bool {
-		if (string(r.ID()) == string(n[:]) && kindOf(r).automatic) || hasFlag(r, field, unreviewed) {
-			return true
-		}
-		if r != last {
-			if e, err = crdt.ReadEntity(txn, r); err != nil {
-				return false
-			}
-			last = r
-		}
-		c := e.Get(field)
-		if c == nil || !selects(c) {
-			return true
-		}
-		w := found[r]
-		if w == nil {
-			w = &WrittenEntity{Ref: currentRef(r, e), Name: titleOf(r, e), By: n}
-			found[r] = w
-		}
-		if w.Fields = append(w.Fields, labelOf(r, field)); c.Stamp.WallTime().After(w.At) {
-			w.At = c.Stamp.WallTime()
-		}
-		return true
-	})
-	for _, w := range found {
-		slices.Sort(w.Fields)
-		all = append(all, *w)
+	if err != nil {
+		return nil, err
 	}
-	return all, err
-}
-
-func undoneGroups(txn snapshot, by epoch.ID) (all []string, err error) {
-	err = crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
-		for _, c := range e.Cells {
-			if group, ok := groupOf(&c); ok && bytes.Equal(c.Value, undoneBy(by)) {
-				all = append(all, string(name)+" "+group)
-			}
+	for _, later := range v.Chain.All() {
+		if !later.Renews() || !later.Follows(e.ID) {
+			continue
 		}
-		return nil
-	})
-	slices.Sort(all)
-	return slices.Compact(all), err
+		if vector, err := readBaseVector(t, later); err != nil || len(vector) > 0 {
+			return vector, err
+		}
+	}
+	return nil, nil
 }

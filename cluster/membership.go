@@ -153,11 +153,27 @@ func (v *membership) expects(n gateway.ID) bool {
 	return len(v.awaited) > 0 && v.evicted[n] == nil && v.lists(n, nil)
 }
 
-// Expects reports whether this gateway awaits the data of a renewal, and all renewals in force list gateway n. It must then
-// accept n as a member, even without an admission.
+// Expect lets this gateway take the awaited data from gateway n, which has joined after the renewal. The caller vouches for n. The
+// effect ends with the wait, with the next epoch, and with the process. The result is false if the gateway awaits nothing.
+// The error may be ErrEvicted.
+func (s *Store) Expect(n gateway.ID) (awaiting bool, err error) {
+	err = s.viewMembership(func(_ snapshot, v *membership) error {
+		if awaiting = len(v.awaited) > 0; awaiting && v.evicted[n] != nil {
+			return ErrEvicted
+		} else if awaiting {
+			s.expected.Store(n, v.Chain.Hash())
+		}
+		return nil
+	})
+	return awaiting, err
+}
+
+// Expects reports whether this gateway awaits the data of a renewal, and all renewals in force list gateway n or Expect has named it. It
+// must then accept n as a member, even without an admission.
 func (s *Store) Expects(n gateway.ID) (yes bool, err error) {
 	err = s.viewMembership(func(_ snapshot, v *membership) error {
-		yes = v.expects(n)
+		chain, named := s.expected.Load(n)
+		yes = v.expects(n) || (named && len(v.awaited) > 0 && chain == v.Chain.Hash())
 		return nil
 	})
 	return yes, err

@@ -86,7 +86,6 @@ const (
 var (
 	metaDevices           = []byte("mdevices")    // number of devices
 	metaAdmissionsVersion = []byte("madmissions") // raised when an admission changes
-	metaUnfinished        = []byte("munfinished") // IDs of the epochs for which FinishEpoch is due
 )
 
 // Ref identifies an entity.
@@ -128,6 +127,7 @@ type Store struct {
 	random io.Reader
 
 	identity ed25519.PrivateKey
+	expected sync.Map                  // by gateway.ID, the epoch.Hash of the chain at the time of Expect
 	drafted  atomic.Pointer[epochSeed] // of the last result of DraftEpoch; nil once an epoch has begun
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
@@ -162,6 +162,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.branches.claims = map[Key]branchClaim{}
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
+		Dropped:       dropped,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
 		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
 	})

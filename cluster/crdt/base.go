@@ -150,7 +150,8 @@ func (s *Store) enterBase(b *base, to Vector) error {
 	}
 	s.log.Info("entered a new epoch", "epoch", x.onlyTheirs[0].ID)
 	if x.dropped > 0 {
-		s.log.Warn("dropped changes that the new epoch does not contain; members send their own changes again", "cells", x.dropped)
+		s.log.Warn("dropped changes that the new epoch does not contain; members send their own changes again", "cells", x.dropped,
+			"hint", "`gatemesh gateway evicted` lists the revocations that are still missing")
 	}
 	s.NotifyChanged()
 	return s.receive(func(t *Tx) error { return s.acknowledge(t, 0, true) })
@@ -306,6 +307,11 @@ func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) error {
 		}
 		if !x.theirs.Has(&c) && !t.schema.Kinds.Of(r).NotSetAside {
 			x.dropped++
+			if x.entities[r] != nil && c.Stamp.Replica.Node() != t.Replica.Node() {
+				if err := t.schema.Dropped(t, x.onlyTheirs[0], r, e, &c); err != nil {
+					return err
+				}
+			}
 		}
 		if err := t.drop(r, e, i); err != nil { // the base may be a thief's, if this replica has missed a further renewal
 			return err

@@ -118,9 +118,10 @@ type AddedGateway struct {
 var (
 	// EvictGateway permanently bans a gateway, given by name or ID.
 	EvictGateway = op[EvictOptions, Eviction]("POST /v1/gateways/{ref}/evict", admins, "Evict a gateway")
-	// ListEvictions returns all evictions, the newest first.
+	// ListEvictions returns all evictions and replacements of all keys, the newest first.
 	ListEvictions = list[None, Eviction]("GET /v1/evictions", viewers, "List evictions")
-	// ReadmitGateway admits a suspended gateway, by name or ID.
+	// ReadmitGateway admits a suspended gateway, by name or ID. At a gateway that awaits the data of an epoch, it names a gateway that
+	// has joined since, and from which that data may come.
 	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended gateway again")
 )
 
@@ -134,16 +135,21 @@ type EvictOptions struct {
 	Signatures []string `json:"signatures,omitempty"`
 }
 
-// Eviction is an evicted gateway and what to review after it.
+// Eviction is an evicted gateway, or a replacement of all keys, and what to review after it.
 type Eviction struct {
 	Name    string    `json:"name"`
-	ID      string    `json:"id"`
+	ID      string    `json:"id"` // of the gateway; "" for a replacement of all keys
+	Epoch   string    `json:"epoch"`
 	At      time.Time `json:"at"`
 	By      string    `json:"by"`      // name of the gateway that performed the eviction
 	Tokens  int       `json:"tokens"`  // number of join tokens that it had issued; all are revoked
 	Written []Written `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
 	// Late lists the changes that members made before they heard of the eviction, newest first. They are kept.
 	Late []Written `json:"late"`
+	// Dropped lists changes that may have revoked access and are not in effect, newest first: a member had them, the gateway in By did
+	// not, and their authors have not sent them again. MoreDropped says that the list is incomplete.
+	Dropped     []Written `json:"dropped"`
+	MoreDropped bool      `json:"more_dropped"`
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
 	Groups []string   `json:"groups"`
 	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given
@@ -310,6 +316,8 @@ type KeyRing struct {
 	// WireGuard lists the WireGuard keys separately, because their rotation waits for devices, not for gateways.
 	WireGuard []Key   `json:"wireguard"`
 	Signing   Signing `json:"signing"`
+	// Review is set only in the answer to a rotation of KeyAll, which ends the caller's login or token.
+	Review *Eviction `json:"review,omitempty"`
 }
 
 // Signing describes the key that signs epochs.

@@ -52,7 +52,7 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 	server := http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case "/v1/evictions":
-			_ = json.NewEncoder(w).Encode([]api.Eviction{{Name: name}})
+			_ = json.NewEncoder(w).Encode([]api.Eviction{{Name: name, ID: "01"}})
 		case "/v1/sync":
 			_ = json.NewEncoder(w).Encode(api.Sync{Peers: []api.SyncPeer{{Name: name}}})
 		case "/v1/devices":

@@ -49,7 +49,7 @@ func keyCommand() *cli.Command {
 					&cli.PathFlag{Name: "spare", Usage: "`FILE` with signing: new file for the spare key"},
 					signingKeyFlag, yesFlag,
 				},
-			}, readRotation, printRotation),
+			}, readRotation, printRotated),
 			keyRetireCommand(),
 		},
 	}
@@ -92,6 +92,18 @@ func printRotation(o *output, r api.KeyRing) error {
 	return printWireGuardStatus(o.stdout, r.WireGuard)
 }
 
+// printRotated prints the result of `key rotate`.
+func printRotated(o *output, r api.KeyRing) error {
+	if r.Review != nil {
+		return printEviction(o.stdout, *r.Review)
+	}
+	err := printRotation(o, r)
+	if o.Args().First() == api.KeySigning {
+		o.notef("Make a new backup now: a cluster that is restored from an older one has the old signing key.\n")
+	}
+	return err
+}
+
 // rotationText describes the progress of a rotation.
 func rotationText(s api.KeyStatus) string {
 	if !s.Rotating {
@@ -130,13 +142,11 @@ func readRotation(c *cli.Context, r *api.Rotation) (err error) {
 		return usagef("--out and --spare are only for the signing key")
 	case epochless && c.IsSet(signingKeyFlag.Name):
 		return usagef("replacing the %s key needs no --signing-key", kind)
-	case kind == api.KeyAll:
-		err = confirmArg(c, "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Replace %s keys?")
 	}
-	if err == nil {
-		r.Signatures, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since})
+	if r.Signatures, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since}); err != nil || kind != api.KeyAll {
+		return err
 	}
-	return err
+	return confirmArg(c, "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Replace %s keys?")
 }
 
 func keyRetireCommand() *cli.Command {

@@ -215,17 +215,16 @@ func evictCommand() *cli.Command {
 		if e.Since.IsZero() {
 			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
 		}
-		if err := confirmArg(c, question); err != nil {
+		if e.Signatures, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since}); err != nil {
 			return err
 		}
-		e.Signatures, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since})
-		return err
+		return confirmArg(c, question)
 	}, toStdout(printEviction))
 }
 
 func evictedCommand() *cli.Command {
 	return derive(api.ListEvictions, cli.Command{
-		Name: "evicted", Usage: "list evicted gateways and what to review after each eviction",
+		Name: "evicted", Usage: "list evictions and replacements of all keys, and what to review after each",
 	}, nil, func(o *output, all []api.Eviction) error {
 		for i, e := range all {
 			if i > 0 {
@@ -240,13 +239,18 @@ func evictedCommand() *cli.Command {
 }
 
 func printEviction(w io.Writer, e api.Eviction) error {
-	fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n", dash(e.Name), e.ID, e.At.Format(time.RFC3339),
-		e.By, e.Tokens)
-	fmt.Fprintf(w, "\nThe evicted gateway may have read:\n")
+	thief, renewal := "The evicted gateway", "the eviction"
+	if e.ID == "" {
+		thief, renewal = "Whoever has the old keys", "the new keys"
+		fmt.Fprintf(w, "replaced all keys on %s at %s\n", e.At.Format(time.RFC3339), e.By)
+	} else {
+		fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n", dash(e.Name), e.ID, e.At.Format(time.RFC3339), e.By, e.Tokens)
+	}
+	fmt.Fprintf(w, "\n%s may have read:\n", thief)
 	for _, x := range e.Exposed {
 		fmt.Fprintf(w, "  %s: %s\n", x.What, x.Remedy)
 	}
-	if err := printFilesToRenew(w, "The evicted gateway can still pose as the cluster to these devices, and then read their traffic.", e.Files); err != nil {
+	if err := printFilesToRenew(w, thief+" can still pose as the cluster to these devices, and then read their traffic.", e.Files); err != nil {
 		return err
 	}
 	for _, x := range []struct {
@@ -257,7 +261,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		{"These API tokens are suspended; recreate the ones that you recognise (`gatemesh api-token create NAME`)", e.APITokens},
 		{"These additions to groups were undone; repeat the ones that you recognise (user, group)", e.Groups},
 		{"The invitations for these devices are revoked", e.Invitations},
-		{"The evicted gateway may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
+		{thief + " may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
 			"and have them log in again; their devices are disabled unless they log in within owner-grace-hours (a cluster setting)", e.RefreshTokens},
 	} {
 		if len(x.names) > 0 {
@@ -266,13 +270,25 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	}
 	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
 	if len(e.Suspended) > 0 {
-		fmt.Fprintln(w, "Suspended gateways receive no revocations, and may keep serving devices alongside the evicted gateway: admit or stop them now.")
+		fmt.Fprintln(w, "Suspended gateways receive no revocations, and may keep serving devices alongside a thief: admit or stop them now.")
 	}
 	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
+	return printReview(w, e, renewal)
+}
+
+// printReview prints the lists of changes. The argument renewal is what late gateways had not heard of.
+func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	if err := printWritten(w, "Review these recent changes made by the evicted gateway", e.Written); err != nil {
 		return err
 	}
-	return printWritten(w, "Review these changes, made at gateways that had not heard of the eviction yet", e.Late)
+	if err := printWritten(w, "Review these changes, made at gateways that had not heard of "+renewal+" yet", e.Late); err != nil {
+		return err
+	}
+	err := printWritten(w, "These changes may have revoked access, and were dropped; repeat the ones that you recognise", e.Dropped)
+	if e.MoreDropped {
+		fmt.Fprintln(w, "\nMore changes were dropped than can be listed: check all revocations of that time.")
+	}
+	return err
 }
 
 func printWritten(w io.Writer, title string, all []api.Written) error {
@@ -298,7 +314,9 @@ func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
 
 func admitCommand() *cli.Command {
 	return derive(api.ReadmitGateway, cli.Command{
-		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME",
+		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME|ID",
+		Description: "At a gateway that reports epoch-awaited, give the ID of a gateway that has joined since that epoch. This gateway then\n" +
+			"takes the cluster's data from there. `gatemesh gateway list -v` at that gateway shows the ID.",
 	}, nil, func(o *output, g api.Readmitted) error { return o.printf("admitted %s (%s)\n", dash(g.Name), g.ID) })
 }
 

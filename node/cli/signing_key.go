@@ -15,11 +15,12 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
 
 // An offline signing key never leaves the machine on which the command runs. The gateway drafts the proposal of the next epoch, and the
-// command signs the metadata.
+// command signs that proposal.
 
 // signingKeyPrefix begins a file with a signing key. The Ed25519 seed follows in hex.
 const signingKeyPrefix = "gms1-"
@@ -47,7 +48,8 @@ func publicText(key ed25519.PrivateKey) string {
 }
 
 // signChange returns the signature of a change by the key that --signing-key names, or nil without that flag. It fails if the gateway
-// would refuse the change for its key, and if the gateway's draft does more than the change asks for.
+// would refuse the change for its key, and if the gateway's draft does more than the change asks for. Only the gateway knows the
+// members and their names, so signChange prints the IDs in the draft. The caller asks for confirmation afterwards.
 func signChange(c *cli.Context, change api.EpochChange) (signatures []string, err error) {
 	path := c.Path(signingKeyFlag.Name)
 	if path == "" && len(change.OfflineKeys) == 0 {
@@ -78,6 +80,7 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, er
 	if err != nil {
 		return nil, api.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
 	}
+	fmt.Fprint(c.App.ErrWriter, draftText(proposal))
 	signature := proposal.Sign(key)
 	return []string{hex.EncodeToString(signature[:])}, nil
 }
@@ -99,7 +102,26 @@ func checkDraft(draft api.EpochDraft, change api.EpochChange) (epoch.Proposal, e
 		(change.Keys == api.KeySigning && proposal.WireGuard != epoch.Key{}) {
 		return proposal, errors.New("the gateway's draft is not the change that you asked for")
 	}
+	if id, err := gateway.ParseID(change.Evict); err == nil && proposal.Evicts[0] != id {
+		return proposal, fmt.Errorf("the gateway's draft evicts %s", proposal.Evicts[0])
+	}
 	return proposal, nil
+}
+
+// draftText lists the gateways that a renewal evicts and keeps. It returns "" for another epoch.
+func draftText(proposal epoch.Proposal) string {
+	if !proposal.Renews() {
+		return ""
+	}
+	var b strings.Builder
+	b.WriteString("You sign this; `gatemesh gateway list -v` at another gateway shows whose IDs these are:\n")
+	for _, id := range proposal.Evicts {
+		fmt.Fprintf(&b, "  evict  %s\n", id)
+	}
+	for _, id := range proposal.Members {
+		fmt.Fprintf(&b, "  keep   %s\n", id)
+	}
+	return b.String()
 }
 
 // makeOfflineKeys completes a replacement of the signing key. It writes the new keys before the cluster hears of them, so that the

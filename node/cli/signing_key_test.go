@@ -18,6 +18,8 @@ func TestDraftMustBeTheChange(t *testing.T) {
 		signed bool
 	}{
 		"an eviction":             {evict, func(*epoch.Proposal) {}, true},
+		"an eviction by ID":       {api.EpochChange{Evict: gateway.ID{1}.String()}, func(*epoch.Proposal) {}, true},
+		"of another gateway":      {api.EpochChange{Evict: gateway.ID{2}.String()}, func(*epoch.Proposal) {}, false},
 		"with an offline key":     {evict, func(t *epoch.Proposal) { t.Signers, t.Offline = []epoch.Key{{1}}, true }, false},
 		"with a key for gateways": {evict, func(t *epoch.Proposal) { t.Signers = []epoch.Key{{1}} }, false},
 		"with a second eviction":  {evict, func(t *epoch.Proposal) { t.Evicts = append(t.Evicts, gateway.ID{2}) }, false},

@@ -137,7 +137,9 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	if !slices.Contains(members, m.self) {
 		return nil
 	}
-	if err := m.store.FinishEpoch(ctx); err != nil {
+	view := m.cfg.Peers.View()
+	alive := func(id gateway.ID) bool { return id == m.self || view.Of(id).Alive() }
+	if err := m.store.FinishEpoch(ctx, func(issuer gateway.ID) bool { return late && !alive(issuer) }); err != nil {
 		return fmt.Errorf("undo changes since the theft: %w", err)
 	}
 	r, err := m.store.Keyring()
@@ -147,8 +149,6 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	if r.Awaiting {
 		return nil // the keys are those of the old epoch, or half of the new one's
 	}
-	view := m.cfg.Peers.View()
-	alive := func(id gateway.ID) bool { return id == m.self || view.Of(id).Alive() }
 	lowest := !slices.ContainsFunc(members, func(id gateway.ID) bool {
 		return alive(id) && id.Compare(m.self) < 0
 	})

@@ -61,6 +61,16 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	return m.cfg.Dir.Apply(datadir.FinishRestore)
 }
 
+// CheckNotRestored returns an error if this gateway's data is that of a backup, and a member other than the given one may have newer
+// data. A renewal would then replace the newer data, revocations included.
+func (m *Manager) CheckNotRestored(except gateway.ID) error {
+	if m.cfg.Dir.State().Restored == "" || !slices.ContainsFunc(m.unlinkedMembers(), func(n gateway.ID) bool { return n != except }) {
+		return nil
+	}
+	return api.Errorf(api.Unavailable, "run this at another member; if all others are gone, first run `gatemesh gateway remove` for each",
+		"this gateway was restored from a backup and has reached no member yet, so its old data would replace theirs")
+}
+
 // findOnLAN returns the addresses at which the given gateways announce themselves now.
 func (m *Manager) findOnLAN(ctx context.Context, ids []gateway.ID) (addrs []netip.AddrPort) {
 	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
@@ -258,6 +268,10 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 		return errPartialJoin
 	case !s.Member.IsZero() && old.Node != s.Member:
 		return api.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
+	}
+	if err := m.store.CheckEntered(); err != nil {
+		return api.Hintf("start with an empty --data directory, the cluster key or a token, and --replace "+m.cfg.Replace,
+			"the store cannot be used with a new key: %w", err)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)
 	// Members may have purged tombstones without the old identity. Their records of that do not name the new identity.

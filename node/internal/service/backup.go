@@ -25,7 +25,7 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 		Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version, Endpoints: s.sessions.Endpoints(),
 	})
 	if err != nil {
-		return err
+		return storeError("backup", "", err)
 	}
 	s.audit(ctx, "backup", "cluster")
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)

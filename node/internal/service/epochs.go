@@ -69,6 +69,9 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, signature
 	if c.Evict != "" {
 		r.Evict, err = s.findEvictable(c.Evict)
 	}
+	if err == nil && (c.Evict != "" || r.Renew) {
+		err = s.membership.CheckNotRestored(r.Evict)
+	}
 	return r, err
 }
 
@@ -106,7 +109,16 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 		return api.KeyRing{}, epochError(err)
 	}
 	s.log.Info("keys replaced", "kind", kind)
-	return s.KeyRing(ctx)
+	ring, err := s.KeyRing(ctx)
+	if err != nil || !r.Renew {
+		return ring, err
+	}
+	all, err := s.store.Renewals()
+	if i := slices.IndexFunc(all, func(v cluster.Eviction) bool { return v.Node.IsZero() && v.By == s.self }); i >= 0 {
+		ring.Review = new(api.Eviction)
+		*ring.Review, err = s.eviction(all[i])
+	}
+	return ring, err
 }
 
 // signing returns the state of the chain and of the signing key.
@@ -133,7 +145,8 @@ func (s *Service) checkEpochs() (found []api.Check) {
 		e := st.Awaited[0]
 		found = append(found, problem.EpochAwaited.New(
 			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun", e.ID, gatewayName(e.IssuerID(), names)),
-			"connect a gateway that has entered that epoch; if none is left, run `gatemesh key rotate all` here"))
+			"connect a gateway that has entered that epoch; if it joined later, also run `gatemesh gateway admit ID` here; "+
+				"only if none is left, run `gatemesh key rotate all` here"))
 	}
 	if len(ignored) > 0 {
 		x := ignored[0]

@@ -71,7 +71,7 @@ func (s *Service) findEvicted(ref string) (cluster.Eviction, bool) {
 
 // ListEvictions implements [api.ListEvictions].
 func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
-	all, err := s.store.Evictions()
+	all, err := s.store.Renewals()
 	out := make([]api.Eviction, 0, len(all))
 	for _, v := range all {
 		e, err := s.eviction(v)
@@ -83,7 +83,7 @@ func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
 	return out, err
 }
 
-// eviction returns an eviction with everything that an administrator should review after it.
+// eviction returns an eviction, or a replacement of all keys, with everything that an administrator should review after it.
 func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	names, err := s.store.GatewayNames()
 	if err != nil {
@@ -115,10 +115,13 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 		return api.Eviction{}, err
 	}
 	e := api.Eviction{
-		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
+		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
 		Written: written(review.Written, names), Late: written(review.Late, names), Groups: append([]string{}, review.Groups...),
 		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
-		Files: files,
+		Files: files, Dropped: written(review.Dropped, names), MoreDropped: review.MoreDropped,
+	}
+	if !v.Node.IsZero() {
+		e.ID = v.Node.String()
 	}
 	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(directories, receivers...)...)
 	for _, u := range users {
@@ -202,6 +205,19 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 		return api.Readmitted{}, err
 	}
 	a, err := findSuspended(suspended, ref)
+	id, malformed := gateway.ParseID(ref) // a gateway that awaits an epoch may never have heard of the other
+	if err == nil {
+		id, malformed = gateway.IDOf(a.Key), nil
+	}
+	if malformed == nil {
+		switch awaiting, err := s.store.Expect(id); {
+		case err != nil:
+			return api.Readmitted{}, gatewayError(ref, err)
+		case awaiting:
+			s.audit(ctx, "admit", "gateway "+id.String())
+			return api.Readmitted{Name: a.Name, ID: id.String()}, nil
+		}
+	}
 	if err == nil {
 		err = s.membership.Approve(ctx, a)
 	}

@@ -59,7 +59,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
   const warn = (who: unknown[] | null, text: string, hint: string) => who?.length && todo.push({ result: "warn", text, hint })
   warn(
     e.files,
-    `it can still pose as the cluster to ${names(e.files)}`,
+    `a thief can still pose as the cluster to ${names(e.files)}`,
     "renew their files, then retire the old key under Settings, Keys",
   )
   warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Users")
@@ -68,7 +68,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
   warn(e.invitations, `invitations were revoked for ${names(e.invitations)}`, "invite them again")
   warn(
     e.refresh_tokens,
-    `it may have the refresh tokens of ${names(e.refresh_tokens)}`,
+    `a thief may have the refresh tokens of ${names(e.refresh_tokens)}`,
     "revoke their sessions at the OpenID provider, and have them log in again before their devices are disabled",
   )
   warn(
@@ -76,6 +76,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
     `these gateways may have joined with a stolen key: ${names(e.suspended?.map(s => s.name || s.id))}`,
     "they are suspended until you admit them",
   )
+  if (e.more_dropped) warn([e], "more changes were dropped than can be listed", "check all revocations of that time")
   return (
     <div class="stack">
       <Checks checks={todo} />
@@ -87,7 +88,8 @@ function Review({ eviction: e }: { eviction: Eviction }) {
         </div>
       )}
       <Changes all={e.written} label={`Review its ${count(e.written?.length ?? 0, "recent change")}`} />
-      <Changes all={e.late} label={`Review ${count(e.late?.length ?? 0, "change")} at gateways that had not heard of the eviction`} />
+      <Changes all={e.late} label={`Review ${count(e.late?.length ?? 0, "change")} at gateways that had not heard of it`} />
+      <Changes all={e.dropped} label={`Repeat ${count(e.dropped?.length ?? 0, "dropped change")} that may have revoked access`} />
     </div>
   )
 }
@@ -95,7 +97,10 @@ function Review({ eviction: e }: { eviction: Eviction }) {
 export const Evictions = () => (
   <>
     {useRead(urlOf("listEvictions"), { on: ["gateways", "other"], gap: 5000 }).data?.map(e => (
-      <Card key={e.id} title={`Evicted: ${e.name || e.id}`} lead={`On ${moment(e.at)} at ${e.by}.`}>
+      <Card
+        key={e.epoch + e.id}
+        title={e.id ? `Evicted: ${e.name || e.id}` : "All keys were replaced"}
+        lead={`On ${moment(e.at)} at ${e.by}.`}>
         <Review eviction={e} />
       </Card>
     ))}
@@ -108,7 +113,7 @@ function Changes({ all, label }: { all: Eviction["written"]; label: string }) {
     <More label={label}>
       <Table
         rows={all.slice(0, 500)}
-        id={w => w.gateway + w.kind + w.id}
+        id={w => w.gateway + w.kind + w.id + w.fields}
         columns={[
           {
             head: "Changed",

@@ -664,11 +664,14 @@ export interface EvictOptions {
 export interface Eviction {
   name: string
   id: string
+  epoch: string
   at: string
   by: string
   tokens: number
   written: Array<Written> | null
   late: Array<Written> | null
+  dropped: Array<Written> | null
+  more_dropped: boolean
   groups: Array<string> | null
   since: string | null
   suspended: Array<JoinedGateway> | null
@@ -912,6 +915,7 @@ export interface KeyRing {
   status: Array<KeyStatus> | null
   wireguard: Array<Key> | null
   signing: Signing
+  review?: Eviction | null
 }
 
 export interface KeyStatus {

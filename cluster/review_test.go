@@ -1,0 +1,97 @@
+package cluster
+
+import (
+	"errors"
+	"io"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/internal/gateway"
+)
+
+// A member has revocations of a third gateway, which the evicting gateway lacks. They are listed until their author sends them again.
+func TestDroppedRevocationsAreListed(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, b, author := c.all[0], c.all[1], c.all[2]
+	for i, name := range []string{"disabled", "removed", "renamed"} {
+		add(t, a, name, testKey(i))
+	}
+	converge(t, c.all...)
+	check(t, errors.Join(author.EnableDevice(ctx, testKey(0), false), author.RemoveDevice(ctx, testKey(1))))
+	add(t, author, "added", testKey(3))
+	converge(t, b, author)
+	check(t, a.Evict(ctx, memberNode(3)))
+	listed := func() (names []string) {
+		for _, w := range must(a.Review(must(a.Renewals())[0], time.Time{})).Dropped {
+			if names = append(names, w.Name); w.By != author.node {
+				t.Errorf("%+v", w)
+			}
+		}
+		slices.Sort(names)
+		return slices.Compact(names)
+	}
+	converge(t, a, b)
+	if got := listed(); !slices.Equal(got, []string{"disabled", "removed"}) || deviceStates(b) != "disabled removed renamed" {
+		t.Errorf("listed: %v, devices: %s", got, deviceStates(b))
+	}
+	converge(t, a, b, author)
+	if got := listed(); len(got) > 0 || deviceStates(a) != "added disabled(off) renamed" {
+		t.Errorf("after the author's return: %v, devices: %s", got, deviceStates(a))
+	}
+}
+
+// The issuer of a renewal is lost before it has undone the additions to groups. Another member does that, even if the base is lost, too.
+func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
+	for _, baseArrives := range []bool{true, false} {
+		c, ctx := newCrew(t, 3), t.Context()
+		a, b := c.all[0], c.all[1]
+		check(t, a.AddUser(ctx, "anna", RoleAdmin, "v", "staff"))
+		converge(t, c.all...)
+		c.clock.move(time.Hour)
+		since := c.clock.now()
+		check(t, c.all[2].ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}))
+		converge(t, c.all...)
+		check(t, a.update(ctx, func(t *tx) error { return second(a.beginEpoch(t, &EpochRequest{Evict: memberNode(2), Since: since})) }))
+		if baseArrives {
+			converge(t, a, b)
+		} else {
+			check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+			check(t, b.BeginEpoch(ctx, EpochRequest{Renew: true}))
+		}
+		check(t, b.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"later"}}}))
+		check(t, b.FinishEpoch(ctx, func(gateway.ID) bool { return false }))
+		wantPeople(t, b, "anna[later ops staff]")
+		check(t, b.FinishEpoch(ctx, func(n gateway.ID) bool { return n == a.node }))
+		wantPeople(t, b, "anna[later staff]")
+	}
+}
+
+func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b := c.all[0], c.all[1]
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	if _, err := b.Backup(io.Discard, Backup{}); !errors.Is(err, ErrAwaitingEpoch) {
+		t.Error(err)
+	}
+}
+
+// An administrator's word for a gateway holds only for the epochs of that moment, and never for an evicted gateway.
+func TestExpectEndsWithTheNextEpoch(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b, later := c.all[0], c.all[1], memberNode(7)
+	if must(b.Expect(later)) {
+		t.Error("expected without a wait")
+	}
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	if _, err := b.Expect(memberNode(2)); !errors.Is(err, ErrEvicted) || must(b.Expects(later)) || !must(b.Expect(later)) || !must(b.Expects(later)) {
+		t.Errorf("the evicted gateway: %v; the other is expected: %v", err, must(b.Expects(later)))
+	}
+	check(t, a.BeginEpoch(t.Context(), EpochRequest{Renew: true}))
+	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	if must(b.Expects(later)) {
+		t.Error("still expected")
+	}
+}
