@@ -493,6 +493,9 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 		reported := slices.ContainsFunc(lost, func(l crdt.LostWrite) bool {
 			return l.Ref == a.Ref && l.Cell.Field == a.Cell.Field && (l.Omitted || l.Cell.Compare(&a.Cell) >= 0)
 		})
+		if now := g.entity(a.Ref).Get(a.Cell.Field); now != nil && !now.InSet() && now.Field != "" && bytes.Equal(now.Value, a.Cell.Value) {
+			continue // an equal value is no conflict
+		}
 		purged := a.Cell.Generation > 0 && a.Cell.Generation <= c.deleted[a.Ref]
 		if rank, ok := c.removed[string(a.Ref)+a.Cell.Field]; ok && rank >= a.Cell.Rank && g.entity(a.Ref).Get(a.Cell.Field) == nil {
 			purged = true // together with its removal
