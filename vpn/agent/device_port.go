@@ -166,7 +166,7 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
 		return answer.State, err
 	}
-	a.save(func(s *State) { err = s.receiveAnswer(answer) })
+	a.save(func(s *State) { err = s.receiveAnswer(answer, cmp.Or(state.Ports.Key, state.WorkingKey)) })
 	if err != nil {
 		return "", err
 	}
@@ -177,15 +177,16 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	return answer.State, nil
 }
 
-// receiveAnswer verifies and accepts an answer about an existing device. On error s is unchanged.
-func (s *State) receiveAnswer(answer control.DeviceAnswer) (err error) {
+// receiveAnswer verifies and accepts an answer about an existing device. The port was authenticated by a pin that the client has learned
+// under the given cluster key. On error s is unchanged.
+func (s *State) receiveAnswer(answer control.DeviceAnswer, under key) (err error) {
 	if answer.State == control.DeviceActive {
 		if answer.Config, err = s.verify(answer.Config); err != nil {
 			return fmt.Errorf("refuse the configuration: %w", err)
 		}
 	}
 	next := *s
-	next.accept(answer)
+	next.accept(answer, under)
 	if err := next.validate(); err != nil { // the next start would reject this state
 		return fmt.Errorf("the gateway's configuration: %w", err)
 	}

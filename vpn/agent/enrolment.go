@@ -89,8 +89,8 @@ func (s *State) deviceRequest(report control.Report) control.DeviceRequest {
 	return control.NewDeviceRequest(s.PrivateKey, s.PresharedKey, enrolKey, report)
 }
 
-// accept records a response that confirms that the device exists in the cluster.
-func (s *State) accept(answer control.DeviceAnswer) {
+// accept records a response that confirms that the device exists in the cluster. See receiveAnswer for the key.
+func (s *State) accept(answer control.DeviceAnswer, under key) {
 	active := answer.State == control.DeviceActive
 	s.newer = nil
 	if s.Enrolment.exists() {
@@ -100,7 +100,7 @@ func (s *State) accept(answer control.DeviceAnswer) {
 	if !active {
 		return
 	}
-	if s.configured() && isExposed(s.WorkingKey, answer.Config.Epochs) { // the port's key may be as old
+	if s.configured() && isExposed(under, answer.Config.Epochs) { // the port's key may be as old
 		s.followChainAtPort(answer.Config)
 		return
 	}

@@ -48,7 +48,7 @@ func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 	for name, deliver := range map[string]func(*State, control.Config) error{
 		"tunnel": func(s *State, c control.Config) error { return s.receive(c, key{1}) },
 		"device port": func(s *State, c control.Config) error {
-			return s.receiveAnswer(control.DeviceAnswer{State: control.DeviceActive, Config: c})
+			return s.receiveAnswer(control.DeviceAnswer{State: control.DeviceActive, Config: c}, key{1})
 		},
 	} {
 		for _, named := range []key{{1}, {3}} {
@@ -71,6 +71,23 @@ func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 		if err := deliver(&s, configOf(2, key{2}, rotated)); err != nil || s.Config.Pin != (control.Pin{2}) {
 			t.Errorf("%s: after a mere rotation: %+v, %v", name, s.Config, err)
 		}
+	}
+}
+
+// A thief holds back the answer of its device port until the client has connected under the new key.
+func TestLateAnswerUnderAnOldPin(t *testing.T) {
+	first, _, renewed := chainsOfATheft(t)
+	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
+	s.follow(configOf(1, key{1}, first))
+	asked := s.Ports.Key
+	if err := s.receive(configOf(2, key{3}, renewed), key{3}); err != nil {
+		t.Fatal(err)
+	}
+	s.WorkingKey = key{3}
+	want := s.Config.DNS[0]
+	err := s.receiveAnswer(control.DeviceAnswer{State: control.DeviceActive, Config: configOf(66, key{3}, renewed)}, asked)
+	if err != nil || s.Config.DNS[0] != want {
+		t.Errorf("follows the thief: %+v, %v", s.Config, err)
 	}
 }
 

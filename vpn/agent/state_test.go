@@ -204,7 +204,7 @@ func TestOldEnrolKeysAreIgnored(t *testing.T) {
 		return s
 	}
 	answered := func(s State, pin byte) State {
-		s.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: control.Pin{pin}}})
+		s.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: control.Pin{pin}}}, key{})
 		return s
 	}
 	first, second := newKey("first", 1), newKey("second", 2)
@@ -243,7 +243,7 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 	original, clone := Machine{ID: "original"}, Machine{ID: "clone"}
 	oldKey, newKey := &control.EnrolKey{Secret: "old", Pin: control.Pin{1}}, &control.EnrolKey{Secret: "new", Pin: control.Pin{2}}
 	image := start(OpenOptions{Key: oldKey, Machine: original}, State{}, State{})
-	image.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: oldKey.Pin}})
+	image.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: oldKey.Pin}}, key{})
 
 	installed := start(OpenOptions{Key: newKey, Machine: clone}, image, State{})
 	s := installed
