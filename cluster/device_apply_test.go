@@ -46,11 +46,12 @@ func apply(t testing.TB, s *Store, want []DesiredDevice) {
 // swapped. Applying them again changes nothing.
 func TestDesired(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), testPool.String())
+	keys, unused := []int{0, 1, 2, 3, 4, 5}, 6
 	rapid.Check(t, func(r *rapid.T) {
 		var want []DesiredDevice
 		names := rapid.Permutation([]string{"a", "b", "c", "d", "e", "f"}).Draw(r, "names")
 		hosts := rapid.Permutation([]string{"10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7"}).Draw(r, "hosts")
-		for i, k := range rapid.Permutation([]int{0, 1, 2, 3, 4, 5}).Draw(r, "keys")[:rapid.IntRange(0, 6).Draw(r, "n")] {
+		for i, k := range rapid.Permutation(keys).Draw(r, "keys")[:rapid.IntRange(0, 6).Draw(r, "n")] {
 			w := DesiredDevice{Name: names[i], Key: testKey(k), Enabled: rapid.Bool().Draw(r, "enabled")}
 			if rapid.Bool().Draw(r, "addressed") {
 				w.Addresses = append(w.Addresses, netip.MustParseAddr(hosts[i]))
@@ -69,6 +70,13 @@ func TestDesired(t *testing.T) {
 			}
 			i := slices.IndexFunc(want, func(d DesiredDevice) bool { return d.Name == taken.Device })
 			want[i].Addresses = nil
+		}
+		for _, d := range devices(t, s) { // a key that is replaced now is not used again, because no file can bring it back
+			hasKey, hasName := func(w DesiredDevice) bool { return w.Key == d.Key }, func(w DesiredDevice) bool { return w.Name == d.Name }
+			i := slices.IndexFunc(keys, func(k int) bool { return testKey(k) == d.Key })
+			if i >= 0 && !slices.ContainsFunc(want, hasKey) && slices.ContainsFunc(want, hasName) {
+				keys[i], unused = unused, unused+1
+			}
 		}
 		apply(t, s, want)
 		sound(t, s)
