@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -121,16 +120,16 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 	c.Other.Omitted = l.Omitted
 	by := e.Get(l.Cell.Field)
 	switch {
-	case l.Cell.InSet() && (e.Alive() || by == nil || by.IsRemoval()): // the element applies again, or has been removed
+	case l.Cell.IsLasting() && (e.Alive() || by == nil || by.IsRemoval()): // the element applies again, or has been removed
 		return c, false
-	case l.Cell.InSet(), l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
+	case l.Cell.IsLasting(), l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
 		c.Reason, by = Deleted, e.Get("")
 		if c.Name == "" && l.Cell.Field == fieldName {
 			c.Name = c.Other.Text
 		}
 	case isAddressField(l.Cell.Field):
 		c.Reason = Readdressed
-	case by != nil && !l.Omitted && bytes.Equal(by.Value, l.Cell.Value):
+	case by != nil && !l.Omitted && by.HasEffectOf(&l.Cell):
 		return c, false
 	}
 	if by != nil {

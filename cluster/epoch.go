@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/crdt"
@@ -85,6 +86,8 @@ type EpochRequest struct {
 	Offline []epoch.Key
 	// Signatures are needed if the signing key is offline. They sign the result of [Store.DraftEpoch].
 	Signatures []epoch.Signature
+
+	drafted *epochSeed // of the draft that Signatures sign; BeginEpoch sets it
 }
 
 func (r *EpochRequest) renews() bool { return r.Renew || !r.Evict.IsZero() }
@@ -128,17 +131,26 @@ func randomSecret(from io.Reader) (secret epoch.Secret) {
 }
 
 // DraftEpoch returns the proposal that an offline key must sign for a request. The proposal is valid until the chain or the members
-// change, another is drafted, or the process ends. The errors are those of BeginEpoch.
-func (s *Store) DraftEpoch(r EpochRequest) (proposal epoch.Proposal, err error) {
+// change, another is drafted in the same way (see lastDraft), or the process ends. The errors are those of BeginEpoch.
+func (s *Store) DraftEpoch(ctx context.Context, r EpochRequest) (proposal epoch.Proposal, err error) {
 	seed := epochSeed(randomSecret(s.random))
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		proposal, err = s.draft(txn, v, &r, seed)
 		return err
 	})
 	if err == nil {
-		s.drafted.Store(&seed)
+		s.lastDraft(ctx).Store(&seed)
 	}
 	return proposal, err
+}
+
+// lastDraft returns the seed of the last result of DraftEpoch, which is nil once that epoch has begun. Requests from the network, which
+// are pinned, have a separate seed. Otherwise a thief who is still an administrator could replace each draft of the thief's own eviction.
+func (s *Store) lastDraft(ctx context.Context) *atomic.Pointer[epochSeed] {
+	if ctx.Value(epochPinKey{}) != nil {
+		return &s.drafted[1]
+	}
+	return &s.drafted[0]
 }
 
 func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSeed) (proposal epoch.Proposal, err error) {
@@ -221,6 +233,7 @@ func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []
 // Errors: ErrNeedsSignature, ErrWrongSignature, ErrAwaitingEpoch, ErrDisputed, ErrNotMember, a *LimitError, and for an eviction
 // ErrEvicted or ErrNotFound (wrapped).
 func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
+	r.drafted = s.lastDraft(ctx).Load()
 	var ended []SharedKey
 	var state string
 	err := s.update(ctx, func(t *tx) (err error) {
@@ -232,6 +245,7 @@ func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	if err != nil {
 		return err
 	}
+	s.lastDraft(ctx).Store(nil)
 	movePin(ctx, state)
 	ctx = context.WithoutCancel(ctx) // the request cannot be repeated
 	s.deleteSecrets(ctx, ended)
@@ -248,8 +262,8 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 		return nil, err
 	}
 	seed := epochSeed(randomSecret(s.random))
-	if drafted := s.drafted.Load(); drafted != nil && len(r.Signatures) > 0 {
-		seed = *drafted
+	if r.drafted != nil && len(r.Signatures) > 0 {
+		seed = *r.drafted
 	}
 	proposal, err := s.draft(t, &v, r, seed)
 	if err != nil {
@@ -271,7 +285,6 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 	if err := t.Begin(next, seed.renewal()); err != nil {
 		return nil, explainEpoch(err, len(r.Signatures) > 0)
 	}
-	s.drafted.Store(nil)
 	if err := cmp.Or(t.PutChanged(epochRef(next.ID), fields), t.noteEviction(next)); err != nil {
 		return nil, err
 	}

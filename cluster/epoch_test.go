@@ -124,7 +124,7 @@ func TestOfflineKeyIsNeeded(t *testing.T) {
 		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrNeedsSignature) {
 			t.Errorf("%+v without a signature: %v", r, err)
 		}
-		proposal, other := must(a.DraftEpoch(r)), must(a.DraftEpoch(EpochRequest{Evict: memberNode(0)}))
+		proposal, other := must(a.DraftEpoch(t.Context(), r)), must(a.DraftEpoch(t.Context(), EpochRequest{Evict: memberNode(0)}))
 		r.Signatures = []epoch.Signature{proposal.Sign(testSigner(9)), other.Sign(offlineKey().SigningKey())}
 		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrWrongSignature) {
 			t.Errorf("with another key, or the signature of another change: %v", err)
@@ -252,7 +252,7 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 		})
 		enter := func() { w.pull(b, a); w.pull(b, a) }
 		atEachCommit(b, enter, func() {
-			if err := second(b.store.DraftEpoch(EpochRequest{Renew: true})); err == nil && hasDropped(b, "s0", "s99") {
+			if err := second(b.store.DraftEpoch(t.Context(), EpochRequest{Renew: true})); err == nil && hasDropped(b, "s0", "s99") {
 				t.Error("a gateway with half of its cells may supply a base")
 			}
 			w.pull(a, b)

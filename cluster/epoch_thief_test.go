@@ -191,13 +191,62 @@ func TestThiefSuppliesAnEarlierBase(t *testing.T) {
 func TestEachDraftHasItsOwnSecrets(t *testing.T) {
 	a, r := wireGuardCrew(t, 1)[0], EpochRequest{Renew: true}
 	check(t, goOffline(a))
-	leaked, next := must(a.DraftEpoch(r)), must(a.DraftEpoch(r))
+	leaked, next := must(a.DraftEpoch(t.Context(), r)), must(a.DraftEpoch(t.Context(), r))
 	if leaked.Renewal == next.Renewal || leaked.WireGuard == next.WireGuard {
 		t.Error("two drafts have the same secrets")
 	}
 	r.Signatures = []epoch.Signature{next.Sign(offlineKey().SigningKey())}
-	if check(t, a.BeginEpoch(t.Context(), r)); a.drafted.Load() != nil {
+	if check(t, a.BeginEpoch(t.Context(), r)); a.lastDraft(t.Context()).Load() != nil {
 		t.Error("the seed is kept")
+	}
+}
+
+// Until the eviction a thief is an administrator, and can ask for drafts over the network.
+func TestThiefReplacesNoLocalDraft(t *testing.T) {
+	a, r := newCrew(t, 2).all[0], EpochRequest{Evict: memberNode(1)}
+	check(t, goOffline(a))
+	draft := must(a.DraftEpoch(t.Context(), r))
+	remote, _ := a.PinEpoch(t.Context())
+	must(a.DraftEpoch(remote, r))
+	r.Signatures = []epoch.Signature{draft.Sign(offlineKey().SigningKey())}
+	check(t, a.BeginEpoch(t.Context(), r))
+}
+
+// A member that was away changes the groups of a user whom the thief has created again. The change is dropped, but not silently.
+func TestGroupsOfAnAbsentMember(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, away, thief := c.all[0], c.all[1], c.all[2]
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	converge(t, c.all...)
+	check(t, errors.Join(a.Evict(ctx, thief.node), thief.RemoveUser(ctx, "anna"), thief.AddUser(ctx, "anna", RoleAdmin, "v")))
+	converge(t, away, thief)
+	check(t, away.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"needs-login"}}}))
+	converge(t, a, away)
+	if anna, conflicts := must(a.User("anna")), must(a.Conflicts()); len(anna.Groups) == 0 && len(conflicts) == 0 {
+		t.Errorf("the change is lost without a conflict: %+v", anna)
+	}
+}
+
+// An element with a forged rank must not make its removal a cell that no gateway can decode.
+func TestForgedRankOfAnElement(t *testing.T) {
+	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
+	a, thief := c.all[0], c.all[1]
+	add(t, thief, "laptop", k)
+	check(t, thief.ChangeTags(ctx, []Key{k}, []string{"forged"}, nil))
+	check(t, thief.submit(ctx, func(t *tx) error {
+		r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
+		for _, c := range must(t.Entity(r)).Cells {
+			if c.IsAddition() && string(c.Value) == "forged" {
+				return t.Write(r, cell{Field: c.Field, Rank: crdt.MaxCount - 1, Value: c.Value})
+			}
+		}
+		return ErrNotFound
+	}))
+	converge(t, a, thief)
+	check(t, a.ChangeTags(ctx, []Key{k}, []string{"new"}, []string{"forged"}))
+	converge(t, a, thief)
+	if all := thief.Devices(); len(all) != 1 || string(all[0].Tags) != "new" {
+		t.Errorf("%+v", all)
 	}
 }
 

@@ -66,7 +66,7 @@ func issue(s *Store, r EpochRequest) error { return second(issueSigned(s, r)) }
 
 func issueSigned(s *Store, r EpochRequest) (*signedEpoch, error) {
 	before := must(s.Epochs()).Chain
-	proposal, err := s.DraftEpoch(r)
+	proposal, err := s.DraftEpoch(context.Background(), r)
 	if err != nil {
 		return nil, err
 	}

@@ -127,8 +127,8 @@ type Store struct {
 	random io.Reader
 
 	identity ed25519.PrivateKey
-	expected sync.Map                  // by gateway.ID, the epoch.Hash of the chain at the time of Expect
-	drafted  atomic.Pointer[epochSeed] // of the last result of DraftEpoch; nil once an epoch has begun
+	expected sync.Map                     // by gateway.ID, the epoch.Hash of the chain at the time of Expect
+	drafted  [2]atomic.Pointer[epochSeed] // see lastDraft
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
 	tokenLeadsMu sync.Mutex

@@ -70,8 +70,8 @@ func (t *Tx) listConflicts() error {
 			return err
 		}
 		current := e.Get(l.Cell.Field)
-		settled := current != nil && bytes.Equal(current.Value, l.Cell.Value)
-		if l.Cell.InSet() {
+		settled := current != nil && current.HasEffectOf(&l.Cell)
+		if l.Cell.IsLasting() {
 			settled = e.Alive() || current == nil || current.IsRemoval()
 		}
 		if settled {

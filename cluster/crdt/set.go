@@ -1,8 +1,10 @@
 package crdt
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
+	"fmt"
 	"iter"
 	"slices"
 	"strings"
@@ -27,6 +29,10 @@ const (
 	removalStep  = 1<<10 + 1
 )
 
+// maxAddition bounds the rank of an addition, so that a removal can always outrank it. Only a forged cell reaches the bound, and counts
+// as a removal.
+const maxAddition = MaxCount / 2
+
 // BaseField returns the name of the set to which a field belongs, or else the field's own name.
 func BaseField(field string) string {
 	name, _, _ := strings.Cut(field, setMark)
@@ -37,20 +43,25 @@ func BaseField(field string) string {
 func (c *Cell) InSet() bool { return strings.Contains(c.Field, setMark) }
 
 // IsAddition reports whether the cell adds an element to a set.
-func (c *Cell) IsAddition() bool { return c.Rank%2 == 1 && c.InSet() }
+func (c *Cell) IsAddition() bool { return c.Rank%2 == 1 && c.Rank < maxAddition && c.InSet() }
 
 // IsRemoval reports whether the cell undoes an addition to a set.
-func (c *Cell) IsRemoval() bool { return c.Rank%2 == 0 && c.InSet() }
+func (c *Cell) IsRemoval() bool { return c.InSet() && !c.IsAddition() }
 
 // IsLasting reports whether the cell belongs to a set, and to no generation.
 func (c *Cell) IsLasting() bool { return c.Generation == 0 && c.InSet() }
+
+// HasEffectOf reports whether two cells of one field have the same value, and in a set are both additions or both removals.
+func (c *Cell) HasEffectOf(o *Cell) bool {
+	return bytes.Equal(c.Value, o.Value) && c.IsAddition() == o.IsAddition()
+}
 
 // Additions yields the additions to a set that no removal has undone. Several additions may have the same element.
 func (e *Entity) Additions(set string) iter.Seq[*Cell] {
 	return func(yield func(*Cell) bool) {
 		for i := range e.Cells {
 			c := &e.Cells[i]
-			if c.Rank%2 == 1 && strings.HasPrefix(c.Field, set) && strings.HasPrefix(c.Field[len(set):], setMark) && !yield(c) {
+			if strings.HasPrefix(c.Field, set) && strings.HasPrefix(c.Field[len(set):], setMark) && c.IsAddition() && !yield(c) {
 				return
 			}
 		}
@@ -106,6 +117,9 @@ func (t *Tx) add(r Ref, set, key, element string, replaces func(*Cell) bool) err
 	rank := t.seq << 16 // leaves room for the writes of one transaction
 	if old := t.entities[r].Get(field); old != nil {
 		rank = max(rank, old.Rank+1)
+	}
+	if rank >= maxAddition {
+		return fmt.Errorf("%s %s: rank %w: another gateway has forged an element", r.Kind(), set, ErrTooLarge)
 	}
 	return t.Write(r, Cell{Field: field, Rank: rank | 1, Value: []byte(element)})
 }

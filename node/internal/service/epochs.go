@@ -27,7 +27,7 @@ func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (
 	if err != nil {
 		return api.EpochDraft{}, err
 	}
-	proposal, err := s.store.DraftEpoch(r)
+	proposal, err := s.store.DraftEpoch(ctx, r)
 	if err != nil {
 		return api.EpochDraft{}, epochError(err)
 	}
