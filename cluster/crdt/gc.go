@@ -76,13 +76,22 @@ func (m *tombstone) covered(v Vector) bool {
 	return true
 }
 
-// capBelow lowers v so that it covers no cell of a deleted entity, except removals of elements, which may have been acknowledged before.
-func (m *tombstone) capBelow(v Vector) {
+// purgeable returns the cells of the tombstone that can be purged once all members have acknowledged v. A removal from a lasting set
+// does not wait for the deletion of its entity, because a replica that has not seen the deletion yet purges the removal, too.
+func (m *tombstone) purgeable(v Vector) []Cell {
+	if m.covered(v) {
+		return m.cells
+	}
+	return slices.DeleteFunc(slices.Clone(m.cells), func(c Cell) bool { return !c.IsLasting() || v[c.Stamp.Replica] < c.Seq })
+}
+
+// capBelow lowers v so that it covers no cell of a deleted entity, except the removals of elements that were acknowledged before.
+func (m *tombstone) capBelow(v, acknowledged Vector) {
 	for i := range m.cells {
-		if m.cells[i].IsLasting() {
+		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
+		if m.cells[i].IsLasting() && acknowledged[a] > below {
 			continue
 		}
-		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
 		if v[a] = min(v[a], below); v[a] == 0 {
 			delete(v, a)
 		}
@@ -200,13 +209,14 @@ func (s *Store) purgeTombstones() error {
 		var gone []PlacedCell
 		var count, size int
 		err = s.eachTombstone(func(m tombstone) bool {
-			if !m.covered(cut) {
+			cells := m.purgeable(cut)
+			if len(cells) == 0 {
 				return true
 			}
 			if count++; count == 1 || gone[len(gone)-1].Ref != m.ref {
 				size += m.size
 			}
-			for _, c := range m.cells {
+			for _, c := range cells {
 				gone = append(gone, PlacedCell{m.ref, c})
 			}
 			return count < purgeBatch && size < purgeBytes
@@ -400,7 +410,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		if t.needs(m) {
-			m.capBelow(have) // withhold the acknowledgement
+			m.capBelow(have, own.acknowledged) // withhold the acknowledgement
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
