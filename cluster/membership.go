@@ -23,7 +23,7 @@ type membership struct {
 
 	renewals         []*epoch.Epoch // in force, except the cluster's first epoch, which ends nothing
 	entered, awaited []*epoch.Epoch // see EpochStatus
-	// marks has a value for each of the renewals that this gateway has entered. Nobody whom a renewal excludes can compute its mark.
+	// marks has a value for each of the renewals that this gateway has entered. An excluded gateway cannot compute a mark.
 	marks map[epoch.ID][]byte
 }
 

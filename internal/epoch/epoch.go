@@ -52,7 +52,7 @@ func KeyOf(private ed25519.PrivateKey) Key { return Key(private.Public().(ed2551
 // Signature is an Ed25519 signature.
 type Signature [ed25519.SignatureSize]byte
 
-// Secret is known to the gateways that have entered a renewal, and to nobody whom the renewal excludes.
+// Secret is known to the gateways that have entered a renewal, and to no gateway that the renewal excludes.
 type Secret [32]byte
 
 // Derive returns a value that only holders of the secret can compute. Values for different purposes are independent.
