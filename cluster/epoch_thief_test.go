@@ -212,7 +212,7 @@ func TestThiefReplacesNoLocalDraft(t *testing.T) {
 	check(t, a.BeginEpoch(t.Context(), r))
 }
 
-// A member that was away changes the groups of a user whom the thief has created again. The change is dropped, but not silently.
+// A member that was away changes the groups of a user that the thief has created again. The change is dropped, but not silently.
 func TestGroupsOfAnAbsentMember(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]

@@ -68,7 +68,7 @@ func TestEvictOnBothSides(t *testing.T) {
 }
 
 // stolen returns a cluster in which a has evicted the thief's gateway, while the member away was off. Then the thief runs that gateway
-// with its clock set back, and is the only one whom away reaches. heal ends that.
+// with its clock set back, and is the only gateway that away reaches. heal ends that.
 func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gateway, heal func()) {
 	a, b, away = three(t, w)
 	thief = w.Gateway(4, "thief")

@@ -245,7 +245,7 @@ func isName(s string) bool {
 
 // The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops, and the
 // next start performs the reset before anything else. The old data is moved into a subdirectory that is itself a data directory,
-// which `gatemesh up --data` can start.
+// although `gatemesh up --data` refuses it if its store records that the gateway has left.
 
 // SavedName returns an unused directory name for Reset.Saved.
 func (d *Dir) SavedName(now time.Time) string {
