@@ -222,7 +222,7 @@ func TestFollowsSettings(t *testing.T) {
 		w.settings.Store(nil)
 		w.start()
 		time.Sleep(time.Second)
-		if s := w.settings.Load(); len(s.Addresses) == 0 || s.MTU != 1300 || len(s.Routes) > 0 || len(s.DNS) > 0 {
+		if s := w.settings.Load(); len(s.Addresses) == 0 || s.MTU != 1300 || len(s.Routes) != 1 || len(s.DNS) > 0 {
 			w.t.Errorf("before a gateway has answered: %+v", s)
 		}
 		w.Internet.Down(w.addr, false)
@@ -232,9 +232,9 @@ func TestFollowsSettings(t *testing.T) {
 		}
 		w.Internet.Down(w.addr, true)
 		w.agent.NetworkChanged()
-		time.Sleep(20 * time.Second)
+		time.Sleep(10 * time.Second)
 		if !followed() {
-			w.t.Errorf("during an outage: %+v", w.settings.Load())
+			w.t.Errorf("during a short outage: %+v", w.settings.Load())
 		}
 	})
 }

@@ -173,7 +173,7 @@ func (c *thinClient) start(o agent.OpenOptions) *thinClient {
 	stop := sync.OnceValue(func() error {
 		cancel()
 		err := errors.Join(<-done, store.Close())
-		time.Sleep(time.Millisecond)
+		time.Sleep(25 * time.Millisecond) // a gateway ignores a second initiation within 20 ms
 		return err
 	})
 	c.stop = stop
@@ -245,7 +245,10 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 			clients = append(clients, f.newClient().enrol(&own))
 		}
 		f.Wait("all have routes", time.Minute, func() bool {
-			return !slices.ContainsFunc(clients, func(c *thinClient) bool { s := c.settings.Load(); return s == nil || len(s.Routes) == 0 })
+			return !slices.ContainsFunc(clients, func(c *thinClient) bool {
+				s := c.settings.Load()
+				return s == nil || !slices.ContainsFunc(s.Routes, host.IsDefault)
+			})
 		})
 		f.t.Logf("%d clients enrolled and connected in %v on the fake clock", n, time.Since(start))
 		time.Sleep(3 * time.Second)

@@ -68,10 +68,10 @@ func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key 
 	return c
 }
 
-// connected counts the clients that have routes, which a client sets only after a ping was answered.
+// connected counts the clients that have a default route, which a client sets only after a ping was answered.
 func connected(clients []*fleetClient) (n int) {
 	for _, c := range clients {
-		if len(c.settings.Load().Routes) > 0 {
+		if slices.ContainsFunc(c.settings.Load().Routes, host.IsDefault) {
 			n++
 		}
 	}

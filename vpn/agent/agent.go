@@ -84,7 +84,6 @@ type Agent struct {
 	tcp     *tcpBind
 	client  atomic.Pointer[control.Client]
 
-	answered       atomic.Bool                      // a gateway has answered a ping since the start
 	preferredAddrs atomic.Pointer[[]netip.AddrPort] // of the preferred endpoint, looked up once for each connection
 
 	woke           signal // the device woke from sleep
@@ -94,6 +93,7 @@ type Agent struct {
 	fetched        signal // a configuration was fetched and saved
 	pathChanged    signal // requests a path MTU measurement
 	roundFailed    signal // a search round ended without a response
+	outageChanged  signal // connection.outage has changed
 
 	transportChanged signal     // switched between UDP and TCP
 	returns          udpReturns // state of returnToUDP; no other code uses it
@@ -109,6 +109,7 @@ type Agent struct {
 type connection struct {
 	reason    string // why the client is not connected; "" if it is
 	rejection string // why the cluster refuses the device, as reported by the device port; overrides reason
+	outage    outage
 	pong      control.Pong
 	endpoint  netip.AddrPort
 	pathMTU   int   // 0 if the configured MTU works or the path MTU is unknown
@@ -116,7 +117,7 @@ type connection struct {
 	saveErr   error // result of the last save
 }
 
-// New opens the UDP socket and applies the saved addresses and MTU. On error the caller must close the network. Otherwise the
+// New opens the UDP socket and applies the saved configuration. On error the caller must close the network. Otherwise the
 // caller must call Run, which closes it.
 func New(store *Store, o Options) (*Agent, error) {
 	if o.Bind == nil {
@@ -133,6 +134,7 @@ func New(store *Store, o Options) (*Agent, error) {
 		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
 		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
 	}
+	a.outageChanged, a.current.outage.release = newSignal(), time.Now()
 	a.tcp = newTCPBind(o.Bind, o.Dialer, a.checkNow.raise)
 	a.tap = newTap(o.Network.Device(), func(packet []byte) bool {
 		client := a.client.Load()
@@ -183,14 +185,14 @@ func (a *Agent) connect(ctx context.Context) {
 	var queries errgroup.Group
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
 	queries.Go(func() error { a.watchEpochs(ctx); return nil })
+	queries.Go(func() error { a.watchOutage(ctx); return nil })
 	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
-		if !a.answered.Swap(true) {
-			_ = a.apply() // Agent.follow retries and reports any error
-		}
+		a.setOutage(outage{})
 		a.setConnected(*pong, a.tunnel.clusterKey())
 		err := a.stayConnected(ctx)
 		if ctx.Err() == nil {
 			a.setDisconnected(err.Error())
+			a.setOutage(outage{release: time.Now().Add(releaseWait)})
 		}
 	}
 	addr := a.tunnel.clusterPeer().endpoint

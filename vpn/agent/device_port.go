@@ -125,6 +125,9 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.log.Debug("cannot ask a gateway about this device", "error", err)
 		}
 		a.setRejection(rejections[result].reason)
+		if err == nil && result != control.DeviceActive {
+			a.shortenOutage(result)
+		}
 		after := a.store.State().Config
 		changed := after.Version != before.Config.Version || after.ClusterKey != before.Config.ClusterKey
 		if result == control.DeviceActive && (rejection != "" || changed) {

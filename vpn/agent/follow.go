@@ -14,7 +14,6 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
-	"gatemesh/vpn/agent/host"
 )
 
 const (
@@ -101,8 +100,7 @@ func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	return nil
 }
 
-// apply applies the saved configuration to WireGuard and the network. Until a gateway has responded, it sets only the addresses
-// and the MTU. A device that is disabled or behind a captive portal thus keeps its own routes and DNS.
+// apply applies the saved configuration to WireGuard and, as far as hostSettings allows, to the network.
 func (a *Agent) apply() error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
@@ -118,11 +116,7 @@ func (a *Agent) apply() error {
 		}))
 	}
 	a.tap.setMTU(configuredMTU(config))
-	settings := host.Settings{Addresses: config.Addresses, MTU: a.mtu(config)}
-	if a.answered.Load() {
-		settings.Routes, settings.DNS, settings.Domains = config.Routes, config.DNS, config.Domains
-		settings.Networks, settings.Claimed = config.Networks, config.Claimed
-	}
+	settings := a.hostSettings(config)
 	err := errors.Join(a.tunnel.setAllowed(slices.Concat(config.Routes, control.ServerPrefixes())), a.options.Network.Apply(settings))
 	a.mu.Lock()
 	defer a.mu.Unlock()

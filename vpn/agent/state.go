@@ -92,6 +92,7 @@ type fileSettings struct {
 func (f fileSettings) fill(c control.Config) control.Config {
 	if c.Keep.Routes && len(f.Routes) > 0 {
 		c.Routes = f.Routes
+		c.Internal = slices.DeleteFunc(slices.Clone(c.Internal), func(p netip.Prefix) bool { return !control.Covers(f.Routes, p) })
 	}
 	if c.Keep.DNS {
 		c.DNS, c.Domains = f.DNS, f.Domains
@@ -119,7 +120,7 @@ func (s *State) validate() error {
 		return errors.New("it has no endpoint")
 	case c.MTU != 0 && (c.MTU < 576 || c.MTU > 65535):
 		return errors.New("its MTU is not between 576 and 65535")
-	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Networks, c.Claimed, file.Routes), netip.Prefix{}),
+	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Internal, c.Networks, c.Claimed, file.Routes), netip.Prefix{}),
 		slices.Contains(slices.Concat(c.DNS, file.DNS), netip.Addr{}):
 		return errors.New("it has an empty address")
 	}

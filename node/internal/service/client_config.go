@@ -92,7 +92,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs,
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinDefault(e.AllowedIPs),
 	}
 	for _, n := range d.Networks {
 		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
@@ -118,6 +118,16 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		}
 	}
 	return config, backups
+}
+
+// withinDefault returns the prefixes of the pool and the networks that lie within a default route among the given routes. A client
+// keeps them in the tunnel when it gives the default route back to its host.
+func (r clusterRoutes) withinDefault(routes []netip.Prefix) []netip.Prefix {
+	defaults := slices.DeleteFunc(slices.Clone(routes), func(p netip.Prefix) bool { return !cluster.IsDefaultRoute(p) })
+	if len(defaults) == 0 {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Concat(r.pool, r.networks), func(p netip.Prefix) bool { return !control.Covers(defaults, p) })
 }
 
 // clientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it

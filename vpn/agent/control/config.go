@@ -45,6 +45,12 @@ type Config struct {
 	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
 	Login      Login          `cbor:"15,keyasint,omitzero"`
 	Epochs     []byte         `cbor:"16,keyasint,omitempty"` // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
+	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"` // the pool and the networks, if a default route in Routes leads to them
+}
+
+// Covers reports whether one of the routes contains all of p.
+func Covers(routes []netip.Prefix, p netip.Prefix) bool {
+	return slices.ContainsFunc(routes, func(r netip.Prefix) bool { return r.Bits() <= p.Bits() && r.Contains(p.Addr()) })
 }
 
 // Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if two
@@ -110,7 +116,7 @@ func (c Config) Validate() error {
 		part = "gateways"
 	case c.Preferred != "" && !validEndpoint(c.Preferred):
 		part = "preferred balancer"
-	case invalidList(c.Routes):
+	case invalidList(c.Routes) || invalidList(c.Internal):
 		part = "routes"
 	case len(c.DNS) > maxDNS || slices.ContainsFunc(c.DNS, func(a netip.Addr) bool { return !validAddr(a) }):
 		part = "DNS servers"

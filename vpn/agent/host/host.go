@@ -104,6 +104,10 @@ func SearchDomains(domains []string) []string {
 	return slices.DeleteFunc(slices.Clone(domains), func(d string) bool { return strings.HasPrefix(d, "~") })
 }
 
+// IsDefault reports whether a route is a default route, or one of the few parts into which VPNs split one, such as 128.0.0.0/1 or
+// 2000::/3.
+func IsDefault(route netip.Prefix) bool { return route.Bits() <= 3 }
+
 // Reaches reports whether a route covers the destination and the device has an address of its family.
 func (s Settings) Reaches(destination netip.Addr) bool {
 	return s.hasFamilyOf(destination) && containsAddr(s.Routes, destination)

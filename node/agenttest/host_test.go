@@ -1,0 +1,71 @@
+package agenttest
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+var (
+	officeServer = netip.MustParseAddr("10.99.0.53")
+	publicServer = netip.MustParseAddr("203.0.113.80")
+)
+
+// withOffice gives the device a default route and a name server in a network of the cluster.
+func (w *world) withOffice() {
+	w.t.Helper()
+	_, err := w.gateways[0].AddNetwork(w.t.Context(), api.NewNetwork{
+		Name: "office", Prefixes: []netip.Prefix{netip.PrefixFrom(officeServer, 24).Masked()}, Via: []string{"a"},
+	})
+	w.must(err)
+	w.set("device-dns", officeServer.String())
+}
+
+// expectHost fails unless the tunnel has exactly these parts of the host's traffic.
+func (w *world) expectHost(when string, office, internet, dns bool) {
+	w.t.Helper()
+	if s := w.settings.Load(); s.Reaches(officeServer) != office || s.Reaches(publicServer) != internet || len(s.DNS) > 0 != dns {
+		w.t.Errorf("%s: %+v", when, s)
+	}
+}
+
+// cutOff takes the device to a network that lets nothing through, or brings it back.
+func (w *world) cutOff(cut bool, wait time.Duration) {
+	w.Internet.Down(w.addr, cut)
+	if w.Net.Heal([]netip.Addr{w.addr}, []netip.Addr{w.gateways[0].Addr}); cut {
+		w.blockTCP()
+	}
+	w.agent.NetworkChanged()
+	time.Sleep(wait)
+}
+
+func TestDeadTunnelReleasesHost(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		w.withOffice()
+		_, err := w.gateways[0].CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		w.must(err)
+		w.connect()
+		w.expectHost("connected", true, true, true)
+		w.cutOff(true, 8*time.Second)
+		w.expectHost("in a short outage", true, true, true)
+		time.Sleep(7 * time.Second)
+		w.expectHost("in a long outage", true, false, false)
+		w.stop()
+		w.start()
+		w.expectHost("after a start without a gateway", true, false, false)
+		w.cutOff(false, 5*time.Second)
+		w.expectHost("connected again", true, true, true)
+
+		w.setEnabled(false)
+		w.cutOff(false, 9*time.Second)
+		w.expectHost("disabled", true, false, false)
+		w.must(w.gateways[0].RemoveDevice(w.t.Context(), "laptop"))
+		time.Sleep(time.Minute)
+		w.expectHost("removed", false, false, false)
+		w.blockTCP()
+		time.Sleep(2 * time.Minute)
+		w.expectHost("removed, and the gateways no longer say so", false, false, false)
+	})
+}

@@ -1,0 +1,75 @@
+package agent
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"gatemesh/internal/loop"
+	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/agent/host"
+)
+
+// releaseWait is how long a search lasts before the host gets its own DNS and default route back. A failover or a change of the
+// network takes less, and so sends nothing outside the tunnel.
+const releaseWait = 10 * time.Second
+
+// outage is the time from the start of a search until a gateway answers. The zero value means that there is no search.
+type outage struct {
+	release time.Time // from when on the host has its own DNS and default route
+	removed bool      // the cluster has said that it does not know the device
+}
+
+func (o outage) released(now time.Time) bool { return !o.release.IsZero() && !now.Before(o.release) }
+
+// setOutage begins or ends an outage, and updates the host.
+func (a *Agent) setOutage(o outage) {
+	a.mu.Lock()
+	before := a.current.outage
+	a.current.outage = o
+	a.mu.Unlock()
+	if before.released(time.Now()) {
+		_ = a.apply() // Agent.follow retries and reports any error
+	}
+	a.outageChanged.raise()
+}
+
+// shortenOutage releases the host at once, because the cluster refuses the device.
+func (a *Agent) shortenOutage(refusal control.DeviceState) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if o := &a.current.outage; !o.release.IsZero() {
+		o.release, o.removed = time.Now(), refusal == control.DeviceUnknown
+		a.outageChanged.raise()
+	}
+}
+
+// watchOutage updates the host when an outage has lasted long enough, until ctx is done.
+func (a *Agent) watchOutage(ctx context.Context) {
+	for due := (<-chan time.Time)(nil); loop.Wait(ctx, a.outageChanged, due); {
+		due = nil
+		if o, now := a.connection().outage, time.Now(); o.released(now) {
+			a.logFailure(a.apply())
+		} else if !o.release.IsZero() {
+			due = time.After(o.release.Sub(now))
+		}
+	}
+}
+
+// hostSettings returns what the host should have now.
+//
+// Without a working tunnel the host needs its own DNS and default route, to open a captive portal for instance. The other routes
+// stay, or whoever blocks the tunnel would receive their traffic unencrypted.
+func (a *Agent) hostSettings(c control.Config) host.Settings {
+	s, o := host.Settings{Addresses: c.Addresses, MTU: a.mtu(c)}, a.connection().outage
+	if o.removed {
+		return s
+	}
+	s.Routes, s.Networks, s.Claimed = slices.Concat(c.Routes, c.Internal), c.Networks, c.Claimed
+	if o.released(time.Now()) {
+		s.Routes = slices.DeleteFunc(s.Routes, host.IsDefault)
+	} else {
+		s.DNS, s.Domains = c.DNS, c.Domains
+	}
+	return s
+}
