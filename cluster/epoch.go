@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/crdt"
@@ -86,8 +85,8 @@ type EpochRequest struct {
 	Offline []epoch.Key
 	// Signatures are needed if the signing key is offline. They sign the result of [Store.DraftEpoch].
 	Signatures []epoch.Signature
-
-	drafted *epochSeed // of the draft that Signatures sign; BeginEpoch sets it
+	// Nonce is that of the draft that Signatures sign. It is ignored without Signatures.
+	Nonce DraftNonce
 }
 
 func (r *EpochRequest) renews() bool { return r.Renew || !r.Evict.IsZero() }
@@ -130,27 +129,24 @@ func randomSecret(from io.Reader) (secret epoch.Secret) {
 	return secret
 }
 
-// DraftEpoch returns the proposal that an offline key must sign for a request. The proposal is valid until the chain or the members
-// change, another is drafted in the same way (see lastDraft), or the process ends. The errors are those of BeginEpoch.
-func (s *Store) DraftEpoch(ctx context.Context, r EpochRequest) (proposal epoch.Proposal, err error) {
-	seed := epochSeed(randomSecret(s.random))
+// DraftNonce identifies a draft. The gateway keeps nothing about a draft, so no other caller can replace the draft.
+type DraftNonce [32]byte
+
+// DraftEpoch returns the proposal that an offline key must sign for a request, and the value for the request's Nonce. The proposal is
+// valid until the chain or the members change, or the process ends. The errors are those of BeginEpoch.
+func (s *Store) DraftEpoch(r EpochRequest) (proposal epoch.Proposal, nonce DraftNonce, err error) {
+	nonce = DraftNonce(randomSecret(s.random))
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		proposal, err = s.draft(txn, v, &r, seed)
+		proposal, err = s.draft(txn, v, &r, s.seedOf(nonce, v))
 		return err
 	})
-	if err == nil {
-		s.lastDraft(ctx).Store(&seed)
-	}
-	return proposal, err
+	return proposal, nonce, err
 }
 
-// lastDraft returns the seed of the last result of DraftEpoch, which is nil once that epoch has begun. Requests from the network, which
-// are pinned, have a separate seed. Otherwise a thief who is still an administrator could replace each draft of the thief's own eviction.
-func (s *Store) lastDraft(ctx context.Context) *atomic.Pointer[epochSeed] {
-	if ctx.Value(epochPinKey{}) != nil {
-		return &s.drafted[1]
-	}
-	return &s.drafted[0]
+// seedOf returns the seed of a draft. Neither the nonce nor the memory of the process reveals the seed without the other. The seed
+// depends on the chain, so a nonce that is used again gives other secrets.
+func (s *Store) seedOf(nonce DraftNonce, v *membership) epochSeed {
+	return epochSeed(s.draftKey().Derive(fmt.Sprintf("draft %x %x", nonce, [32]byte(v.Chain.Hash()))))
 }
 
 func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSeed) (proposal epoch.Proposal, err error) {
@@ -233,7 +229,6 @@ func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []
 // Errors: ErrNeedsSignature, ErrWrongSignature, ErrAwaitingEpoch, ErrDisputed, ErrNotMember, a *LimitError, and for an eviction
 // ErrEvicted or ErrNotFound (wrapped).
 func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
-	r.drafted = s.lastDraft(ctx).Load()
 	var ended []SharedKey
 	var state string
 	err := s.update(ctx, func(t *tx) (err error) {
@@ -245,7 +240,6 @@ func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	if err != nil {
 		return err
 	}
-	s.lastDraft(ctx).Store(nil)
 	movePin(ctx, state)
 	ctx = context.WithoutCancel(ctx) // the request cannot be repeated
 	s.deleteSecrets(ctx, ended)
@@ -262,8 +256,8 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 		return nil, err
 	}
 	seed := epochSeed(randomSecret(s.random))
-	if r.drafted != nil && len(r.Signatures) > 0 {
-		seed = *r.drafted
+	if len(r.Signatures) > 0 {
+		seed = s.seedOf(r.Nonce, &v)
 	}
 	proposal, err := s.draft(t, &v, r, seed)
 	if err != nil {

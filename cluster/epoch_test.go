@@ -112,6 +112,15 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	}
 }
 
+// drafted returns the proposal for a request, and sets the request's nonce.
+func drafted(t *testing.T, s *Store, r *EpochRequest) epoch.Proposal {
+	t.Helper()
+	proposal, nonce, err := s.DraftEpoch(*r)
+	check(t, err)
+	r.Nonce = nonce
+	return proposal
+}
+
 // With an offline key, a change without its signature is refused and writes nothing.
 func TestOfflineKeyIsNeeded(t *testing.T) {
 	all, ctx := wireGuardCrew(t, 3), t.Context()
@@ -124,7 +133,8 @@ func TestOfflineKeyIsNeeded(t *testing.T) {
 		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrNeedsSignature) {
 			t.Errorf("%+v without a signature: %v", r, err)
 		}
-		proposal, other := must(a.DraftEpoch(t.Context(), r)), must(a.DraftEpoch(t.Context(), EpochRequest{Evict: memberNode(0)}))
+		other := drafted(t, a, &EpochRequest{Evict: memberNode(0)})
+		proposal := drafted(t, a, &r)
 		r.Signatures = []epoch.Signature{proposal.Sign(testSigner(9)), other.Sign(offlineKey().SigningKey())}
 		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrWrongSignature) {
 			t.Errorf("with another key, or the signature of another change: %v", err)
@@ -252,7 +262,7 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 		})
 		enter := func() { w.pull(b, a); w.pull(b, a) }
 		atEachCommit(b, enter, func() {
-			if err := second(b.store.DraftEpoch(t.Context(), EpochRequest{Renew: true})); err == nil && hasDropped(b, "s0", "s99") {
+			if _, _, err := b.store.DraftEpoch(EpochRequest{Renew: true}); err == nil && hasDropped(b, "s0", "s99") {
 				t.Error("a gateway with half of its cells may supply a base")
 			}
 			w.pull(a, b)

@@ -187,29 +187,50 @@ func TestThiefSuppliesAnEarlierBase(t *testing.T) {
 	}
 }
 
-// The memory of a process says nothing about the secrets of its later epochs.
+// The memory of a process says nothing about the secrets of its later epochs, and neither does a nonce.
 func TestEachDraftHasItsOwnSecrets(t *testing.T) {
-	a, r := wireGuardCrew(t, 1)[0], EpochRequest{Renew: true}
+	all, r := wireGuardCrew(t, 2), EpochRequest{Renew: true}
+	a, b := all[0], all[1]
 	check(t, goOffline(a))
-	leaked, next := must(a.DraftEpoch(t.Context(), r)), must(a.DraftEpoch(t.Context(), r))
+	converge(t, a, b)
+	leaked, next := drafted(t, a, &r), drafted(t, a, &r)
 	if leaked.Renewal == next.Renewal || leaked.WireGuard == next.WireGuard {
 		t.Error("two drafts have the same secrets")
 	}
+	seedAt := func(s *Store) (seed epochSeed) {
+		check(t, s.viewMembership(func(_ snapshot, v *membership) error { seed = s.seedOf(r.Nonce, v); return nil }))
+		return seed
+	}
+	used := seedAt(a)
+	if seedAt(b) == used {
+		t.Error("another process gets the same secrets from the nonce")
+	}
 	r.Signatures = []epoch.Signature{next.Sign(offlineKey().SigningKey())}
-	if check(t, a.BeginEpoch(t.Context(), r)); a.lastDraft(t.Context()).Load() != nil {
-		t.Error("the seed is kept")
+	if check(t, a.BeginEpoch(t.Context(), r)); seedAt(a) == used {
+		t.Error("the nonce gives the next epoch the same secrets")
 	}
 }
 
-// Until the eviction a thief is an administrator, and can ask for drafts over the network.
-func TestThiefReplacesNoLocalDraft(t *testing.T) {
+// Until the eviction a thief is an administrator, and can ask for drafts.
+func TestThiefReplacesNoDraft(t *testing.T) {
 	a, r := newCrew(t, 2).all[0], EpochRequest{Evict: memberNode(1)}
 	check(t, goOffline(a))
-	draft := must(a.DraftEpoch(t.Context(), r))
-	remote, _ := a.PinEpoch(t.Context())
-	must(a.DraftEpoch(remote, r))
-	r.Signatures = []epoch.Signature{draft.Sign(offlineKey().SigningKey())}
+	proposal := drafted(t, a, &r)
+	drafted(t, a, &EpochRequest{Evict: r.Evict})
+	r.Signatures = []epoch.Signature{proposal.Sign(offlineKey().SigningKey())}
 	check(t, a.BeginEpoch(t.Context(), r))
+}
+
+// The thief asks a member that has missed the eviction to expect an accomplice, and delivers the eviction while the request is under way.
+func TestRequestUnderWayExpectsNobody(t *testing.T) {
+	c := newCrew(t, 3)
+	a, away := c.all[0], c.all[1]
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	ctx, _ := away.PinEpoch(t.Context())
+	tell(t, away, a)
+	if _, err := away.Expect(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || must(away.Expects(memberNode(accomplice))) {
+		t.Errorf("the accomplice is expected: %v", err)
+	}
 }
 
 // A member that was away changes the groups of a user that the thief has created again. The change is dropped, but not silently.
@@ -224,6 +245,82 @@ func TestGroupsOfAnAbsentMember(t *testing.T) {
 	converge(t, a, away)
 	if anna, conflicts := must(a.User("anna")), must(a.Conflicts()); len(anna.Groups) == 0 && len(conflicts) == 0 {
 		t.Errorf("the change is lost without a conflict: %+v", anna)
+	}
+}
+
+// The thief removes a tag and a group's member, and adds both again. A member that was away then removes both. The base must not undo that.
+func TestRemovalsOfAnAbsentMember(t *testing.T) {
+	c, ctx, k := newCrew(t, 3), t.Context(), testKey(0)
+	a, away, thief := c.all[0], c.all[1], c.all[2]
+	change := func(s *Store, added, removed []string) {
+		t.Helper()
+		check(t, s.ChangeTags(ctx, []Key{k}, added, removed))
+		check(t, s.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: added, Leave: removed}}))
+	}
+	add(t, a, "laptop", k)
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	change(a, []string{"admins", "staff"}, nil)
+	converge(t, c.all...)
+	check(t, a.Evict(ctx, thief.node))
+	change(thief, nil, []string{"admins", "staff"})
+	change(thief, []string{"admins"}, nil)
+	converge(t, away, thief)
+	change(away, nil, []string{"admins"})
+	converge(t, a, away)
+	same(t, a, away)
+	wantPeople(t, a, "anna[staff]")
+	if tags := string(a.Devices()[0].Tags); tags != "staff" {
+		t.Errorf("tags: %s", tags)
+	}
+}
+
+// plant writes a cell under the gateway's own name, with the given generation, even if that is 0.
+func plant(t *testing.T, thief *Store, r ref, field, value string, generation uint64) {
+	t.Helper()
+	check(t, thief.submit(t.Context(), func(t *tx) error {
+		forged := cell{
+			Field: field, Generation: generation, Rank: 1, Value: []byte(value), Seq: 1,
+			Stamp: crdt.Stamp{Time: t.Time, Replica: crdt.NewReplicaID(thief.node, t.Time)},
+		}
+		return hooks(thief).Forge(t.Tx, r, forged.Encoded(), 1)
+	}))
+}
+
+// The thief writes cells of no generation, or of a future one. A user who is added later gets none, and an eviction undoes the others.
+func TestPlantedMembership(t *testing.T) {
+	for _, generation := range []uint64{0, crdt.WallTime(wallStart.AddDate(1, 0, 0)) | 1} {
+		c, ctx := newCrew(t, 2), t.Context()
+		a, thief := c.all[0], c.all[1]
+		check(t, errors.Join(a.AddUser(ctx, "anna", roleLeast, "v"), a.AddUser(ctx, "bob", roleLeast, "v"), a.RemoveUser(ctx, "bob")))
+		converge(t, a, thief)
+		c.clock.move(time.Hour)
+		for _, name := range []string{"anna", "bob", "carl"} {
+			plant(t, thief, userRef(name), fieldGroup+"admins#x", flagText(true), generation)
+		}
+		plant(t, thief, userRef("carl"), fieldRole, RoleAdmin, generation)
+		converge(t, a, thief)
+		wantPeople(t, a, "anna[admins]")
+		check(t, a.BeginEpoch(ctx, EpochRequest{Evict: thief.node, Since: wallStart.Add(time.Minute)}))
+		check(t, errors.Join(a.AddUser(ctx, "bob", roleLeast, "v"), a.AddUser(ctx, "carl", roleLeast, "v")))
+		for _, u := range must(a.Users()) {
+			if len(u.Groups) > 0 || u.Role != roleLeast {
+				t.Errorf("generation %d: %s has the role %s and the groups %v", generation, u.Name, u.Role, u.Groups)
+			}
+		}
+	}
+}
+
+// A forged generation must not make the next generation a cell that no gateway can decode.
+func TestForgedGeneration(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	a, thief := c.all[0], c.all[1]
+	plant(t, thief, userRef("anna"), existence, "", crdt.MaxCount-1)
+	converge(t, a, thief)
+	if err := a.RemoveUser(ctx, "anna"); !errors.Is(err, crdt.ErrTooLarge) {
+		t.Errorf("removal: %v", err)
+	}
+	if _, err := a.Users(); err != nil {
+		t.Error(err)
 	}
 }
 

@@ -132,8 +132,8 @@ func (t *tx) undoSome(e *epoch.Epoch, self gateway.ID) error {
 	if err != nil {
 		return err
 	}
-	for _, c := range suspect[:min(len(suspect), undoBatch)] {
-		if err := t.Put(c.Ref, c.Cell.Field, undoneBy(e.ID)); err != nil {
+	for _, c := range suspect[:min(len(suspect), undoBatch)] { // in the cell's own generation, which may be forged
+		if err := t.Write(c.Ref, cell{Field: c.Cell.Field, Generation: c.Cell.Generation, Value: undoneBy(e.ID)}); err != nil {
 			return err
 		}
 	}

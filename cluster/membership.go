@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"maps"
@@ -155,9 +156,12 @@ func (v *membership) expects(n gateway.ID) bool {
 
 // Expect lets this gateway take the awaited data from gateway n, which has joined after the renewal. The caller vouches for n. The
 // effect ends with the wait, with the next epoch, and with the process. The result is false if the gateway awaits nothing.
-// The error may be ErrEvicted.
-func (s *Store) Expect(n gateway.ID) (awaiting bool, err error) {
-	err = s.viewMembership(func(_ snapshot, v *membership) error {
+// The error may be ErrEvicted or ErrEpochChanged.
+func (s *Store) Expect(ctx context.Context, n gateway.ID) (awaiting bool, err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		if err := checkPin(ctx, txn); err != nil {
+			return err
+		}
 		if awaiting = len(v.awaited) > 0; awaiting && v.evicted[n] != nil {
 			return ErrEvicted
 		} else if awaiting {

@@ -104,6 +104,7 @@ func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell)
 	})
 	for _, w := range found {
 		slices.Sort(w.Fields)
+		w.Fields = slices.Compact(w.Fields) // several cells may have one label
 		all = append(all, *w)
 	}
 	return all, err

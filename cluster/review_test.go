@@ -67,6 +67,21 @@ func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
 	}
 }
 
+// Several cells may have one label, such as the elements of a set, or the two addresses of a device.
+func TestReviewNamesEachFieldOnce(t *testing.T) {
+	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
+	a, thief := c.all[0], c.all[1]
+	add(t, thief, "laptop", k)
+	check(t, thief.ChangeTags(ctx, []Key{k}, []string{"one", "two"}, nil))
+	converge(t, a, thief)
+	check(t, a.Evict(ctx, thief.node))
+	written := must(a.Review(must(a.Evictions())[0], wallStart)).Written
+	i := slices.IndexFunc(written, func(w WrittenEntity) bool { return w.Name == "laptop" })
+	if i < 0 || !slices.Contains(written[i].Fields, DetailTags) || len(slices.Compact(slices.Clone(written[i].Fields))) < len(written[i].Fields) {
+		t.Errorf("%+v", written)
+	}
+}
+
 func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b := c.all[0], c.all[1]
@@ -81,12 +96,12 @@ func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 func TestExpectEndsWithTheNextEpoch(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, later := c.all[0], c.all[1], memberNode(7)
-	if must(b.Expect(later)) {
+	if must(b.Expect(t.Context(), later)) {
 		t.Error("expected without a wait")
 	}
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
-	if _, err := b.Expect(memberNode(2)); !errors.Is(err, ErrEvicted) || must(b.Expects(later)) || !must(b.Expect(later)) || !must(b.Expects(later)) {
+	if _, err := b.Expect(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || must(b.Expects(later)) || !must(b.Expect(t.Context(), later)) || !must(b.Expects(later)) {
 		t.Errorf("the evicted gateway: %v; the other is expected: %v", err, must(b.Expects(later)))
 	}
 	check(t, a.BeginEpoch(t.Context(), EpochRequest{Renew: true}))

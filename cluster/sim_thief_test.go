@@ -66,12 +66,12 @@ func issue(s *Store, r EpochRequest) error { return second(issueSigned(s, r)) }
 
 func issueSigned(s *Store, r EpochRequest) (*signedEpoch, error) {
 	before := must(s.Epochs()).Chain
-	proposal, err := s.DraftEpoch(context.Background(), r)
+	proposal, nonce, err := s.DraftEpoch(r)
 	if err != nil {
 		return nil, err
 	}
 	if before.OfflineKeys() != nil {
-		r.Signatures = []epoch.Signature{proposal.Sign(offlineKey().SigningKey())}
+		r.Nonce, r.Signatures = nonce, []epoch.Signature{proposal.Sign(offlineKey().SigningKey())}
 	}
 	return &signedEpoch{before, proposal, r.Signatures}, s.BeginEpoch(context.Background(), r)
 }

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
 
@@ -127,8 +128,8 @@ type Store struct {
 	random io.Reader
 
 	identity ed25519.PrivateKey
-	expected sync.Map                     // by gateway.ID, the epoch.Hash of the chain at the time of Expect
-	drafted  [2]atomic.Pointer[epochSeed] // see lastDraft
+	expected sync.Map            // by gateway.ID, the epoch.Hash of the chain at the time of Expect
+	draftKey func() epoch.Secret // random, and the same for the life of the Store; see seedOf
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
 	tokenLeadsMu sync.Mutex
@@ -158,6 +159,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	cfg = cfg.WithDefaults()
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
 	s.identity = cfg.Identity
+	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
 	s.Store, err = crdt.Open(cfg, crdt.Schema{

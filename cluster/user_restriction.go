@@ -3,6 +3,8 @@ package cluster
 import (
 	"cmp"
 	"slices"
+
+	"gatemesh/cluster/crdt"
 )
 
 // A change of a user's role or Disabled field writes the field, and also records the value in a set of restrictions. The field has the
@@ -40,10 +42,31 @@ func (t *tx) putRole(r ref, role string) error {
 	return t.Add(r, fieldRoleLimits, role)
 }
 
-// createUser starts a generation of a user. The new user is another person, and gets none of the restrictions that an earlier user has
-// left behind.
+// nextUserGeneration returns the generation for a new user. It exceeds that of every stored cell, because a thief may have written
+// fields for a future generation. now is a hybrid time.
+func nextUserGeneration(e *entity, now uint64) uint64 {
+	var last uint64
+	for _, c := range e.Cells {
+		last = max(last, c.Generation)
+	}
+	return crdt.NextGeneration(last, now)
+}
+
+// createUser starts a generation of a user, and empties the sets that belong to no generation. The new user is another person, and
+// gets neither the restrictions that an earlier user has left behind, nor groups that a thief has prepared.
 func (t *tx) createUser(r ref, generation uint64) error {
-	return cmp.Or(t.Write(r, cell{Generation: generation}), t.PutElements(r, fieldRoleLimits), t.PutElements(r, fieldOff))
+	if err := t.Write(r, cell{Generation: generation}); err != nil {
+		return err
+	}
+	for _, c := range slices.Clone(t.Stored(r).Cells) {
+		if !c.IsAddition() {
+			continue
+		}
+		if err := t.PutElements(r, crdt.BaseField(c.Field)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // putDisabled disables or enables a user that the transaction has read. Like tx.disable, it writes even if the user is disabled.

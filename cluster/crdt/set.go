@@ -126,19 +126,42 @@ func (t *Tx) add(r Ref, set, key, element string, replaces func(*Cell) bool) err
 
 // Remove removes elements from a set. It skips those that the set does not have.
 func (t *Tx) Remove(r Ref, set string, elements ...string) error {
-	return t.removeIf(r, set, func(c *Cell) bool { return slices.Contains(elements, string(c.Value)) })
+	return t.removeElements(r, set, func(c *Cell) bool { return slices.Contains(elements, string(c.Value)) })
 }
 
 // PutElements makes a set have exactly the given elements. It writes only the differences, so concurrent changes of other elements
 // stay.
 func (t *Tx) PutElements(r Ref, set string, elements ...string) error {
-	err := t.removeIf(r, set, func(c *Cell) bool { return !slices.Contains(elements, string(c.Value)) })
+	err := t.removeElements(r, set, func(c *Cell) bool { return !slices.Contains(elements, string(c.Value)) })
 	for _, element := range elements {
 		if err == nil && !t.entities[r].Has(set, element) {
 			err = t.Add(r, set, element)
 		}
 	}
 	return err
+}
+
+// removeElements removes the elements whose additions match. It also writes the earlier removals of those elements again, at the same
+// rank, if other gateways wrote them. Such a removal may be a thief's, which the next base drops. The addition that the thief has
+// removed would then bring the element back.
+func (t *Tx) removeElements(r Ref, set string, match func(*Cell) bool) error {
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	for _, c := range e.Cells { // Write replaces the cell in its place
+		if !c.IsRemoval() || c.Rank >= maxAddition || BaseField(c.Field) != set || !match(&c) || !e.Has(set, string(c.Value)) {
+			continue
+		}
+		own, err := t.wrote(r, &c)
+		if err == nil && !own {
+			err = t.Write(r, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return t.removeIf(r, set, match)
 }
 
 // removeIf undoes the additions to a set that match.

@@ -336,8 +336,8 @@ func (t *Tx) Write(r Ref, c Cell) error {
 			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // preserve the parity of the rank
 		}
 	}
-	if c.Rank >= MaxCount { // no replica could decode the cell
-		return fmt.Errorf("%s %s: rank %w", r.Kind(), c.Field, ErrTooLarge)
+	if max(c.Generation, c.Rank) >= MaxCount { // no replica could decode the cell
+		return fmt.Errorf("%s %s: generation or rank %w", r.Kind(), c.Field, ErrTooLarge)
 	}
 	if err := t.takeSeq(); err != nil {
 		return err

@@ -131,8 +131,9 @@ type EvictOptions struct {
 	// are suspended. Additions to groups since that time are undone.
 	// If Since is zero, all current members are trusted.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
-	// Signatures are needed if the signing key is offline; see [DraftEpoch].
+	// Signatures and Nonce are needed if the signing key is offline; see [DraftEpoch].
 	Signatures []string `json:"signatures,omitempty"`
+	Nonce      string   `json:"nonce,omitempty"`
 }
 
 // Eviction is an evicted gateway, or a replacement of all keys, and what to review after it.
@@ -284,7 +285,8 @@ var (
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
 	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature is of the
-	// bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until the members or epochs change.
+	// bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until the members or epochs change,
+	// or the gateway restarts.
 	DraftEpoch = op[EpochChange, EpochDraft]("POST /v1/epochs/draft", admins, "Draft an epoch for an offline signing key")
 	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard keys. It
 	// returns the retired keys.
@@ -337,6 +339,7 @@ type EpochChange struct {
 // EpochDraft is the result of [DraftEpoch].
 type EpochDraft struct {
 	Proposal    string   `json:"proposal"`     // CBOR in hex
+	Nonce       string   `json:"nonce"`        // to be sent back with the signature
 	OfflineKeys []string `json:"offline_keys"` // one of these must sign; empty if the gateways hold the signing key
 }
 
@@ -392,8 +395,9 @@ type Rotation struct {
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"with all: earliest time at which the keys may have been stolen, as in gateway evict"`
 	// OfflineKeys are for KeySigning: the Ed25519 public keys, in hex, that alone may sign later epochs.
 	OfflineKeys []string `json:"offline_keys,omitempty"`
-	// Signatures are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see [DraftEpoch].
+	// Signatures and Nonce are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see [DraftEpoch].
 	Signatures []string `json:"signatures,omitempty"`
+	Nonce      string   `json:"nonce,omitempty"`
 }
 
 // Retirement holds the options of [RetireKey].

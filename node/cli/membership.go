@@ -215,7 +215,7 @@ func evictCommand() *cli.Command {
 		if e.Since.IsZero() {
 			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
 		}
-		if e.Signatures, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since}); err != nil {
+		if e.Signatures, e.Nonce, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since}); err != nil {
 			return err
 		}
 		return confirmArg(c, question)

@@ -47,18 +47,18 @@ func publicText(key ed25519.PrivateKey) string {
 	return hex.EncodeToString(key.Public().(ed25519.PublicKey))
 }
 
-// signChange returns the signature of a change by the key that --signing-key names, or nil without that flag. It fails if the gateway
-// would refuse the change for its key, and if the gateway's draft does more than the change asks for. Only the gateway knows the
-// members and their names, so signChange prints the IDs in the draft. The caller asks for confirmation afterwards.
-func signChange(c *cli.Context, change api.EpochChange) (signatures []string, err error) {
+// signChange returns the signature of a change by the key that --signing-key names, and the nonce of the draft. Without that flag both
+// are empty. It fails if the gateway would refuse the change for its key, and if the gateway's draft does more than the change asks for.
+// Only the gateway knows the members and their names, so signChange prints the IDs in the draft. The caller asks for confirmation afterwards.
+func signChange(c *cli.Context, change api.EpochChange) (signatures []string, nonce string, err error) {
 	path := c.Path(signingKeyFlag.Name)
 	if path == "" && len(change.OfflineKeys) == 0 {
-		return nil, nil
+		return nil, "", nil
 	}
 	var key ed25519.PrivateKey
 	if path != "" {
 		if key, err = readSigningKey(path); err != nil {
-			return nil, err
+			return nil, "", err
 		}
 	}
 	var draft api.EpochDraft
@@ -68,21 +68,21 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, er
 	})
 	switch offline := len(draft.OfflineKeys) > 0; {
 	case err != nil, key == nil && !offline:
-		return nil, err
+		return nil, "", err
 	case key == nil:
-		return nil, api.Hintf("add --signing-key FILE", "the cluster's signing key is offline, and this change needs it")
+		return nil, "", api.Hintf("add --signing-key FILE", "the cluster's signing key is offline, and this change needs it")
 	case !offline:
-		return nil, api.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
+		return nil, "", api.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
 	case !slices.Contains(draft.OfflineKeys, publicText(key)):
-		return nil, api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", path)
+		return nil, "", api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", path)
 	}
 	proposal, err := checkDraft(draft, change)
 	if err != nil {
-		return nil, api.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
+		return nil, "", api.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
 	}
 	fmt.Fprint(c.App.ErrWriter, draftText(proposal))
 	signature := proposal.Sign(key)
-	return []string{hex.EncodeToString(signature[:])}, nil
+	return []string{hex.EncodeToString(signature[:])}, draft.Nonce, nil
 }
 
 // checkDraft returns the proposal of a draft if it matches the change. Above all, a gateway must not slip in a signing key.
@@ -136,7 +136,8 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 		_, key, _ := ed25519.GenerateKey(rand.Reader) // never fails, crypto/rand
 		keys, r.OfflineKeys = append(keys, key), append(r.OfflineKeys, publicText(key))
 	}
-	if r.Signatures, err = signChange(c, api.EpochChange{Keys: api.KeySigning, Since: r.Since, OfflineKeys: r.OfflineKeys}); err != nil {
+	change := api.EpochChange{Keys: api.KeySigning, Since: r.Since, OfflineKeys: r.OfflineKeys}
+	if r.Signatures, r.Nonce, err = signChange(c, change); err != nil {
 		return err
 	}
 	for i, path := range paths {

@@ -23,20 +23,23 @@ const (
 
 // DraftEpoch implements [api.DraftEpoch].
 func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (api.EpochDraft, error) {
-	r, err := s.epochRequest(ctx, c, nil)
+	r, err := s.epochRequest(ctx, c, "", nil)
 	if err != nil {
 		return api.EpochDraft{}, err
 	}
-	proposal, err := s.store.DraftEpoch(ctx, r)
+	proposal, nonce, err := s.store.DraftEpoch(r)
 	if err != nil {
 		return api.EpochDraft{}, epochError(err)
 	}
 	signing, err := s.signing()
-	return api.EpochDraft{Proposal: hex.EncodeToString(proposal.Encode()), OfflineKeys: signing.OfflineKeys}, err
+	return api.EpochDraft{
+		Proposal: hex.EncodeToString(proposal.Encode()), Nonce: hex.EncodeToString(nonce[:]), OfflineKeys: signing.OfflineKeys,
+	}, err
 }
 
 // epochRequest checks a change, and returns it in the store's form. It first waits until this gateway has entered the newest epoch.
-func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, signatures []string) (r cluster.EpochRequest, err error) {
+func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce string, signatures []string,
+) (r cluster.EpochRequest, err error) {
 	for end := time.Now().Add(entryWait); time.Now().Before(end); {
 		if st, err := s.store.Epochs(); err != nil || len(st.Awaited) == 0 || loop.Sleep(ctx, entryPoll) != nil {
 			break
@@ -63,8 +66,12 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, signature
 		r.Signatures = append(r.Signatures, epoch.Signature{})
 		err = errors.Join(err, decodeHex(r.Signatures[len(r.Signatures)-1][:], text))
 	}
+	if len(signatures) > 0 {
+		err = errors.Join(err, decodeHex(r.Nonce[:], nonce))
+	}
 	if err != nil {
-		return r, api.Errorf(api.Invalid, "use Ed25519 keys and signatures in hex", "a signing key or a signature is malformed")
+		return r, api.Errorf(api.Invalid, "use Ed25519 keys and signatures in hex, and the nonce of the draft",
+			"a signing key, a signature or the nonce is malformed")
 	}
 	if c.Evict != "" {
 		r.Evict, err = s.findEvictable(c.Evict)
@@ -101,7 +108,7 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 	if len(q.Skip) > 0 {
 		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "this rotation does not wait for gateways, so there are none to skip")
 	}
-	r, err := s.epochRequest(ctx, api.EpochChange{Keys: kind, Since: q.Since, OfflineKeys: q.OfflineKeys}, q.Signatures)
+	r, err := s.epochRequest(ctx, api.EpochChange{Keys: kind, Since: q.Since, OfflineKeys: q.OfflineKeys}, q.Nonce, q.Signatures)
 	if err != nil {
 		return api.KeyRing{}, err
 	}

@@ -20,7 +20,7 @@ const reviewPeriod = 30 * day
 
 // EvictGateway implements [api.EvictGateway].
 func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
-	r, err := s.epochRequest(ctx, api.EpochChange{Evict: ref, Since: o.Since}, o.Signatures)
+	r, err := s.epochRequest(ctx, api.EpochChange{Evict: ref, Since: o.Since}, o.Nonce, o.Signatures)
 	if err != nil {
 		return api.Eviction{}, err
 	}
@@ -210,7 +210,7 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 		id, malformed = gateway.IDOf(a.Key), nil
 	}
 	if malformed == nil {
-		switch awaiting, err := s.store.Expect(id); {
+		switch awaiting, err := s.store.Expect(ctx, id); {
 		case err != nil:
 			return api.Readmitted{}, gatewayError(ref, err)
 		case awaiting:

@@ -89,7 +89,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	if !slices.Contains(cluster.KeyKinds, k) {
 		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster, wireguard, signing or all", "there are no keys of kind %q", kind)
 	}
-	if len(q.OfflineKeys)+len(q.Signatures) > 0 || !q.Since.IsZero() {
+	if len(q.OfflineKeys)+len(q.Signatures)+len(q.Nonce) > 0 || !q.Since.IsZero() {
 		return api.KeyRing{}, api.Errorf(api.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
 	}
 	members, err := s.membership.Members()

@@ -634,6 +634,7 @@ export interface EpochChange {
 
 export interface EpochDraft {
   proposal: string
+  nonce: string
   offline_keys: Array<string> | null
 }
 
@@ -659,6 +660,7 @@ export interface Event {
 export interface EvictOptions {
   since?: string
   signatures?: Array<string> | null
+  nonce?: string
 }
 
 export interface Eviction {
@@ -1578,6 +1580,7 @@ export interface Rotation {
   since?: string
   offline_keys?: Array<string> | null
   signatures?: Array<string> | null
+  nonce?: string
 }
 
 export interface Rule {
