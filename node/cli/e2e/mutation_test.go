@@ -115,7 +115,7 @@ var mutations = []mutation{
 	}),
 	foundBySimulator("collection by time", []sourceEdit{
 		{"cluster/crdt/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},
-		{"cluster/crdt/gc.go", "			if !m.covered(cut) {\n", "			if !m.covered(cut) && m.cells[0].Stamp.Time+uint64(time.Minute.Milliseconds())<<16 >= WallTime(s.clock.now()) {\n"},
+		{"cluster/crdt/gc.go", "			if len(cells) == 0 {\n", "			if m.cells[0].Stamp.Time+uint64(time.Minute.Milliseconds())<<16 < WallTime(s.clock.now()) {\ncells = m.cells\n}\nif len(cells) == 0 {\n"},
 	}),
 	foundBySimulator("seq reused after a rollback", []sourceEdit{
 		{"cluster/crdt/store.go", "	s.newIncarnation()\n", "	same := NewReplicaID(s.node, 1)\n	s.replica.Store(&same)\n"},
