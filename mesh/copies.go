@@ -145,16 +145,18 @@ func (m *Mesh) IsCopy() bool { return m.isCopy.Load() }
 // The address is zero if the member is linked to no such process.
 func (m *Mesh) becomeCopy(original netip.AddrPort) {
 	m.mu.Lock()
+	now := time.Now()
 	switch {
 	case !m.isCopy.Swap(true):
-		m.originalSeen = time.Now()
+		m.aloneSince = now
 		m.queueOwnEvent(Event{Kind: Copied, Original: original})
-	case original.IsValid():
-		m.originalSeen = time.Now()
-	case time.Since(m.originalSeen) > originalWait:
-		m.originalSeen = time.Now()
+	case original.IsValid(), now.Sub(m.refusedAt) > copyExpiry: // while no member answers, the original may well be running
+		m.aloneSince = now
+	case now.Sub(m.aloneSince) > originalWait:
+		m.aloneSince = now
 		m.queueOwnEvent(Event{Kind: OriginalGone})
 	}
+	m.refusedAt = now
 	m.mu.Unlock()
 	for _, l := range m.links() {
 		l.close(errCopy)

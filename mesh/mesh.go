@@ -248,27 +248,28 @@ type Mesh struct {
 	spawn func(func())  // starts a goroutine that Run waits for; set by Run
 	done  chan struct{} // closed when Run has returned
 
-	mu           sync.Mutex     // guards the fields below
-	addr         netip.AddrPort // where other gateways reach this one
-	own          Addrs
-	tags         map[string]string // see SetTags
-	gossipBoot   uint64            // boot number in our serf name; equals boot until addr changes
-	started      int64             // see hello.Started
-	clones       []uint64          // see onCloned
-	originalSeen time.Time         // when a member last said that it is linked to the original of this copy
-	state        runState
-	stop         context.CancelFunc // cancels Run
-	leaving      bool               // a goodbye was sent; no new links
-	peers        map[gateway.ID]*peer
-	gossipNodes  map[string]gossipNode         // by serf name
-	idAt         map[netip.AddrPort]gateway.ID // the gateway that answered at an address
-	dialing      map[netip.AddrPort]int        // dials in progress, by address
-	blocked      map[gateway.ID]struct{}       // see Block
-	rechecks     int                           // number of calls of Recheck
-	events       []Event
-	observed     map[gateway.ID]bool // the members that Config.Observe knows
-	watch        watchState
-	neighbors    neighborList
+	mu          sync.Mutex     // guards the fields below
+	addr        netip.AddrPort // where other gateways reach this one
+	own         Addrs
+	tags        map[string]string // see SetTags
+	gossipBoot  uint64            // boot number in our serf name; equals boot until addr changes
+	started     int64             // see hello.Started
+	clones      []uint64          // see onCloned
+	refusedAt   time.Time         // when a member last refused this process as a copy
+	aloneSince  time.Time         // since when members have kept refusing this copy without naming its original
+	state       runState
+	stop        context.CancelFunc // cancels Run
+	leaving     bool               // a goodbye was sent; no new links
+	peers       map[gateway.ID]*peer
+	gossipNodes map[string]gossipNode         // by serf name
+	idAt        map[netip.AddrPort]gateway.ID // the gateway that answered at an address
+	dialing     map[netip.AddrPort]int        // dials in progress, by address
+	blocked     map[gateway.ID]struct{}       // see Block
+	rechecks    int                           // number of calls of Recheck
+	events      []Event
+	observed    map[gateway.ID]bool // the members that Config.Observe knows
+	watch       watchState
+	neighbors   neighborList
 
 	lastTick   time.Time           // when the heartbeat loop last ran; zero before the first run
 	refusals   []Refusal           // oldest first

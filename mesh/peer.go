@@ -85,7 +85,7 @@ const (
 	// Copied means that a member refuses this process, because another process with the same key still runs. This Mesh has no
 	// links from then on.
 	Copied EventKind = 11
-	// OriginalGone follows Copied if, for a minute, no member has been linked to the other process. A new Mesh would be accepted.
+	// OriginalGone follows Copied if members have said for a minute that they are not linked to the other process. A new Mesh would be accepted.
 	OriginalGone EventKind = 12
 
 	// Only Config.Observe receives the following kinds.

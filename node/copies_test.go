@@ -137,6 +137,28 @@ func TestCopyWaitsForItsOriginal(t *testing.T) {
 	})
 }
 
+// The only other member is off for a minute. After its start the copy reaches it before the original does.
+func TestCopyOutwaitsAnAbsentMember(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "old image", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.last()
+		second := f.copyOf(b)
+		second.Start()
+		time.Sleep(5 * time.Second)
+		a.Stop()
+		time.Sleep(time.Minute)
+		f.Net.Cut(addrs(a.Addr), addrs(b.Addr))
+		a.Start()
+		time.Sleep(10 * time.Second)
+		waitWarning(f.t, 5*time.Second, 1, f.gateways[:1], "b is not connected, and a refused copy")
+		f.heal()
+		f.WaitReady(20*time.Second, a, b)
+		if f.Logged("restarting to take its place") > 0 {
+			f.t.Error("the copy restarts, although its original runs")
+		}
+	})
+}
+
 func TestOneProcessIsNoCopy(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "restarts, a relay and a move", 3, 0, func(f *fleet) {
@@ -186,6 +208,42 @@ func TestResetOfACopy(t *testing.T) {
 		second.Stop()
 		time.Sleep(time.Second)
 		f.WaitReady(time.Second, f.gateways...)
+	})
+}
+
+// After a mistaken reset of a cluster's only gateway, the saved directory is the only copy of the cluster.
+func TestStartOfTheDataThatAResetSaves(t *testing.T) {
+	t.Parallel()
+	startSaved := func(f *fleet, g *nodetest.Gateway) {
+		saved := succeeds(g.ResetGateway(f.t.Context(), api.Reset{Force: true})).Saved
+		if err := g.Ended(time.Second); !errors.Is(err, membership.ErrLeft) {
+			f.t.Fatal(err)
+		}
+		g.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = saved, nil })
+	}
+	withFleet(t, "the only gateway", 1, 1, func(f *fleet) {
+		g := f.last()
+		startSaved(f, g)
+		time.Sleep(5 * time.Second)
+		f.WaitReady(time.Second, g)
+		f.allReplyAfter(20 * time.Second)
+		succeeds(g.RotateKey(f.t.Context(), api.KeyAll, api.Rotation{})) // needs a valid membership
+	})
+	withFleet(t, "the other gateway is off", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.last()
+		a.Stop()
+		time.Sleep(5 * time.Second)
+		f.Enrol(b, "only-here")
+		startSaved(f, b)
+		a.Start()
+		f.WaitReady(20*time.Second, a, b)
+		f.Wait("the device is replicated", 5*time.Second, func() bool { return strings.Contains(namesAt(f.t, a), "only-here") })
+	})
+	withFleet(t, "the other gateway was told", 2, 0, func(f *fleet) {
+		startSaved(f, f.last())
+		if err := f.last().Failure(time.Second); !strings.Contains(err.Error(), "has left its cluster") {
+			f.t.Error(err)
+		}
 	})
 }
 

@@ -197,6 +197,9 @@ func (n *Node) Close() error {
 		}
 	}
 	n.closers = nil
+	if errs == nil && n.membership != nil && errors.Is(n.membership.Outcome(), membership.ErrLeft) {
+		return n.dir.FinishReset() // no start may follow, and the reset has named the directory of the old data
+	}
 	return errors.Join(errs...)
 }
 

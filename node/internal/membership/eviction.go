@@ -326,7 +326,7 @@ func (m *Manager) storedEviction() (datadir.Eviction, bool, error) {
 	return datadir.Eviction{At: at, Removed: removed}, removed, err
 }
 
-// checkEvicted returns an error if this gateway was evicted, according to its store or its data directory.
+// checkEvicted returns an error if this gateway was evicted or has left, according to its store or its data directory.
 func (m *Manager) checkEvicted() error {
 	stored, evicted, err := m.storedEviction()
 	if err != nil {
@@ -338,7 +338,12 @@ func (m *Manager) checkEvicted() error {
 	if e := m.cfg.Dir.State().Eviction; e != nil {
 		return m.evictedError(*e)
 	}
-	return nil
+	left, err := m.store.Departed(m.self)
+	if err == nil && left {
+		return api.Hintf("the other gateways have the cluster's data; join them with an empty --data directory",
+			"%s holds the data of a gateway that has left its cluster", m.cfg.Data)
+	}
+	return err
 }
 
 func (m *Manager) evictedError(e datadir.Eviction) error {

@@ -57,7 +57,8 @@ func (m *Manager) leave(ctx context.Context, name string) (saved string, err err
 	if saved, err = m.scheduleReset(datadir.Reset{Saved: name}, nil); err != nil {
 		return "", err
 	}
-	if _, isCopy := m.CopyOf(); isCopy {
+	// If no other gateway can hear of the departure, recording it would only make the saved data unusable, which may be the last copy.
+	if _, isCopy := m.CopyOf(); isCopy || m.othersAlive() == 0 {
 		return saved, nil
 	}
 	if err := m.store.Leave(context.WithoutCancel(ctx)); err != nil && !errors.Is(err, cluster.ErrNotFound) {

@@ -243,9 +243,10 @@ func isName(s string) bool {
 	return s != "" && s != "." && s != ".." && !strings.ContainsAny(s, `/\`) && len(s) <= 255
 }
 
-// The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops, and the
-// next start performs the reset before anything else. The old data is moved into a subdirectory that is itself a data directory,
-// although `gatemesh up --data` refuses it if its store records that the gateway has left.
+// The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops. The
+// reset is performed at the end of that process if the gateway stays stopped, and otherwise first thing at the next start. The old data
+// is moved into a subdirectory that is itself a data directory. `gatemesh up --data` can start that directory, unless the gateway has
+// told other members that it leaves.
 
 // SavedName returns an unused directory name for Reset.Saved.
 func (d *Dir) SavedName(now time.Time) string {
