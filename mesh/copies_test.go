@@ -2,7 +2,9 @@ package mesh_test
 
 import (
 	"crypto/ed25519"
+	"net/netip"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -46,10 +48,19 @@ func TestCloneWithMemoryIsRefused(t *testing.T) {
 func TestChangeOfAddressIsNoCopy(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		g := startCluster(t, net, 3, admitAll)
+		var advertised atomic.Value
+		advertised.Store(netip.AddrPort{})
+		g := startCluster(t, net, 3, admitAll, func(c *mesh.Config) {
+			if c.Name == "g3" {
+				c.Advertise = func() netip.AddrPort { return advertised.Load().(netip.AddrPort) }
+			}
+		})
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })
 		began := time.Now()
 		net.Move(g[2].host, meshtest.Addr(9))
+		time.Sleep(5900 * time.Millisecond) // until just before Advertise is called, so that the peers still have their old links
+		net.Move(meshtest.Addr(9), meshtest.Addr(10))
+		advertised.Store(netip.AddrPortFrom(meshtest.Addr(10), g[2].addr().Port()))
 		time.Sleep(5 * time.Second)
 		g[2].mesh.ForgetHeartbeats(10)
 		g[2].mesh.Relink()
@@ -58,5 +69,23 @@ func TestChangeOfAddressIsNoCopy(t *testing.T) {
 			t.Errorf("members %+v, copies %v", g[0].mesh.Members(), g[0].mesh.Copies())
 		}
 		closeAll(g...)
+	})
+}
+
+// A gateway starts on another host while the links to its vanished process are still open.
+func TestRestartBehindOpenLinksIsNoCopy(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		net := meshtest.NewNetwork(1)
+		g := startCluster(t, net, 2, admitAll)
+		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })
+		time.Sleep(time.Second)
+		net.Vanish(g[1].host)
+		began, next := time.Now(), start(t, net, "g2", 9, admitAll)
+		next.mesh.Connect(addrs(g[0]))
+		time.Sleep(5 * time.Second)
+		if !meshed(g[0], next) || len(g[0].mesh.Copies())+next.count(mesh.Copied, nil, began) > 0 {
+			t.Errorf("members %+v, copies %v", g[0].mesh.Members(), g[0].mesh.Copies())
+		}
+		closeAll(append(g, next)...)
 	})
 }
