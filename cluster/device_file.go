@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"maps"
 	"net/netip"
 	"regexp"
@@ -199,12 +200,26 @@ type Client struct {
 	Hostname string          `cbor:"3,keyasint,omitempty"`
 	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // backup gateways in the last configuration that the client acknowledged
 	Assigned string          `cbor:"5,keyasint,omitempty"` // name of the only gateway to which the client's preferred endpoint leads, or ""
+	// Endpoints are the gateways' endpoints in the configurations that the client has acknowledged. The list is empty if that is not
+	// known, or if the client also has an endpoint that belongs to no single gateway, such as the cluster's public name.
+	Endpoints []EndpointHash `cbor:"6,keyasint,omitempty"`
+}
+
+// MaxClientEndpoints is the maximum length of Client.Endpoints.
+const MaxClientEndpoints = 64
+
+// EndpointHash stands for a HOST:PORT in the records of clients, to keep those small.
+type EndpointHash uint32
+
+// HashEndpoint returns the hash of a HOST:PORT.
+func HashEndpoint(endpoint string) EndpointHash {
+	return EndpointHash(crc32.ChecksumIEEE([]byte(endpoint)))
 }
 
 // Equal reports whether c equals other, which may be nil.
 func (c Client) Equal(other *Client) bool {
 	return other != nil && c.Version == other.Version && c.OS == other.OS && c.Hostname == other.Hostname &&
-		c.Assigned == other.Assigned && slices.Equal(c.Backups, other.Backups)
+		c.Assigned == other.Assigned && slices.Equal(c.Backups, other.Backups) && slices.Equal(c.Endpoints, other.Endpoints)
 }
 
 // decodeClient decodes fieldClient. It returns nil if b is empty or malformed.
@@ -213,7 +228,8 @@ func decodeClient(b []byte) *Client {
 		return nil
 	}
 	c := new(Client)
-	if decoder.Unmarshal(b, c) != nil || len(c.Backups) > MaxBackups || new(Details).parseNote(c.Version+c.OS+c.Hostname+c.Assigned) != nil {
+	if decoder.Unmarshal(b, c) != nil || len(c.Backups) > MaxBackups || len(c.Endpoints) > MaxClientEndpoints ||
+		new(Details).parseNote(c.Version+c.OS+c.Hostname+c.Assigned) != nil {
 		return nil
 	}
 	return c

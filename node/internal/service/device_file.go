@@ -69,27 +69,49 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluste
 	return f, err
 }
 
+// planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not resolve, and
+// may well resolve a name that the gateways cannot.
+func (s *Service) planClientFile(key cluster.Key) (cluster.DeviceFile, error) {
+	settings, err1 := s.fileSettings()
+	gateways, err2 := s.clientGateways()
+	if err := cmp.Or(err1, err2); err != nil {
+		return cluster.DeviceFile{}, err
+	}
+	settings.gateways = gateways
+	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{}, nil)
+	f.Backups = gateways.backups(key, f)
+	return f, err
+}
+
 // planCommonFile is planFile without the choice of backup gateways, which differs per device.
 func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, fileGateways, error) {
-	r := s.running.Load()
-	current, err := s.currentKey()
+	settings, err := s.fileSettings()
 	if err != nil {
 		return cluster.DeviceFile{}, nil, err
 	}
+	f, err := s.planFileWith(settings, s.hostNames.isUnknown, old, o, own)
+	return f, settings.gateways, err
+}
+
+// planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable returns true.
+func (s *Service) planFileWith(
+	settings fileSettings, unusable func(endpoint string) bool, old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork,
+) (cluster.DeviceFile, error) {
+	r := s.running.Load()
+	current, err := s.currentKey()
+	if err != nil {
+		return cluster.DeviceFile{}, err
+	}
 	f, err := withOptions(s.store.DeviceFile(old), o)
 	if err != nil {
-		return f, nil, err
-	}
-	settings, err := s.fileSettings()
-	if err != nil {
-		return f, nil, err
+		return f, err
 	}
 	gateways := settings.gateways
 	f.ClusterKey, f.Imported, f.Renewed, f.Settings = current, false, false, settings.mark(f, own)
 	wanted := f.Endpoint
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
-		if f.Endpoint, f.Gateway, err = s.newEndpoint(r, gateways); err != nil {
-			return f, nil, err
+		if f.Endpoint, f.Gateway, err = s.newEndpoint(r, gateways, unusable); err != nil {
+			return f, err
 		}
 	}
 	if o.Endpoint != nil {
@@ -103,7 +125,7 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
 	f.Routes = routes.mark(f, own)
-	return f, gateways, err
+	return f, err
 }
 
 // withOptions returns f with the options in o applied. It returns an *api.Error if no device could use the result.
@@ -454,14 +476,14 @@ func (s *Service) checkHostNames() (all []api.Check) {
 
 // newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It tries the
 // cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns an *api.Error if
-// none of them resolves.
-func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, gateway.ID, error) {
+// all of them are unusable, because their names do not resolve.
+func (s *Service) newEndpoint(r *Running, gateways fileGateways, unusable func(endpoint string) bool) (string, gateway.ID, error) {
 	public, err := s.publicEndpoint()
-	if err != nil || (public != "" && !s.hostNames.isUnknown(public)) {
+	if err != nil || (public != "" && !unusable(public)) {
 		return public, gateway.ID{}, err
 	}
 	own, node := s.defaultEndpoint(r)
-	if !s.hostNames.isUnknown(own) {
+	if !unusable(own) {
 		return own, node, nil
 	}
 	for _, g := range gateways {

@@ -160,7 +160,7 @@ func (s *Service) stateFilter(
 	case "disabled":
 		return func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
 	case "stranded":
-		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) }, nil
+		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) && !isConnected(d) }, nil
 	case "expired":
 		return func(d *cluster.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}

@@ -132,7 +132,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	if err := s.checkKeyProof(g, r); err != nil {
 		return err
 	}
-	f, err := s.planFile(r.PublicKey, r.PublicKey, api.FileOptions{}, nil)
+	f, err := s.planClientFile(r.PublicKey)
 	if err != nil {
 		return err
 	}

@@ -211,54 +211,71 @@ func (all fileGateways) problem(f cluster.DeviceFile) string {
 
 // strands reports whether a file names only gateways that are not running. It returns false for an endpoint that belongs to no
 // single gateway, such as a virtual address.
+//
+// For a gatemesh client, the gateways that it has learned take the place of the file. Any member counts then, because the client
+// keeps trying a gateway that is down.
 func (all fileGateways) strands(f cluster.DeviceFile) bool {
+	if c := f.Client; c != nil {
+		known := func(g fileGateway) bool { return slices.Contains(c.Endpoints, cluster.HashEndpoint(g.Public)) }
+		return len(c.Endpoints) > 0 && !slices.ContainsFunc(all, known) && all.byEndpoint(f.Endpoint).Node.IsZero()
+	}
 	lives := func(b cluster.BackupGateway) bool { return all.byNode(b.Node).alive }
 	endpointIsDead := !f.Gateway.IsZero() && !all.byNode(f.Gateway).alive && !all.byEndpoint(f.Endpoint).alive
-	return f.Client == nil && (endpointIsDead || omitsEndpoint(f)) && !slices.ContainsFunc(f.Backups, lives)
+	return (endpointIsDead || omitsEndpoint(f)) && !slices.ContainsFunc(f.Backups, lives)
 }
 
-// isStranded reports whether a device is allowed to connect, but its file names no running gateway.
+// isStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may still be connected,
+// at a gateway to which it has roamed.
 func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) bool {
 	return d.Enabled && gateways.strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
 }
 
-// deviceCount caches the number of devices whose files have some fault. Counting reads every device.
-type deviceCount struct {
-	cached[int]
-	some atomic.Bool // the last count was nonzero, so device changes may lower it
+// faultyDevices caches the devices whose files have some fault. Finding them reads every device.
+type faultyDevices struct {
+	cached[[]cluster.Key]
+	some atomic.Bool // the last result was not empty, so device changes may shorten it
 }
 
-// of returns the result of count. It calls count again only if state has changed, or if devices has changed while the number is
-// not zero. It returns 0 if count fails; other checks report store errors.
-func (c *deviceCount) of(state any, devices uint64, count func() (int, error)) int {
+// of returns the result of find, which must not be modified. It calls find again only if state has changed, or if devices has changed
+// while the result is not empty. It returns nil if find fails; other checks report store errors.
+func (c *faultyDevices) of(state any, devices uint64, find func() ([]cluster.Key, error)) []cluster.Key {
 	if !c.some.Load() {
 		devices = 0
 	}
-	n, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, count)
-	c.some.Store(n > 0)
-	return n
+	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, find)
+	c.some.Store(len(keys) > 0)
+	return keys
 }
 
 // checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another problem.
 func (s *Service) checkStranded() []api.Check {
-	n := s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.countStranded)
-	return problem.DevicesStranded.If(n > 0, "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
-		"%s cannot connect any more: %s a former gateway but no running one", api.CountDevices(n), api.ByNumber(n, "its file names", "their files name"))
+	n := 0
+	for _, k := range s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.findStranded) {
+		if _, connected := s.cfg.SessionStats.ConnectedAt(k); !connected {
+			n++
+		}
+	}
+	return problem.DevicesStranded.If(n > 0, strandedHint,
+		"%s cannot connect any more: %s a former gateway but no running one", api.CountDevices(n), api.ByNumber(n, "it knows", "they know"))
 }
 
-func (s *Service) countStranded() (n int, err error) {
+const strandedHint = "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`, " +
+	"or start `gatemesh connect` there with --prefer and the address of a gateway"
+
+// findStranded returns the devices that know only former gateways, whether they are connected or not.
+func (s *Service) findStranded() (keys []cluster.Key, err error) {
 	gateways, err1 := s.fileGateways()
 	ever, err2 := s.store.AdmittedGateways()
 	evictions, err3 := s.store.Evictions()
 	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
-		return 0, err
+		return nil, err
 	}
 	for _, d := range s.store.Devices() {
-		if s.isStranded(d, gateways) && gateways.problem(*d.File) == api.FileNamesFormer && !gateways.namesMember(*d.File) {
-			n++
+		if f := d.File; s.isStranded(d, gateways) && (f.Client != nil || (gateways.problem(*f) == api.FileNamesFormer && !gateways.namesMember(*f))) {
+			keys = append(keys, d.Key)
 		}
 	}
-	return n, err
+	return keys, err
 }
 
 // hasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
@@ -295,15 +312,15 @@ func (s *Service) checkFilePorts() []api.Check {
 	if !pending { // new files have the right port
 		state.devices = 0
 	}
-	n := s.oldPorts.of(state, version.devices, func() (int, error) {
+	n := len(s.oldPorts.of(state, version.devices, func() ([]cluster.Key, error) {
 		gateways, err1 := s.fileGateways()
 		names, err2 := s.store.DNS(nil)
-		return len(s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
+		return s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
 			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.hasOldPort(*d.File, names, port)) && s.usesFile(d)
-		})), cmp.Or(err1, err2)
-	})
+		}), cmp.Or(err1, err2)
+	}))
 	effect := "cannot connect"
 	if pending {
 		effect = "will be locked out when the gateways restart"

@@ -128,8 +128,8 @@ type Service struct {
 	collector     *diagnostics.Collector
 
 	hostNames         hostNames
-	stranded          deviceCount
-	oldPorts          deviceCount
+	stranded          faultyDevices
+	oldPorts          faultyDevices
 	changes           storeChanges
 	load              loadHistory
 	overview          cached[api.Overview]

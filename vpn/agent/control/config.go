@@ -53,6 +53,10 @@ func Covers(routes []netip.Prefix, p netip.Prefix) bool {
 	return slices.ContainsFunc(routes, func(r netip.Prefix) bool { return r.Bits() <= p.Bits() && r.Contains(p.Addr()) })
 }
 
+// MaxFormer is the number of endpoints that a client remembers after they leave Config.Gateways. A gateway leaves the list when it
+// stops running. The client still needs its endpoint, because after an outage that gateway may be the first to restart.
+const MaxFormer = 8
+
 // Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if two
 // conditions hold: the file was not written by the cluster, and the cluster has no value for the setting. For routes and MTU, the
 // client falls back to the value in Config if the file has no value.

@@ -38,10 +38,11 @@ type client struct {
 	pings, fetches, saves *rate.Limiter
 	waiting               []control.Request
 
-	device  *cluster.Device // nil until it has been read from the store
-	file    cluster.DeviceFile
-	config  control.Encoded
-	backups []cluster.BackupGateway // the backup gateways listed in config
+	device    *cluster.Device // nil until it has been read from the store
+	file      cluster.DeviceFile
+	config    control.Encoded
+	backups   []cluster.BackupGateway // the backup gateways listed in config
+	endpoints []cluster.EndpointHash  // what to record when the client has config; see knownEndpoints
 
 	heard  bool            // the client has sent a request
 	has    uint64          // the configuration version in the client's last ping
@@ -152,6 +153,28 @@ func (c *client) record() (_ *cluster.Client, unsaved bool) {
 	default:
 		r = *c.file.Client
 	}
-	r.Backups = c.backups
+	r.Backups, r.Endpoints = c.backups, c.endpoints
 	return &r, !r.Equal(c.file.Client)
+}
+
+// knownEndpoints returns [cluster.Client.Endpoints] for a client that has the given configuration, and had the given record, which may
+// be nil. A client remembers gateways that have left its list. The result therefore changes only with a new endpoint, and a gateway
+// that stops or restarts causes no write for each client.
+func knownEndpoints(config control.Config, before *cluster.Client) []cluster.EndpointHash {
+	shared := func(g control.Gateway) bool { return g.Name == g.Endpoint }
+	if config.Preferred != "" || len(config.Gateways) > cluster.MaxClientEndpoints || slices.ContainsFunc(config.Gateways, shared) {
+		return nil
+	}
+	var known, listed []cluster.EndpointHash
+	if before != nil {
+		known = before.Endpoints
+	}
+	for _, g := range config.Gateways {
+		listed = append(listed, cluster.HashEndpoint(g.Endpoint))
+	}
+	if !slices.ContainsFunc(listed, func(h cluster.EndpointHash) bool { return !slices.Contains(known, h) }) {
+		return known
+	}
+	former := slices.DeleteFunc(slices.Clone(known), func(h cluster.EndpointHash) bool { return slices.Contains(listed, h) })
+	return append(listed, former[:min(len(former), control.MaxFormer, cluster.MaxClientEndpoints-len(listed))]...)
 }

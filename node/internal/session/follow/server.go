@@ -354,14 +354,14 @@ func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engin
 	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
 		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration", "device", d.Name, "err", err)
 	}
-	for _, packet := range s.install(c, d, f, encoded, backups) {
+	for _, packet := range s.install(c, d, f, encoded, backups, knownEndpoints(config, f.Client)) {
 		engine.Deliver(c.key, packet)
 	}
 }
 
 // install is the part of build that needs the lock. It returns the answers.
 func (s *Server) install(
-	c *client, d *cluster.Device, f cluster.DeviceFile, config control.Encoded, backups []cluster.BackupGateway,
+	c *client, d *cluster.Device, f cluster.DeviceFile, config control.Encoded, backups []cluster.BackupGateway, endpoints []cluster.EndpointHash,
 ) (answers [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -369,7 +369,7 @@ func (s *Server) install(
 		return nil
 	}
 	pushed := c.versionToPush()
-	c.device, c.file, c.config, c.backups = d, f, config, backups
+	c.device, c.file, c.config, c.backups, c.endpoints = d, f, config, backups, endpoints
 	c.setReport(c.report)
 	if c.versionToPush() != pushed {
 		c.restartPushes()
