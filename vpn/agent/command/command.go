@@ -182,6 +182,7 @@ func connect(c *cli.Context, version string) error {
 	group.Go(func() error { return client.Run(ctx) })
 	group.Go(func() error { return runNetwork(ctx) })
 	group.Go(func() error { client.ServeStatus(ctx, listener); return nil })
+	group.Go(func() error { reportReadiness(ctx, client.Status, log); return nil })
 	group.Go(func() error {
 		if err := host.Watch(ctx, options.Interface, client.NetworkChanged); err != nil {
 			log.Warn("cannot watch the network; a change is noticed only when packets go unanswered", "error", err)
