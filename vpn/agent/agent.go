@@ -24,6 +24,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -65,8 +66,10 @@ type Options struct {
 	Mark uint32    // the sockets' fwmark; 0: none
 	// Lookup resolves host names outside the tunnel, like [net.Resolver.LookupNetIP]. If nil, the system's resolver is used.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	Dialer Dialer           // for TCP, outside the tunnel
-	Now    func() time.Time // the wall clock; nil: time.Now
+	// Uplinks returns the host's uplinks, like [host.Uplinks]. If nil, only the host's routes are used, without NAT64.
+	Uplinks func() []host.Uplink
+	Dialer  Dialer           // for TCP, outside the tunnel
+	Now     func() time.Time // the wall clock; nil: time.Now
 
 	// OpenLink opens the login page in a browser when the device is locked. If it is nil, the link is only logged.
 	OpenLink func(link string) error
@@ -76,13 +79,15 @@ type Options struct {
 
 // Agent keeps one device connected to its cluster.
 type Agent struct {
-	options Options
-	log     *slog.Logger
-	store   *Store
-	tap     *tap
-	tunnel  *tunnel
-	tcp     *tcpBind
-	client  atomic.Pointer[control.Client]
+	options  Options
+	log      *slog.Logger
+	store    *Store
+	tap      *tap
+	tunnel   *tunnel
+	udp      *uplinkBind
+	tcp      *tcpBind
+	password passwordGuard // of the HTTP proxy
+	client   atomic.Pointer[control.Client]
 
 	preferredAddrs atomic.Pointer[[]netip.AddrPort] // of the preferred endpoint, looked up once for each connection
 
@@ -95,8 +100,8 @@ type Agent struct {
 	roundFailed    signal // a search round ended without a response
 	outageChanged  signal // connection.outage has changed
 
-	transportChanged signal     // switched between UDP and TCP
-	returns          udpReturns // state of returnToUDP; no other code uses it
+	transportChanged signal      // switched between UDP and TCP, or to another uplink
+	returns          pathReturns // state of leaveFallback; no other code uses it
 
 	applying sync.Mutex // held by apply; guards source
 	source   netip.Addr // source address of the control client's packets
@@ -112,9 +117,10 @@ type connection struct {
 	outage    outage
 	pong      control.Pong
 	endpoint  netip.AddrPort
-	pathMTU   int   // 0 if the configured MTU works or the path MTU is unknown
-	applyErr  error // result of the last apply
-	saveErr   error // result of the last save
+	uplink    string // see Status.Uplink
+	pathMTU   int    // 0 if the configured MTU works or the path MTU is unknown
+	applyErr  error  // result of the last apply
+	saveErr   error  // result of the last save
 }
 
 // New opens the UDP socket and applies the saved configuration. On error the caller must close the network. Otherwise the
@@ -126,6 +132,15 @@ func New(store *Store, o Options) (*Agent, error) {
 	if o.Lookup == nil {
 		o.Lookup = net.DefaultResolver.LookupNetIP
 	}
+	if o.Uplinks == nil {
+		o.Uplinks = func() []host.Uplink { return []host.Uplink{{}} }
+	}
+	if o.Dialer.Direct == nil {
+		o.Dialer.Direct = new(net.Dialer).DialContext
+	}
+	if o.Dialer.Proxy == nil {
+		o.Dialer.Proxy = http.ProxyFromEnvironment
+	}
 	if o.Now == nil {
 		o.Now = time.Now
 	}
@@ -135,7 +150,9 @@ func New(store *Store, o Options) (*Agent, error) {
 		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
 	}
 	a.outageChanged, a.current.outage.release = newSignal(), time.Now()
-	a.tcp = newTCPBind(o.Bind, o.Dialer, a.checkNow.raise)
+	a.udp = &uplinkBind{Bind: o.Bind}
+	a.udp.current.Store(a.readUplinks(0)[0])
+	a.tcp = newTCPBind(a.udp, a.checkNow.raise)
 	a.tap = newTap(o.Network.Device(), func(packet []byte) bool {
 		client := a.client.Load()
 		return client != nil && client.Receive(packet)
@@ -213,7 +230,7 @@ func (a *Agent) stayConnected(ctx context.Context) error {
 	group.Go(func() error { a.follow(ctx); return nil })
 	group.Go(func() error { a.resolvePreferred(ctx, state.preferred()); return nil })
 	group.Go(func() error { a.measurePath(ctx); return nil })
-	group.Go(func() error { a.returnToUDP(ctx); return nil })
+	group.Go(func() error { a.leaveFallback(ctx); return nil })
 	return group.Wait()
 }
 
@@ -237,20 +254,24 @@ func (a *Agent) raiseRoundTrip(d time.Duration) {
 
 // setConnected records an answered ping. clusterKey is the key that was in use when the ping was sent.
 func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
-	endpoint := a.tunnel.clusterPeer().endpoint
+	endpoint, uplink := a.tunnel.clusterPeer().endpoint, a.uplink().Name
 	a.mu.Lock()
 	before := a.current
+	a.current.uplink = uplink
 	a.current.reason, a.current.rejection, a.current.pong, a.current.endpoint = "", "", pong, endpoint
 	a.mu.Unlock()
 	moved := endpoint != before.endpoint || pong.Gateway != before.pong.Gateway
-	if moved || before.reason != "" {
+	if uplink != before.uplink && uplink != "" {
+		a.log.Warn("no gateway answers by the host's preferred route; using another uplink", "interface", uplink)
+	}
+	if moved || before.reason != "" || uplink != before.uplink {
 		name, transport := a.tcp.describe(endpoint)
 		a.log.Info("connected", "gateway", pong.Gateway, "endpoint", name, "transport", transport)
 		a.pathChanged.raise()
 	}
-	if isTCP(endpoint) != isTCP(before.endpoint) {
+	if isTCP(endpoint) != isTCP(before.endpoint) || uplink != before.uplink {
 		a.transportChanged.raise()
-		a.outdated.raise() // backup peers exist only over UDP
+		a.outdated.raise() // there are no backup peers on a fallback path
 	}
 	state := a.store.State()
 	if moved || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
@@ -333,6 +354,8 @@ type Status struct {
 	Endpoint    string  `json:"endpoint,omitempty"` // HOST:PORT of the entry gateway, which may differ from Gateway
 	Transport   string  `json:"transport,omitempty"`
 	RoundTripMS float64 `json:"round_trip_ms,omitempty"`
+	// Uplink is the interface that carries the tunnel, if no gateway answers by the host's preferred route.
+	Uplink string `json:"uplink,omitempty"`
 
 	Interface string          `json:"interface,omitempty"`
 	Proxy     string          `json:"proxy,omitempty"` // address of the SOCKS5 and HTTP proxy
@@ -362,6 +385,7 @@ func (a *Agent) Status(ctx context.Context) Status {
 		if pong := r.finish(); pong != nil {
 			status.State, status.Gateway, status.RoundTripMS = Connected, pong.Gateway, float64(pong.RTT.Microseconds())/1000
 			status.Endpoint, status.Transport = a.tcp.describe(a.tunnel.clusterPeer().endpoint)
+			status.Uplink = a.uplink().Name
 		} else {
 			status.Reason = reasonSilent
 			a.checkNow.raise()

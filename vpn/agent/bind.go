@@ -1,20 +1,14 @@
 package agent
 
 import (
-	"bufio"
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/base64"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"net"
-	"net/http"
 	"net/netip"
-	"net/url"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -69,13 +63,17 @@ func (b *searchBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 
 // Send implements conn.Bind.
 func (b *searchBind) Send(messages [][]byte, to conn.Endpoint) error {
-	if m := messages[0]; len(m) == device.MessageInitiationSize && m[0] == device.MessageInitiationType && b.hold(m) {
+	if isInitiation(messages[0]) && b.hold(messages[0]) {
 		return nil
 	}
 	if len(messages[0]) == device.MessageKeepaliveSize {
 		defer b.keepaliveSent()
 	}
 	return b.Bind.Send(messages, to)
+}
+
+func isInitiation(message []byte) bool {
+	return len(message) == device.MessageInitiationSize && message[0] == device.MessageInitiationType
 }
 
 // nextKeepalive returns a channel that is closed when WireGuard next sends a keepalive to any peer.
@@ -158,8 +156,7 @@ const (
 // only by the HTTP proxy. So each TCP endpoint gets a placeholder address in ff00::/8, and sending to that address opens a
 // connection.
 type tcpBind struct {
-	conn.Bind
-	dialer       Dialer
+	*uplinkBind
 	onDisconnect func() // called when a connection fails or the gateway closes it
 	incoming     chan delivery
 	streams      errgroup.Group
@@ -202,9 +199,9 @@ type delivery struct {
 	taken     chan int // receives the number of datagrams consumed; capacity 1
 }
 
-func newTCPBind(udp conn.Bind, dialer Dialer, onDisconnect func()) *tcpBind {
+func newTCPBind(udp *uplinkBind, onDisconnect func()) *tcpBind {
 	return &tcpBind{
-		Bind: udp, dialer: dialer, onDisconnect: onDisconnect, incoming: make(chan delivery),
+		uplinkBind: udp, onDisconnect: onDisconnect, incoming: make(chan delivery),
 		endpoints: map[netip.AddrPort]*tcpEndpoint{}, addresses: map[string]netip.AddrPort{},
 	}
 }
@@ -319,7 +316,7 @@ func (b *tcpBind) redirectToUDP(addr netip.AddrPort) error {
 func (b *tcpBind) Send(messages [][]byte, to conn.Endpoint) error {
 	e, ok := to.(*tcpEndpoint)
 	if !ok {
-		return b.Bind.Send(messages, to)
+		return b.uplinkBind.Send(messages, to)
 	}
 	s, err := b.streamTo(e.addr)
 	if err == nil {
@@ -405,7 +402,7 @@ func (b *tcpBind) run(s *stream, name string) {
 func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	raw, err := b.dialer.DialContext(ctx, "tcp", name)
+	raw, err := b.current.Load().connect(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -427,81 +424,4 @@ func stableText(err error) string {
 		return strings.Replace(err.Error(), op.Error(), op.Err.Error(), 1)
 	}
 	return err.Error()
-}
-
-// maxProxyAnswer limits the size of a proxy's response header, in bytes.
-const maxProxyAnswer = 16 << 10
-
-// Dialer opens TCP connections to the device port of gateways, outside the tunnel. The zero value uses the system's
-// network and the proxy of HTTPS_PROXY and NO_PROXY.
-type Dialer struct {
-	// Direct connects without a proxy, like [net.Dialer.DialContext]. If nil, a net.Dialer is used.
-	Direct func(ctx context.Context, network, address string) (net.Conn, error)
-	// Proxy selects the HTTP proxy, like [http.Transport.Proxy]. If nil, [http.ProxyFromEnvironment] is used.
-	Proxy func(*http.Request) (*url.URL, error)
-}
-
-// DialContext connects to HOST:PORT. If a proxy applies, it uses CONNECT (RFC 9110, section 9.3.6) and lets the proxy resolve
-// HOST. Its errors never contain the proxy's password.
-func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
-	if d.Direct == nil {
-		d.Direct = new(net.Dialer).DialContext
-	}
-	if d.Proxy == nil {
-		d.Proxy = http.ProxyFromEnvironment
-	}
-	proxy, err := d.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
-	switch {
-	case err != nil || (proxy != nil && proxy.Scheme != "http" && proxy.Scheme != "https"): // err may quote the password
-		return nil, errors.New("HTTPS_PROXY is not a URL such as http://proxy.example.org:3128")
-	case proxy == nil:
-		return d.Direct(ctx, network, address)
-	}
-	c, err := d.dialThrough(ctx, proxy, address)
-	if err != nil {
-		return nil, fmt.Errorf("proxy %s: %w", proxy.Host, err)
-	}
-	return c, nil
-}
-
-func (d Dialer) dialThrough(ctx context.Context, proxy *url.URL, address string) (net.Conn, error) {
-	port := cmp.Or(proxy.Port(), map[string]string{"http": "80", "https": "443"}[proxy.Scheme])
-	raw, err := d.Direct(ctx, "tcp", net.JoinHostPort(proxy.Hostname(), port))
-	if err != nil {
-		return nil, err
-	}
-	c := raw
-	if proxy.Scheme == "https" {
-		c = tls.Client(raw, &tls.Config{ServerName: proxy.Hostname()})
-	}
-	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
-	err = requestTunnel(c, proxy.User, address)
-	if !stop() {
-		return nil, context.Cause(ctx)
-	} else if err != nil {
-		_ = raw.Close() // err takes precedence
-		return nil, err
-	}
-	return c, nil
-}
-
-// requestTunnel sends CONNECT and reads the response. The buffered reader cannot consume tunnel data, because the server sends
-// nothing until the client has sent its first message.
-func requestTunnel(c net.Conn, user *url.Userinfo, address string) error {
-	request := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
-	if user != nil {
-		password, _ := user.Password()
-		request.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
-	}
-	if err := request.Write(c); err != nil {
-		return err
-	}
-	answer, err := http.ReadResponse(bufio.NewReader(io.LimitReader(c, maxProxyAnswer)), request)
-	if err != nil {
-		return errors.New("no HTTP answer to CONNECT")
-	}
-	if code := answer.StatusCode; code/100 != 2 {
-		return fmt.Errorf("CONNECT %s was refused: %d %s", address, code, http.StatusText(code))
-	}
-	return nil
 }

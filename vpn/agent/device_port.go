@@ -278,11 +278,24 @@ func (c portConnection) ask(r control.DeviceRequest) (control.DeviceAnswer, erro
 	return answer, nil
 }
 
-// connectToPort returns a TLS connection to a device port.
+// connectToPort returns a TLS connection to a device port, through any uplink.
 func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address string) (net.Conn, error) {
+	var attempts []dialFunc
+	all := a.readUplinks(a.uplink().pass)
+	for _, u := range rotate(all, max(0, slices.IndexFunc(all, func(u *uplink) bool { return u.Name == a.uplink().Name }))) {
+		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) { return u.connectToPort(ctx, config, address) })
+	}
+	conn, failures := firstOf(ctx, uplinkHeadStart, closeUnused, attempts...)
+	if failures != nil {
+		return nil, mostInformative(failures)
+	}
+	return conn, nil
+}
+
+func (u *uplink) connectToPort(ctx context.Context, config *tls.Config, address string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, portDialTimeout)
 	defer cancel()
-	raw, err := a.options.Dialer.DialContext(ctx, "tcp", address)
+	raw, err := u.connect(ctx, address)
 	if _, lookup := errors.AsType[*net.DNSError](err); lookup {
 		return nil, fmt.Errorf("cannot look up the name (%w)", errUnreachable)
 	} else if err != nil {

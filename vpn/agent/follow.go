@@ -130,9 +130,9 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 }
 
 // syncBackupPeers maintains a backup peer for each backup gateway (docs/nat.md). It also resolves the names of all gateways, so
-// that Agent.check can use their addresses. While the tunnel runs over TCP, it only removes the backup peers.
+// that Agent.check can use their addresses. While the tunnel is on a fallback path, it only removes the backup peers.
 func (a *Agent) syncBackupPeers(ctx context.Context) error {
-	if a.onTCP() {
+	if a.onFallback() {
 		return a.tunnel.setBackupPeers(nil)
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)

@@ -62,6 +62,7 @@ func (a *Agent) monitor(ctx context.Context) error {
 				continue
 			case <-a.checkNow:
 			case <-a.networkChanged:
+				a.refreshUplink()
 				a.tcp.keepOnly(netip.AddrPort{}) // TCP connections are bound to the old address
 				a.logFailure(a.tunnel.announce())
 				a.pathChanged.raise()
@@ -102,8 +103,8 @@ func (a *Agent) check(ctx context.Context) *control.Pong {
 }
 
 // repair tries to restore the path until a ping is answered. It first pings through each of the other gateways, using the
-// current transport. It then pings from a new source port. Neither step needs a handshake, because every gateway forwards
-// messages to the session's owner.
+// current transport. It then pings from a new source port, and through the other uplinks. No step needs a handshake, because every
+// gateway forwards messages to the session's owner.
 func (a *Agent) repair(r *race, gap time.Duration) {
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
 	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
@@ -121,9 +122,20 @@ func (a *Agent) repair(r *race, gap time.Duration) {
 		}
 	}
 	a.logFailure(a.tunnel.sendTo(current))
-	if r.wait(lastWait) { // wait first: changing the port loses replies to the old port
-		a.logFailure(a.tunnel.changePort())
-		r.pingEvery(gap, 2)
+	if !r.wait(lastWait) { // wait first: changing the port loses replies to the old port
+		return
+	}
+	a.logFailure(a.tunnel.changePort())
+	if !r.pingEvery(gap, 2) || isTCP(current) { // the search opens connections through the other uplinks
+		return
+	}
+	for _, u := range a.otherUplinks() {
+		if u.discoverNAT64(r.ctx, current.Addr()); r.ctx.Err() != nil {
+			return
+		}
+		if a.udp.current.Store(u); !r.pingEvery(gap, 2) {
+			return
+		}
 	}
 }
 
@@ -252,27 +264,27 @@ func (a *Agent) setPathMTU(mtu int) {
 }
 
 const (
-	// firstProbe is the delay before the first UDP probe after falling back to TCP. The delay doubles up to maxProbeGap.
+	// firstProbe is the delay before the first UDP probe after the change to a fallback path. The delay doubles up to maxProbeGap.
 	firstProbe  = 2 * time.Second
 	maxProbeGap = 30 * time.Second
 	// probeTimeout plus one round trip limits a UDP probe, including its DNS lookup.
 	probeTimeout = 2 * time.Second
 
-	// A switch back to UDP counts as failed if the client falls back to TCP again within stableUDP. This happens when a firewall
+	// A return from a fallback path counts as failed if the client falls back again within stableUDP. This happens when a firewall
 	// passes the handshake but blocks the flow later. Each failure costs seconds, so the client waits longer before each new
 	// attempt, up to maxHoldoff.
 	stableUDP  = 2 * time.Minute
 	maxHoldoff = 15 * time.Minute
 )
 
-// udpReturns holds the backoff state for returning from TCP to UDP.
-type udpReturns struct {
+// pathReturns holds the backoff state for returning from a fallback path.
+type pathReturns struct {
 	last    time.Time
 	holdoff time.Duration // current backoff; 0 if the previous return succeeded
 }
 
-// firstWait returns how long to wait before probing UDP after falling back to TCP.
-func (u *udpReturns) firstWait(now time.Time) time.Duration {
+// firstWait returns how long to wait before the first probe on a fallback path.
+func (u *pathReturns) firstWait(now time.Time) time.Duration {
 	if now.Sub(u.last) >= stableUDP {
 		u.holdoff = 0
 		return firstProbe
@@ -283,17 +295,22 @@ func (u *udpReturns) firstWait(now time.Time) time.Duration {
 
 func (a *Agent) onTCP() bool { return isTCP(a.tunnel.clusterPeer().endpoint) }
 
-// returnToUDP probes UDP while the tunnel is on TCP, and moves the tunnel there when a probe succeeds. It runs until ctx ends.
-func (a *Agent) returnToUDP(ctx context.Context) {
+// onFallback reports whether the tunnel is on a fallback path: on TCP, or on an uplink that the host does not prefer.
+func (a *Agent) onFallback() bool { return a.onTCP() || a.uplink().Index != 0 }
+
+// leaveFallback probes better paths while the tunnel is on a fallback path, and moves the tunnel when a probe succeeds. It runs until
+// ctx ends.
+func (a *Agent) leaveFallback(ctx context.Context) {
 	backoff := loop.Backoff{Min: firstProbe, Max: maxProbeGap}
 	for ctx.Err() == nil {
-		if !a.onTCP() {
+		if !a.onFallback() {
 			loop.Wait(ctx, a.transportChanged, nil)
 			continue
 		}
-		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = backoff.Next(wait) {
-			if addr, ok := a.probeUDP(ctx); ok {
+		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onFallback(); wait = backoff.Next(wait) {
+			if u, addr := a.probeUDP(ctx); u != nil {
 				a.returns.last = time.Now()
+				a.udp.current.Store(u)
 				a.logFailure(a.tcp.redirectToUDP(addr))
 				a.logFailure(a.tunnel.sendTo(addr))
 				a.checkNow.raise()
@@ -303,14 +320,25 @@ func (a *Agent) returnToUDP(ctx context.Context) {
 	}
 }
 
-// probeUDP returns the UDP address of a gateway that responds to a probe.
-func (a *Agent) probeUDP(ctx context.Context) (netip.AddrPort, bool) {
-	for _, g := range probeTargets(a.store.State().Config.Gateways, a.connection().pong.Gateway) {
-		if addr, ok := a.probeGateway(ctx, g); ok {
-			return addr, true
+// probeUDP returns the UDP address of a gateway that responds to a probe, and the uplink through which it does; nil: none does. It
+// tries the host's preferred route, and the current uplink if the tunnel is on TCP.
+func (a *Agent) probeUDP(ctx context.Context) (*uplink, netip.AddrPort) {
+	current := a.uplink()
+	var uplinks []*uplink
+	if current.Index != 0 {
+		uplinks = a.readUplinks(current.pass)[:1]
+	}
+	if a.onTCP() {
+		uplinks = append(uplinks, current)
+	}
+	for _, u := range uplinks {
+		for _, g := range probeTargets(a.store.State().Config.Gateways, a.connection().pong.Gateway) {
+			if addr, ok := a.probeGateway(ctx, u, g); ok {
+				return u, addr
+			}
 		}
 	}
-	return netip.AddrPort{}, false
+	return nil, netip.AddrPort{}
 }
 
 // probeTargets returns the gateways to probe. The first is the gateway that serves the device, because packets sent there need
@@ -334,7 +362,7 @@ func probeTargets(all []control.Gateway, serving string) (targets []control.Gate
 
 // probeGateway attempts a UDP handshake using the gateway's own public key, as is done for a backup peer. The session with the
 // cluster is not affected.
-func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.AddrPort, bool) {
+func (a *Agent) probeGateway(ctx context.Context, u *uplink, g control.Gateway) (netip.AddrPort, bool) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+a.roundTrip())
 	defer cancel()
 	addrs, err := a.resolve(ctx, g.Endpoint)
@@ -342,6 +370,8 @@ func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.Addr
 		return netip.AddrPort{}, false
 	}
 	addr := addrs[rand.N(len(addrs))]
+	u.discoverNAT64(ctx, addr.Addr())
+	defer a.udp.probeThrough(u, g.PublicKey)()
 	a.tunnel.abandon(g.PublicKey) // discard any earlier handshake of the backup peer
 	defer a.tunnel.abandon(g.PublicKey)
 	return addr, a.tunnel.initiate(g.PublicKey, addr) == nil && a.tunnel.awaitHandshake(ctx, g.PublicKey)

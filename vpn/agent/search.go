@@ -58,9 +58,8 @@ func (a *Agent) search(ctx context.Context) *control.Pong {
 		if number%roundsPerPort == roundsPerPort-1 {
 			a.logFailure(a.tunnel.changePort())
 		}
-		r := &round{race: a.newRace(ctx), agent: a}
-		interrupted := r.try(number, reachedByTCP)
-		if pong := r.finish(); pong != nil {
+		r, interrupted := a.tryUplinks(ctx, number, reachedByTCP)
+		if pong := r.winner.Load(); pong != nil {
 			a.tunnel.bind.searching.Store(false)
 			a.tcp.keepOnly(a.tunnel.clusterPeer().endpoint)
 			return pong
@@ -78,11 +77,42 @@ func (a *Agent) search(ctx context.Context) *control.Pong {
 	return nil
 }
 
-// round is one search round: it sends the same handshake initiation to all endpoints in turn.
+// tryUplinks runs a round on each uplink in turn, until a round succeeds or is interrupted. It returns the finished round that has
+// succeeded, or else the one that says most about the failure.
+func (a *Agent) tryUplinks(ctx context.Context, number int, reachedByTCP bool) (best *round, interrupted bool) {
+	a.woke.clear()
+	a.networkChanged.clear()
+	state := a.store.State()
+	uplinks := a.readUplinks(state.pass(number))
+	for i, u := range uplinks {
+		if a.udp.current.Swap(u).Name != u.Name {
+			a.tcp.keepOnly(netip.AddrPort{})
+		}
+		wait := roundWait(number)
+		if i < len(uplinks)-1 {
+			wait = min(wait, retryWait)
+		}
+		r := &round{race: a.newRace(ctx), agent: a, uplink: u}
+		interrupted = r.try(number, reachedByTCP, wait)
+		if r.finish() != nil {
+			return r, false
+		}
+		if best == nil || r.reachedByTCP || r.refusal.Load() != nil {
+			best = r
+		}
+		if interrupted || ctx.Err() != nil {
+			break
+		}
+	}
+	return best, interrupted
+}
+
+// round is one search round on one uplink: it sends the same handshake initiation to all endpoints in turn.
 type round struct {
 	*race
-	agent *Agent
-	key   key
+	agent  *Agent
+	uplink *uplink
+	key    key
 	// handshake is the value of the cluster peer's peerState.handshake before the round began.
 	handshake string
 
@@ -95,12 +125,13 @@ type round struct {
 	tcpErr       error // first TCP dial error
 }
 
-// try runs the round. It reports whether the round ended early because the device woke from sleep or its network changed.
+// try runs the round, and waits for a late response. It reports whether the round ended early because the device woke from sleep or
+// its network changed.
 //
 // A round sends the same initiation over UDP and, tcpDelay later, over TCP. The gateway accepts the first copy and drops the second
 // as a replay. So if UDP delivers the initiation but cannot carry the session, TCP never gets a chance. To cover that case, every
 // other pass through the endpoints (see State.pass) starts with TCP, provided that the previous round reached a gateway over TCP.
-func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
+func (r *round) try(number int, reachedByTCP bool, wait time.Duration) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
 	var endpoints []string
@@ -112,8 +143,6 @@ func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 		endpoints = nil
 	}
 	r.handshake = a.tunnel.clusterPeer().handshake
-	a.woke.clear()
-	a.networkChanged.clear()
 	r.run(r.pingOnReceive)
 	overTCP := state.overTCP(state.order())
 	switch {
@@ -134,7 +163,10 @@ func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 		r.run(func() { r.attempt(endpoint, state.addressesOf(endpoint)) })
 		r.wait(attemptGap)
 	}
-	return r.await(roundWait(number))
+	if endpoints != nil {
+		r.run(r.attemptLastAddr)
+	}
+	return r.await(wait)
 }
 
 // tryTCP begins an attempt at each TCP endpoint in turn.
@@ -227,8 +259,24 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	r.sendToEach(addrs)
 }
 
+// attemptLastAddr sends the initiation to the address that was used last, if no endpoint leads there any more. A DNS filter or a
+// captive portal may have answered the lookups with an address of its own.
+func (r *round) attemptLastAddr() {
+	for wait := time.Duration(0); wait <= lookupGrace && r.wait(wait); wait += lookupGrace { // once more after a slow lookup
+		state := r.agent.store.State()
+		leads := func(endpoint string) bool { return slices.Contains(state.addressesOf(endpoint), state.LastAddr) }
+		if state.LastAddr.IsValid() && !slices.ContainsFunc(state.order(), leads) {
+			r.sendToEach([]netip.AddrPort{state.LastAddr})
+			return
+		}
+	}
+}
+
 func (r *round) sendToEach(addrs []netip.AddrPort) {
 	for _, addr := range addrs {
+		if r.uplink.discoverNAT64(r.ctx, addr.Addr()); r.ctx.Err() != nil {
+			return
+		}
 		r.note(r.send(addr))
 		if !r.wait(attemptGap) {
 			return
@@ -298,13 +346,13 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	if err := errors.Join(err, badPort); err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w", endpoint, err)
 	}
-	found, err := a.options.Lookup(ctx, "ip", host)
-	if err != nil || len(found) == 0 {
+	found, err := a.uplink().lookup(ctx, "ip", host)
+	if err != nil {
 		a.log.Debug("lookup failed", "host", host, "error", err) // logged at debug level only, because the text varies with the source port
 		return nil, fmt.Errorf("cannot look up %s", host)
 	}
 	var addrs []netip.AddrPort
-	for _, ip := range found[:min(len(found), maxAddresses)] {
+	for _, ip := range found {
 		addrs = append(addrs, netip.AddrPortFrom(ip.Unmap(), port))
 	}
 	a.save(func(s *State) {
@@ -316,9 +364,7 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	return addrs, nil
 }
 
-// maxFormer is the number of endpoints that the client remembers after they leave the gateway list. A gateway leaves the list when
-// it stops running. The client still needs its endpoint, because after an outage that gateway may be the first to restart.
-const maxFormer = 8
+const maxFormer = control.MaxFormer
 
 // preferred returns the endpoint that is tried first; "": none.
 func (s *State) preferred() string { return cmp.Or(s.Preferred, s.Config.Preferred) }
@@ -423,6 +469,9 @@ func (s *State) follow(c control.Config) {
 // use records in s.Last the gateway that was used last. It looks the gateway up by addr. If no gateway has that address, as
 // happens behind a load balancer, it looks the gateway up by name.
 func (s *State) use(addr netip.AddrPort, name string) {
+	if addr.IsValid() && !isTCP(addr) {
+		s.LastAddr = addr
+	}
 	gateways := s.Config.Gateways
 	for _, matches := range []func(control.Gateway) bool{
 		func(g control.Gateway) bool { return g.Endpoint == addr.String() }, // an exact match wins over a DNS name shared by all gateways

@@ -69,6 +69,7 @@ type State struct {
 
 	Preferred  string                      `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
 	Last       string                      `json:"last"`                // endpoint of the gateway that was used last
+	LastAddr   netip.AddrPort              `json:"last_addr,omitzero"`  // the UDP address that was used last
 	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the gateway list, newest first
 	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // cached DNS results, by endpoint
 	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded

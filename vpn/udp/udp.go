@@ -18,6 +18,13 @@ type BatchBind interface {
 	SendBatch([]Datagram) int
 }
 
+// InterfaceBind is a conn.Bind that lets the caller choose the outgoing interface.
+type InterfaceBind interface {
+	// SendThrough is like Send, through the interface with the given index; 0: the routes decide. The kernel chooses the source address,
+	// wherever the endpoint's datagrams have arrived.
+	SendThrough(messages [][]byte, to conn.Endpoint, index int) error
+}
+
 // Datagram is a message, which must not be empty, and its destination.
 type Datagram struct {
 	Message []byte

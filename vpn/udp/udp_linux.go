@@ -29,6 +29,7 @@ type socketSet struct {
 
 var (
 	_ SegmentBind   = (*Bind)(nil)
+	_ InterfaceBind = (*Bind)(nil)
 	_ conn.Endpoint = (*Endpoint)(nil)
 )
 
@@ -188,6 +189,26 @@ func (b *Bind) Send(messages [][]byte, to conn.Endpoint) error {
 	if !ok {
 		return conn.ErrWrongEndpointType
 	}
+	return b.send(messages, ep)
+}
+
+// SendThrough implements InterfaceBind.
+func (b *Bind) SendThrough(messages [][]byte, to conn.Endpoint, index int) error {
+	ep, ok := to.(*Endpoint)
+	if !ok {
+		return conn.ErrWrongEndpointType
+	}
+	through := Endpoint{AddrPort: ep.AddrPort}
+	if index != 0 {
+		through.src, through.iface = netip.IPv6Unspecified(), int32(index)
+		if ep.Addr().Is4() {
+			through.src = netip.IPv4Unspecified()
+		}
+	}
+	return b.send(messages, &through)
+}
+
+func (b *Bind) send(messages [][]byte, ep *Endpoint) error {
 	socket, err := b.socketFor(ep)
 	if err != nil {
 		return err
@@ -256,7 +277,7 @@ func (b *Bind) ParseEndpoint(s string) (conn.Endpoint, error) {
 // immutable, so it may be shared.
 type Endpoint struct {
 	netip.AddrPort
-	src   netip.Addr // invalid: the kernel chooses
+	src   netip.Addr // invalid: the kernel chooses; unspecified: it chooses an address of iface
 	iface int32      // index of the receiving interface; 0: unknown
 }
 

@@ -67,7 +67,7 @@ func (u *uplinks) close() {
 // interfaceFor returns the index of the interface for datagrams to an endpoint, or 0 if the routes decide.
 func (u *uplinks) interfaceFor(to *Endpoint) int32 {
 	b := u.current.Load()
-	if slices.Contains(b.always, to.iface) || to.src.IsLinkLocalUnicast() || (to.iface != 0 && b.bySource[to.src] == to.iface) {
+	if to.src.IsUnspecified() || slices.Contains(b.always, to.iface) || to.src.IsLinkLocalUnicast() || (to.iface != 0 && b.bySource[to.src] == to.iface) {
 		return to.iface
 	}
 	return 0

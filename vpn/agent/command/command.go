@@ -173,6 +173,7 @@ func connect(c *cli.Context, version string) error {
 	if err != nil {
 		return err
 	}
+	options.Uplinks = func() []host.Uplink { return host.Uplinks(options.Interface, options.Mark) }
 	client, err := agent.New(store, options)
 	if err != nil {
 		return errors.Join(err, options.Network.Close())
@@ -345,6 +346,7 @@ func printStatus(w io.Writer, s agent.Status) error {
 		{"Login", loginText(s.Login)},
 		{"Gateway", gateway},
 		{"Transport", s.Transport},
+		{"Uplink", s.Uplink},
 		{"Round trip", roundTrip},
 		{"Interface", s.Interface},
 		{"Proxy", s.Proxy},

@@ -40,3 +40,10 @@ func Watch(ctx context.Context, ignore string, changed func()) error {
 	}
 	return nil
 }
+
+// Uplinks returns one uplink, at which the host's routes decide. It skips the interface whose name is in the ignore parameter.
+func Uplinks(ignore string, _ uint32) []Uplink {
+	n, _ := readNetwork() // without routes, no address is sent through NAT64
+	n.routes = slices.DeleteFunc(n.routes, func(r hostRoute) bool { return r.link == ignore })
+	return []Uplink{{Routes: n.uplinks()[0].Routes}}
+}
