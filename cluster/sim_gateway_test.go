@@ -35,6 +35,7 @@ type testGateway struct {
 	disk    image            // contents; as of the last look while it runs
 	saved   []image          // older copies
 	heard   map[int][]byte   // digests of others
+	asking  map[int]bool     // the others to which a request for a delta is scheduled
 	lives   map[ref]uint64   // greatest generations seen on this disk
 	calm    bool             // did not crash or set its clock
 	cells   map[ref]*decoded // entities of the disk
@@ -270,7 +271,7 @@ func (w *world) begin() {
 		}
 		g := &testGateway{
 			w: w, i: i, node: gateway.IDOf(testSigner(i).Public().(ed25519.PublicKey)),
-			heard: map[int][]byte{}, lives: map[ref]uint64{}, calm: true,
+			heard: map[int][]byte{}, asking: map[int]bool{}, lives: map[ref]uint64{}, calm: true,
 		}
 		g.skew.Store(int64(skew))
 		g.rnd = rand.New(rand.NewPCG(w.seed, uint64(2+i)))

@@ -93,8 +93,14 @@ func (w *world) deliver(from, to *testGateway, part []byte, what string) {
 		w.check(err)
 	})
 	w.note("%d takes %s of %d, behind %v", to.i, what, from.i, behind)
-	if lives && behind {
-		w.after(w.upTo(2*time.Second), func() { w.askOf(to, from) })
+	// Like package mesh, a gateway asks once for many parts. Otherwise the requests for a base, which has many parts, would multiply.
+	// Histories without epochs keep the random numbers that TestSimulatorPast depends on.
+	if lives && behind && (w.crime == nil || !to.asking[from.i]) {
+		to.asking[from.i] = true
+		w.after(w.upTo(2*time.Second), func() {
+			delete(to.asking, from.i)
+			w.askOf(to, from)
+		})
 	}
 }
 
