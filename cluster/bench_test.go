@@ -20,7 +20,7 @@ func fill(b testing.TB, s *Store, n int) {
 		check(b, s.update(context.Background(), func(t *tx) error {
 			for j := i; j < min(i+step, n); j++ {
 				hooks(s).ResetSize(t.Tx)
-				if _, err := t.addDevice(fmt.Sprint("device-", j), benchKey(j), nil, wallStart); err != nil {
+				if _, err := t.addDevice(benchKey(j), fmt.Sprint("device-", j), benchKey(j), nil, wallStart); err != nil {
 					return err
 				}
 			}

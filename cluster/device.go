@@ -82,6 +82,8 @@ var _ = declare(kind{
 		{name: fieldKeyInUse, flags: public},
 		{name: fieldClockReset, flags: public},
 		{name: fieldEnrolment, flags: public},
+		{name: fieldIdentity, flags: public | revokes | lasting},
+		{name: fieldEnrolKeys, flags: public},
 	}...),
 })
 
@@ -165,7 +167,7 @@ func enabled(e *entity) bool {
 	for range e.Additions(fieldOff) {
 		return false
 	}
-	return !hasReplacedKey(e)
+	return !hasReplacedKey(e) && !isEnrolledTwice(e)
 }
 
 // ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,

@@ -281,7 +281,7 @@ func (t *tx) addDesired(w DesiredDevice, created time.Time) (Device, error) {
 	}
 	fields := w.addressCells(nil)
 	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(formatTime(created))
-	d, err := t.createNewDevice(w.Key, fields)
+	d, err := t.createNewDevice(w.Key, w.Key, fields)
 	if err == nil && d.ID != DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
 		err = t.Put(d.ID.ref(), fieldRuleID, []byte(Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
 	}

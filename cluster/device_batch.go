@@ -97,6 +97,9 @@ func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) err
 				return &BatchError{i, err}
 			}
 			d, err := t.createDevice(r.ID, r.Key, maps.Clone(r.fields))
+			if err == nil && d.ID != r.ID && r.Enrolment.Identity != "" { // the machine has enrolled again
+				return &BatchError{i, &ExistsError{Field: "identity", Value: KeyString(r.ID), ID: KeyString(keyOf(t.Stored(r.ID.ref())))}}
+			}
 			for _, c := range r.elements {
 				if set := crdt.BaseField(c.Field); set == DetailTags {
 					err = cmp.Or(err, t.Restore(d.ID.ref(), c))

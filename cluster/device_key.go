@@ -70,7 +70,7 @@ func validKey(k Key) error {
 
 // DeviceID identifies a device's entity, and does not change when the device gets a new key. It is derived from the device's
 // first key, so that two gateways that add one key at the same time add one device: the ID is that key, hashed as often as it takes to
-// differ from the IDs of existing devices.
+// differ from the IDs of existing devices. A device with an [Identity] has the ID of that identity.
 type DeviceID [32]byte
 
 func (id DeviceID) ref() ref { return crdt.RefOf(kindDevice, id[:]) }
@@ -92,7 +92,10 @@ var errReplacedKey error = &refusal{
 	"the device's key has been replaced at another gateway", "invalid", "choose the new key in `gatemesh conflicts`, or use `gatemesh device rekey`",
 }
 
-func hasReplacedKey(e *entity) bool { return e.Has(fieldReplacedKeys, string(e.Value(fieldKey))) }
+// hasReplacedKey is false for a device with an identity, whose machine can take any key back.
+func hasReplacedKey(e *entity) bool {
+	return e.Has(fieldReplacedKeys, string(e.Value(fieldKey))) && e.Elements(fieldIdentity) == nil
+}
 
 // wasReplaced reports whether the key had been replaced before the device was deleted. The tombstone shows that until it is purged.
 func wasReplaced(e *entity, key Key) bool {
@@ -172,7 +175,7 @@ func (t *tx) reindexKey(id DeviceID, was, is Key) error {
 }
 
 // RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is not nil, it
-// replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey.
+// replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey.
 func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
@@ -193,18 +196,29 @@ func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key,
 // cluster's key in the device's new file, or zero if that is unknown. The transaction must have read the device.
 func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
 	e := t.Stored(r)
-	old := keyOf(e)
-	if err := cmp.Or(t.checkKeyUnshared(old), t.checkKeyFree(key)); err != nil {
-		return err
+	if source, _ := identityOf(e); source != "" {
+		return fmt.Errorf("%s: %w", e.Value(fieldName), ErrOwnKey)
 	}
-	fields := map[string][]byte{fieldKey: key[:], fieldFile: nil, fieldClient: nil}
+	fields := map[string][]byte{fieldFile: nil, fieldClient: nil}
 	if e.Get(fieldKeyInUse) != nil {
 		fields[fieldKeyInUse] = []byte(KeyText(clusterKey))
 	}
 	if enrolment, ephemeral := bytes.CutSuffix(e.Value(fieldEnrolment), []byte(ephemeralMark)); ephemeral {
 		fields[fieldEnrolment] = enrolment // the holder of the new key cannot enrol again
 	}
-	return cmp.Or(t.PutChanged(r, fields), t.putReplacedKey(r, old, key), t.reindexKey(DeviceID(r.ID()), old, key))
+	if err := t.replaceKey(r, key); err != nil {
+		return err
+	}
+	return t.PutChanged(r, fields)
+}
+
+// replaceKey writes the key of a device that the transaction has read.
+func (t *tx) replaceKey(r ref, key Key) error {
+	old := keyOf(t.Stored(r))
+	if err := cmp.Or(t.checkKeyUnshared(old), t.checkKeyFree(key)); err != nil {
+		return err
+	}
+	return cmp.Or(t.Put(r, fieldKey, key[:]), t.putReplacedKey(r, old, key), t.reindexKey(DeviceID(r.ID()), old, key))
 }
 
 // putReplacedKey records that a device has got a key in place of the old one.

@@ -40,7 +40,7 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 	}
 	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.now()
 	add := func(t *tx) (Device, error) {
-		d, err := t.addDevice(name, key, want.PresharedKey, created)
+		d, err := t.addDevice(DeviceID(key), name, key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
@@ -71,7 +71,8 @@ func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (D
 	return d, nil
 }
 
-func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Device, error) {
+// addDevice adds a device. It gets the wanted ID if that is free.
+func (t *tx) addDevice(wanted DeviceID, name string, key Key, psk *Key, created time.Time) (Device, error) {
 	if err := t.checkNameFree(name, key); err != nil {
 		return Device{}, err
 	}
@@ -82,7 +83,7 @@ func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Devic
 	if psk != nil && *psk != (Key{}) {
 		fields[fieldPSK] = psk[:]
 	}
-	return t.createNewDevice(key, fields)
+	return t.createNewDevice(wanted, key, fields)
 }
 
 // putPresharedKey writes the preshared key of a device. A nil psk keeps the key; a zero psk removes it.
@@ -98,13 +99,12 @@ func (t *tx) putPresharedKey(r ref, psk *Key) error {
 
 // createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
 // device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen.
-func (t *tx) createNewDevice(key Key, fields map[string][]byte) (Device, error) {
-	id := DeviceID(key)
+func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (Device, error) {
 	earlier, err := t.Entity(id.ref())
 	if err != nil {
 		return Device{}, err
 	}
-	if wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
+	if id == key && wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
 		id = sha256.Sum256(id[:])
 	}
 	d, err := t.createDevice(id, key, fields)
@@ -256,10 +256,13 @@ func (t *tx) deleteDevice(r ref) error {
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable undoes disable, and does not approve the device. Errors: errReplacedKey, and those of lift.
+// enable undoes disable, and does not approve the device. Errors: errReplacedKey, errEnrolledTwice, and those of lift.
 func (t *tx) enable(r ref) error {
 	if hasReplacedKey(t.Stored(r)) {
 		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errReplacedKey)
+	}
+	if isEnrolledTwice(t.Stored(r)) {
+		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errEnrolledTwice)
 	}
 	return t.lift(r, offDisabled, offOwner)
 }

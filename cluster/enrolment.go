@@ -36,17 +36,16 @@ type EnrolTerms struct {
 	Tags      Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
 	Approve   bool `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
 	Ephemeral bool `cbor:"-"`          // devices are removed some time after their last session
-
-	// WireGuard identifies the cluster's WireGuard key at the time when the enrol key was created. The enrol key's text contains a
-	// pin of the cluster's TLS key, and that pin is derived from this WireGuard key.
-	WireGuard KeyID `cbor:"5,keyasint"`
+	Stateless bool `cbor:"-"`          // a machine's identifiers count as its identity; the key is kept after its expiry
 }
 
 // Enrolment describes how a device enrolled itself. It is zero for devices added in other ways.
 type Enrolment struct {
 	Key       GrantID // ID of the enrol key, which may no longer exist
 	Ephemeral bool
-	Pending   bool // the device awaits approval, and is not enabled
+	Pending   bool   // the device awaits approval, and is not enabled
+	Identity  string // the source of the device's [Identity]; "": none
+	Tags      Tags   // those of the enrol key at the time; set only with Identity
 }
 
 func enrolmentOf(e *entity) Enrolment {
@@ -56,7 +55,8 @@ func enrolmentOf(e *entity) Enrolment {
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
-	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved)}
+	source, tags := identityOf(e)
+	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags}
 }
 
 // usesOf returns how many devices have enrolled with a key.
@@ -69,12 +69,6 @@ func usesOf(e *entity) (n int) {
 		}
 	}
 	return n
-}
-
-// enrolKeyEnded reports whether the cluster has retired the WireGuard key named in an enrol key's terms.
-func (v *membership) enrolKeyEnded(s source, g *Grant) (bool, error) {
-	r, err := readKeyring(s, v)
-	return !slices.ContainsFunc(r.Of(WireGuardKey), func(k SharedKey) bool { return k.ID == g.Enrol.WireGuard }), err
 }
 
 // CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void), ErrExpired or
@@ -96,10 +90,11 @@ type Applicant struct {
 	Key, PresharedKey Key
 	File              DeviceFile
 	Client            Client // the device's name is derived from its Hostname
+	Identity          Identity
 }
 
 // EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
-// enrol key, those of [Grant.CheckEnrolment], and those of AddDesiredDevice.
+// enrol key, those of [Grant.CheckEnrolment], ErrNotStateless, and those of AddDesiredDevice.
 func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Device, error) {
 	if err := validKey(a.Key); err != nil {
 		return Device{}, err
@@ -121,7 +116,7 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		if err != nil {
 			return Device{}, err
 		}
-		d, err := t.addDevice(name, a.Key, &a.PresharedKey, now)
+		d, err := t.addApplicant(name, a, terms, now)
 		if err != nil {
 			return Device{}, err
 		}
@@ -136,6 +131,23 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		}
 		return claimedDevice(r, t.Stored(r)), err
 	})
+}
+
+// addApplicant adds a device, with its identity if it has one.
+func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.Time) (Device, error) {
+	if a.Identity == (Identity{}) {
+		return t.addDevice(a.Key, name, a.Key, &a.PresharedKey, now)
+	}
+	if a.Identity.Source != IdentityTPM && !terms.Stateless {
+		return Device{}, ErrNotStateless
+	}
+	d, err := t.addDevice(a.Identity.ID, name, a.Key, &a.PresharedKey, now)
+	if err != nil {
+		return d, err
+	} else if d.ID != a.Identity.ID {
+		return d, &ExistsError{Field: "identity", Value: KeyString(a.Identity.ID), ID: KeyString(keyOf(t.Stored(a.Identity.ID.ref())))}
+	}
+	return d, t.PutElements(d.ID.ref(), fieldIdentity, a.Identity.Source+" "+string(terms.Tags))
 }
 
 // useEnrolKey counts one use of an enrol key, if the key allows it.

@@ -73,6 +73,7 @@ const (
 	fieldExpiries  = "expires"   // a set of Unix milliseconds, of which the least applies
 	fieldUseLimits = "uses"      // a set of numbers, of which the least applies
 	fieldEphemeral = "ephemeral"
+	fieldStateless = "stateless"
 )
 
 var termFields = []field{
@@ -81,6 +82,7 @@ var termFields = []field{
 	{name: fieldUseLimits, flags: public | restricts},
 	{name: DetailTags, flags: public | revokes},
 	{name: fieldEphemeral, flags: public | conflicts | revokes},
+	{name: fieldStateless, flags: public | conflicts | revokes},
 }
 
 // putTerms writes the expiry and the terms of an enrol key, where they differ from the stored ones.
@@ -90,7 +92,7 @@ func (t *tx) putTerms(r ref, g Grant) error {
 		t.PutOnly(r, fieldExpiries, strconv.FormatInt(g.Expires.UnixMilli(), 10)),
 		t.PutOnly(r, fieldUseLimits, strconv.Itoa(g.Enrol.Uses)),
 		t.PutElements(r, DetailTags, g.Enrol.Tags.List()...),
-		t.PutChanged(r, map[string][]byte{fieldEphemeral: []byte(flagText(g.Enrol.Ephemeral))}),
+		t.PutChanged(r, map[string][]byte{fieldEphemeral: []byte(flagText(g.Enrol.Ephemeral)), fieldStateless: []byte(flagText(g.Enrol.Stateless))}),
 	)
 }
 
@@ -98,6 +100,7 @@ func (t *tx) putTerms(r ref, g Grant) error {
 func (w *wireTerms) applyChanges(e *entity) {
 	w.Expires, w.Enrol.Uses = leastOf(e, fieldExpiries, w.Expires), int(leastOf(e, fieldUseLimits, int64(w.Enrol.Uses)))
 	w.Enrol.Approve, w.Enrol.Ephemeral, w.Enrol.Tags = e.Elements(fieldApproval) != nil, len(e.Value(fieldEphemeral)) > 0, tagsOf(e)
+	w.Enrol.Stateless = len(e.Value(fieldStateless)) > 0
 }
 
 // leastOf returns the least number in a set, or otherwise if the set is empty. A malformed element counts as 0.
@@ -121,6 +124,7 @@ func EnrolKeyChanges(was, is Grant) []FieldChange {
 		{"tags", string(was.Enrol.Tags), string(is.Enrol.Tags)},
 		{"approve", strconv.FormatBool(was.Enrol.Approve), strconv.FormatBool(is.Enrol.Approve)},
 		{"ephemeral", strconv.FormatBool(was.Enrol.Ephemeral), strconv.FormatBool(is.Enrol.Ephemeral)},
+		{"stateless", strconv.FormatBool(was.Enrol.Stateless), strconv.FormatBool(is.Enrol.Stateless)},
 	}
 	return slices.DeleteFunc(all, func(c FieldChange) bool { return c.Before == c.After })
 }

@@ -99,7 +99,7 @@ type Grant struct {
 	GrantState
 
 	// Void is set if the grant predates a renewal, such as an eviction: the thief may have seen the secret in a request, or have had the
-	// grant created. An enrol key is also void once its WireGuard key is retired.
+	// grant created.
 	Void bool
 }
 
@@ -206,13 +206,13 @@ func (t *tx) deleteGrant(r ref) error {
 
 // PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It deletes only grants that this
 // gateway or a departed gateway wrote. Every other member purges its own grants. That way each grant is deleted only once, by the
-// same clock that set its expiry.
+// same clock that set its expiry. A stateless enrol key stays, because its devices need it at each boot.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []GrantID
 	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
-			if !ok || w.Expires >= before.UnixMilli() {
+			if !ok || w.Expires >= before.UnixMilli() || w.Enrol.Stateless {
 				return nil
 			}
 			by := e.Get(fieldTerms).Stamp.Replica.Node()
@@ -250,7 +250,7 @@ func (v *membership) readGrant(s source, kind GrantKind, id GrantID) (Grant, err
 	if !ok {
 		return Grant{}, fmt.Errorf("%s %s: %w", kind, id, ErrNotFound)
 	}
-	return v.grantOf(s, kind, id, &w, e)
+	return v.grantOf(kind, id, &w, e), nil
 }
 
 // Grants returns all grants of a kind, the oldest first.
@@ -261,9 +261,8 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 			if !ok {
 				return nil
 			}
-			g, err := v.grantOf(txn, kind, GrantID(id), &w, e)
-			all = append(all, g)
-			return err
+			all = append(all, v.grantOf(kind, GrantID(id), &w, e))
+			return nil
 		})
 	})
 	slices.SortFunc(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
@@ -277,18 +276,12 @@ func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 	return w, ok
 }
 
-func (v *membership) grantOf(s source, kind GrantKind, id GrantID, w *wireTerms, e *entity) (Grant, error) {
-	g := Grant{
+func (v *membership) grantOf(kind GrantKind, id GrantID, w *wireTerms, e *entity) Grant {
+	return Grant{
 		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), Parent: w.Parent, From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
 		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Mark, v.mark()), Enrol: w.Enrol, Used: usesOf(e),
 	}
-	if kind != GrantEnrolKey || g.Void {
-		return g, nil
-	}
-	var err error
-	g.Void, err = v.enrolKeyEnded(s, &g)
-	return g, err
 }
 
 // grantAction returns the audit action and changes for a grant. An empty action means that there is nothing to log.

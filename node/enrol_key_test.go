@@ -102,21 +102,6 @@ func TestEnrolKeyEndsWithAnEviction(t *testing.T) {
 	})
 }
 
-func TestEnrolKeyEndsWithItsWireGuardKey(t *testing.T) {
-	t.Parallel()
-	withFleet(t, "retirement asks first", 1, 0, func(f *fleet) {
-		t, ctx, g := f.t, f.t.Context(), f.last()
-		key := enrolKeyOf(ctx, g, api.NewEnrolKey{Name: "kiosks", Uses: 9})
-		succeeds(g.RotateKey(ctx, api.KeyWireGuard, api.Rotation{}))
-		wantEnrolment(t, g, key, control.DeviceActive, api.TokenOpen)
-		if _, err := g.RetireKey(ctx, api.KeyWireGuard, api.Retirement{}); !refused(err, "need the old key: kiosks") {
-			t.Errorf("retirement: %v", err)
-		}
-		succeeds(g.RetireKey(ctx, api.KeyWireGuard, api.Retirement{Force: true}))
-		wantEnrolment(t, g, key, control.KeyEnded, api.TokenSuspended)
-	})
-}
-
 func TestEnrolKeyNeedsAnAddress(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "the port is off", 1, 0, func(f *fleet) {

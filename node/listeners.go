@@ -359,6 +359,7 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*deviceP
 		return engine.OpenStream(source, send)
 	}))
 	p.Handle(control.DevicePattern, control.DeviceHandler(n.service.AnswerDevice))
+	p.Handle(control.KeysPattern, control.KeysHandler(n.service.KeySource))
 	n.store.Subscribe(p.onChange)
 	if own, err := n.store.Gateway(n.self); err == nil && own.TCP != n.cfg.publishedTCP() {
 		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.TCP = n.cfg.publishedTCP() })

@@ -169,7 +169,7 @@ func New(cfg Config) (*Node, error) {
 	n.openProblems()
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
-		SessionStats: n.stats, Assessor: n.assessor, Expiry: n.expiry,
+		SessionStats: n.stats, Assessor: n.assessor, Expiry: n.expiry, ReportTwin: n.alarms.ReportTwin,
 		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,

@@ -104,6 +104,20 @@ func IDs(all []*Epoch) (ids []ID) {
 	return ids
 }
 
+// Until returns the chain as it was when the given epochs were its heads. It returns false unless the chain has them all.
+func (c Chain) Until(heads []ID) (Chain, bool) {
+	past := set{}
+	for _, id := range heads {
+		head := c.Find(id)
+		if head == nil {
+			return Chain{}, false
+		}
+		past[id] = true
+		maps.Copy(past, head.past)
+	}
+	return c.only(func(e *Epoch) bool { return past[e.ID] }), len(heads) > 0
+}
+
 // Renewals returns the renewals that are in force: one, or several that were issued concurrently.
 func (c Chain) Renewals() []*Epoch { return c.latest(func(e *Epoch) bool { return e.Renews() }) }
 

@@ -96,6 +96,8 @@ type thinClient struct {
 	machine agent.Machine
 	wrap    func(net.Conn) net.Conn // changes its TCP connections; nil: none
 
+	tpm, identifiers agent.Signer // nil: none
+
 	applying atomic.Pointer[func()] // is called at the start of each Apply; nil: nothing is
 
 	// Of the running client.
@@ -164,7 +166,7 @@ func (c *thinClient) start(o agent.OpenOptions) *thinClient {
 	c.agent, err = agent.New(store, agent.Options{
 		Network: c, Bind: f.Internet.Bind(c.addr), Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
 		Report: control.Report{Version: "1", OS: "linux/arm", Hostname: "Kiosk.example.org"}, Log: slog.New(slog.NewTextHandler(&c.log, nil)),
-		PeerAdded: vpntest.KeepFinalizersOut, Lookup: f.Resolve,
+		PeerAdded: vpntest.KeepFinalizersOut, Lookup: f.Resolve, TPM: c.tpm, Machine: c.identifiers,
 	})
 	f.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -329,6 +331,7 @@ func TestEnrolmentRefusals(t *testing.T) {
 		foreign := *once
 		foreign.Cluster[0]++
 		foreign.Pin[0]++
+		foreign.Epochs = [][32]byte{{1}}
 		if _, err := agent.OpenStore(first.dir, agent.OpenOptions{Key: &foreign}); err == nil || !strings.Contains(err.Error(), "another cluster") {
 			f.t.Errorf("a key of another cluster: %v", err)
 		}
@@ -639,25 +642,6 @@ func TestEphemeralDeviceIsRemovedAndReturns(t *testing.T) {
 			f.must(f.gateways[0].RemoveDevice(f.t.Context(), "kiosk"))
 		}
 		c.start(agent.OpenOptions{}).connects(5 * time.Second)
-	})
-}
-
-// A device that was switched off from a rotation until the old key was retired keeps its identity with a new enrol key.
-func TestNewEnrolKeyLeadsBackAfterRetirement(t *testing.T) {
-	inFleet(t, 1, func(f *fleet) {
-		g, ctx := f.gateways[0], f.t.Context()
-		old := f.createKey(api.NewEnrolKey{Uses: 9})
-		c := f.newClient().enrol(old).connects(time.Second)
-		f.must(c.stop())
-		_, err := g.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})
-		f.must(err)
-		f.newClient().enrol(old).connects(time.Second)
-		_, err = g.RetireKey(ctx, api.KeyWireGuard, api.Retirement{Force: true})
-		f.must(err)
-		time.Sleep(100 * time.Millisecond)
-		f.newClient().enrol(old).says("was retired", time.Second)
-		c.enrol(f.createKey(api.NewEnrolKey{})).connects(5 * time.Second)
-		f.wantDevices(2)
 	})
 }
 

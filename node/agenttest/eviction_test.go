@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node"
 	"gatemesh/node/api"
 )
 
@@ -22,7 +21,7 @@ func TestClientLeavesAnEvictedGateway(t *testing.T) {
 		w.must(err)
 		member.Stop()
 		w.Net.Cut([]netip.Addr{member.Addr}, []netip.Addr{thief.Addr})
-		thief.Start(func(cfg *node.Config) { cfg.TCP = node.TCPOff }) // or chance would decide when the client asks the member
+		thief.Start()
 		time.Sleep(15 * time.Second)
 		_, err = thief.RemoveGateway(ctx, member.Name)
 		w.must(err)

@@ -53,6 +53,8 @@ type ConfigDevice struct {
 	// AddDisabled applies instead of an omitted Enabled if the device does not exist. An export sets it for a device that is refused
 	// without being disabled itself, such as a device that awaits approval.
 	AddDisabled bool `json:"add_disabled,omitempty" toml:"add-disabled,omitempty" help:"if the device does not exist, it is added disabled"`
+	// Identity is the permanent ID of a device that makes its own keys. While that device exists, Key and PresharedKey are ignored.
+	Identity string `json:"identity,omitempty" toml:"identity,omitempty" help:"written by an export for a device that makes its own keys; while the device exists, its keys in the file are ignored"`
 	Details
 }
 

@@ -43,6 +43,7 @@ type ConfigEnrolKey struct {
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags for the devices that enrol"`
 	Approve   *bool    `json:"approve,omitempty" toml:"approve,omitempty" help:"each device waits for approval"`
 	Ephemeral *bool    `json:"ephemeral,omitempty" toml:"ephemeral,omitempty" help:"each device is removed 30 minutes after its last session"`
+	Stateless *bool    `json:"stateless,omitempty" toml:"stateless,omitempty" help:"recognize machines without a disk or TPM by their serial number or MAC address"`
 }
 
 // PrintEnrolKey returns the text that devices need for an existing key, given the key's secret. It stores nothing.

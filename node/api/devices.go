@@ -360,6 +360,7 @@ type NewEnrolKey struct {
 	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"tag for the enrolled devices; may be repeated" repeat:"true"`
 	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
 	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`
+	Stateless bool     `json:"stateless,omitempty" flag:"stateless" help:"recognize machines without a disk or TPM by their serial number or MAC address"`
 	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // tried first
 }
 
@@ -373,6 +374,7 @@ type EnrolKey struct {
 	Tags      []string  `json:"tags,omitempty"`
 	Approve   bool      `json:"approve"`
 	Ephemeral bool      `json:"ephemeral"`
+	Stateless bool      `json:"stateless"`
 	CreatedBy string    `json:"created_by"`
 	Created   time.Time `json:"created"`
 	Expires   time.Time `json:"expires"`
@@ -392,4 +394,7 @@ type DeviceEnrolment struct {
 	Key       string `json:"key"`       // ID of the enrol key
 	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session
 	Pending   bool   `json:"pending"`   // the device awaits approval, which is given by enabling the device
+	// Identity is "tpm" or "machine" if the device is recognized by its TPM or by its machine's identifiers. Its key then changes
+	// whenever the machine has lost its state.
+	Identity string `json:"identity,omitempty"`
 }

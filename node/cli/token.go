@@ -214,6 +214,9 @@ var enrolKeyTable = asTable(table.Row{"name", "id", "state", "used", "expires", 
 		if k.Ephemeral {
 			options = append(options, "ephemeral")
 		}
+		if k.Stateless {
+			options = append(options, "stateless")
+		}
 		return table.Row{
 			k.Name, k.ID[:8], k.State, fmt.Sprintf("%d/%d", k.Spent, k.Uses), localTime(k.Expires), dash(strings.Join(k.Tags, ",")),
 			dash(strings.Join(options, ",")), k.CreatedBy,
@@ -226,6 +229,7 @@ func enrolmentText(d api.Device) string {
 	if d.Enrolment.Ephemeral {
 		text += "; ephemeral"
 	}
+	text += map[string]string{"tpm": "; recognized by its TPM", "machine": "; recognized by its machine's identifiers"}[d.Enrolment.Identity]
 	if d.Enrolment.Pending {
 		text += fmt.Sprintf("; awaits `gatemesh device approve %s`", d.Name)
 	}

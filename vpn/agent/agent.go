@@ -54,6 +54,12 @@ type Network interface {
 	Close() error
 }
 
+// Signer proves which machine the client runs on.
+type Signer interface {
+	// Sign returns the machine's identity for a cluster, with a signature of the digest. The text of an error is shown to the user.
+	Sign(ctx context.Context, cluster [8]byte, digest [32]byte) (*control.Identity, error)
+}
+
 // Options configures an Agent. Only Network and Log are required.
 type Options struct {
 	Network Network
@@ -70,6 +76,10 @@ type Options struct {
 	Uplinks func() []host.Uplink
 	Dialer  Dialer           // for TCP, outside the tunnel
 	Now     func() time.Time // the wall clock; nil: time.Now
+
+	// TPM and Machine prove the identity of a device with an enrol key; see package identity. Machine is used only if TPM is nil and
+	// the enrol key is stateless. With neither, a device that loses its state becomes a new device.
+	TPM, Machine Signer
 
 	// OpenLink opens the login page in a browser when the device is locked. If it is nil, the link is only logged.
 	OpenLink func(link string) error
@@ -203,6 +213,9 @@ func (a *Agent) connect(ctx context.Context) {
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
 	queries.Go(func() error { a.watchEpochs(ctx); return nil })
 	queries.Go(func() error { a.watchOutage(ctx); return nil })
+	if a.clockIsBehind() {
+		a.roundFailed.raise() // the first round would fail, so query the device port at once
+	}
 	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
 		a.setOutage(outage{})
 		a.setConnected(*pong, a.tunnel.clusterKey())
@@ -214,7 +227,10 @@ func (a *Agent) connect(ctx context.Context) {
 	}
 	addr := a.tunnel.clusterPeer().endpoint
 	if a.connection().reason == "" {
-		a.save(func(s *State) { s.use(addr, "") }) // the device may have migrated since the last ping
+		a.save(func(s *State) {
+			s.use(addr, "") // the device may have migrated since the last ping
+			s.markConnected(a.options.Now())
+		})
 	}
 	_ = queries.Wait() // the goroutines return no error
 }
@@ -274,9 +290,10 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 		a.outdated.raise() // there are no backup peers on a fallback path
 	}
 	state := a.store.State()
-	if moved || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
+	if moved || before.reason != "" || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
 		a.save(func(s *State) {
 			s.use(endpoint, pong.Gateway)
+			s.markConnected(a.options.Now())
 			s.WorkingKey, s.Enrolment.Barred = clusterKey, false
 		})
 	}

@@ -37,15 +37,17 @@ const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gatew
 // rejections holds the message for each state in which a device may not connect. A hint is set only for the states that make
 // enrolment fail permanently.
 var rejections = map[control.DeviceState]struct{ reason, hint string }{
-	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
-	control.DeviceDisabled: {reason: "this device is disabled"},
-	control.DeviceExpired:  {reason: "this device has expired"},
-	control.DeviceUnknown:  {reason: "the reachable gateways do not know this device; if it was removed or rekeyed, use --replace"},
-	control.DeviceRefused:  {"the cluster refuses to enrol this device", "the gateway's log says why"},
-	control.KeyUnknown:     {"the enrol key was revoked, or has not been replicated to the reachable gateways yet", newKeyHint},
-	control.KeyEnded:       {"the enrol key is no longer valid: a gateway was evicted, its creator lost access, or the WireGuard key was retired", newKeyHint},
-	control.KeyExpired:     {"the enrol key has expired", newKeyHint},
-	control.KeyUsedUp:      {"the enrol key is used up", newKeyHint},
+	control.DevicePending:   {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
+	control.DeviceDisabled:  {reason: "this device is disabled"},
+	control.DeviceExpired:   {reason: "this device has expired"},
+	control.DeviceUnknown:   {reason: "the reachable gateways do not know this device; if it was removed or rekeyed, use --replace"},
+	control.DeviceRefused:   {"the cluster refuses to enrol this device", "the gateway's log says why"},
+	control.DeviceTwin:      {reason: "another machine with the same TPM or serial number is connected as this device"},
+	control.DeviceThrottled: {reason: "this device has restarted too often; the gateway admits it again within a minute"},
+	control.KeyUnknown:      {"the enrol key was revoked, or has not been replicated to the reachable gateways yet", newKeyHint},
+	control.KeyEnded:        {"the enrol key is no longer valid: a gateway was evicted, or its creator lost access", newKeyHint},
+	control.KeyExpired:      {"the enrol key has expired", newKeyHint},
+	control.KeyUsedUp:       {"the enrol key is used up", newKeyHint},
 }
 
 // enrol blocks until the device has a configuration or ctx is done. It returns an *Error if the cluster refuses the enrol key.
@@ -59,7 +61,8 @@ func (a *Agent) enrol(ctx context.Context) error {
 		if state := a.store.State(); state.configured() {
 			return nil
 		}
-		result, err := a.queryDevicePort(ctx)
+		answer, err := a.queryDevicePort(ctx)
+		result := answer.State
 		if err == nil || result == "" {
 			disputedSince = time.Time{}
 		} else if disputedSince.IsZero() {
@@ -117,10 +120,8 @@ func (a *Agent) resumeNewer() error {
 func (a *Agent) explainFailures(ctx context.Context) {
 	for wait := requestBackoff.Min; loop.Wait(ctx, a.roundFailed, nil); {
 		before, rejection := a.store.State(), a.connection().rejection
-		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // both are needed to authenticate the request
-			continue
-		}
-		result, err := a.queryDevicePort(ctx)
+		answer, err := a.queryDevicePort(ctx)
+		result := answer.State
 		if err != nil {
 			a.log.Debug("cannot ask a gateway about this device", "error", err)
 		}
@@ -129,8 +130,8 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.shortenOutage(result)
 		}
 		after := a.store.State().Config
-		changed := after.Version != before.Config.Version || after.ClusterKey != before.Config.ClusterKey
-		if result == control.DeviceActive && (rejection != "" || changed) {
+		changed := answer.Admitted || rejection != "" || after.Version != before.Config.Version
+		if (result == control.DeviceActive && changed) || after.ClusterKey != before.Config.ClusterKey {
 			a.networkChanged.raise() // starts a new search
 		}
 		_ = loop.Sleep(ctx, wait)
@@ -160,24 +161,35 @@ func (a *Agent) setRejection(reason string) {
 // queryDevicePort sends a device request, and saves and applies the response. On success, the returned state is DeviceActive or one
 // of the states listed in the variable rejections. On error, the state is "", with one exception: if some gateways refused the
 // device and another gateway did not respond, the state is that refusal.
-func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error) {
+func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceAnswer, error) {
 	state := a.store.State()
-	wasConfigured := state.configured()
-	pin, addresses := state.devicePort()
-	config := control.TLSConfig(distinct([]control.Pin{pin, state.Enrolment.NamedPin})...)
-	answer, err := a.askGateways(ctx, config, addresses, state.deviceRequest(a.options.Report))
+	if pin, _ := state.portPin(); pin == (control.Pin{}) || state.PresharedKey == (key{}) { // both are needed to authenticate the request
+		a.askAllForKeys(ctx)
+		return control.DeviceAnswer{}, errors.New("the device has no preshared key, or has never connected")
+	}
+	answer, under, err := a.askGateways(ctx, state.portAddresses())
 	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
-		return answer.State, err
+		return answer, err
 	}
-	a.save(func(s *State) { err = s.receiveAnswer(answer, cmp.Or(state.Ports.Key, state.WorkingKey)) })
+	a.save(func(s *State) {
+		if err = s.receiveAnswer(answer, under); err == nil && answer.Admitted {
+			s.LastConnected = time.Time{} // no gateway remembers a later handshake
+		}
+	})
 	if err != nil {
-		return "", err
+		return control.DeviceAnswer{}, err
 	}
-	if !wasConfigured {
+	if now := a.store.State(); answer.State == control.DeviceActive && !now.configured() {
+		if state.needsKeys() || !now.needsKeys() {
+			return control.DeviceAnswer{}, errOldEpoch
+		}
+		return a.queryDevicePort(ctx) // the answer has shown that the pin is exposed
+	}
+	if !state.configured() {
 		a.logFailure(a.tunnel.setClusterKey(a.store.State().WorkingKey))
 	}
 	_ = a.apply() // Agent.follow retries and reports any error
-	return answer.State, nil
+	return answer, nil
 }
 
 // receiveAnswer verifies and accepts an answer about an existing device. The port was authenticated by a pin that the client has learned
@@ -200,8 +212,41 @@ func (s *State) receiveAnswer(answer control.DeviceAnswer, under key) (err error
 // portConnection is the result of dialing one device port address.
 type portConnection struct {
 	index int
-	conn  net.Conn
+	conn  *tls.Conn
+	under key // the cluster key whose pin has authenticated the port
 	err   error
+}
+
+// openPort connects to a device port. It first follows the chain to the current keys if the pinned key is known to be outdated, or if the
+// port no longer has that key.
+func (a *Agent) openPort(ctx context.Context, address string) portConnection {
+	if state := a.store.State(); state.needsKeys() {
+		err := a.askForKeys(ctx, address)
+		if state = a.store.State(); state.needsKeys() {
+			return portConnection{err: cmp.Or(err, errOldEpoch)}
+		}
+	}
+	old := a.openPinnedPort(ctx, address)
+	if !errors.Is(old.err, errOtherServer) || a.askForKeys(ctx, address) != nil {
+		return old
+	}
+	c := a.openPinnedPort(ctx, address)
+	a.save(func(s *State) {
+		if c.err == nil && s.WorkingKey == old.under { // the key is retired, so a search need not try it
+			s.WorkingKey = s.Config.ClusterKey
+		}
+	})
+	return c
+}
+
+func (a *Agent) openPinnedPort(ctx context.Context, address string) portConnection {
+	state := a.store.State()
+	pin, under := state.portPin()
+	conn, err := a.connectToPort(ctx, control.TLSConfig(pin), address)
+	if err != nil {
+		return portConnection{err: err}
+	}
+	return portConnection{conn: conn.(*tls.Conn), under: under}
 }
 
 // askGateways dials the addresses in parallel, but sends the request on one connection at a time. Otherwise two gateways could each
@@ -209,10 +254,8 @@ type portConnection struct {
 //
 // Some refusals may only mean that a gateway's replica is behind or that its clock is wrong. After such a refusal, askGateways asks
 // the remaining gateways. If no gateway gives a definite answer and one of them was busy, askGateways returns both the refusal and
-// an error.
-func (a *Agent) askGateways(
-	ctx context.Context, config *tls.Config, addresses []string, r control.DeviceRequest,
-) (control.DeviceAnswer, error) {
+// an error. The second result is the portConnection.under of a definite answer.
+func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.DeviceAnswer, key, error) {
 	var dials errgroup.Group
 	defer func() { _ = dials.Wait() }() // the goroutines return no errors
 	ctx, cancel := context.WithCancel(ctx)
@@ -224,11 +267,12 @@ func (a *Agent) askGateways(
 		if index := started; index < len(addresses) {
 			started, next = started+1, time.After(attemptGap)
 			dials.Go(func() error {
-				conn, err := a.connectToPort(ctx, config, addresses[index])
-				connections <- portConnection{index, conn, err}
-				if err == nil {
+				c := a.openPort(ctx, addresses[index])
+				c.index = index
+				connections <- c
+				if c.err == nil {
 					<-ctx.Done()
-					_ = conn.Close() // nothing is left to send
+					_ = c.conn.Close() // nothing is left to send
 				}
 				return nil
 			})
@@ -237,7 +281,9 @@ func (a *Agent) askGateways(
 		case <-next:
 		case c := <-connections:
 			ended++
-			switch answer, err := c.ask(r); {
+			switch answer, err := a.ask(ctx, c); {
+			case errors.As(err, new(identityError)):
+				return answer, key{}, err
 			case err != nil:
 				failures[c.index] = fmt.Errorf("%s: %w", addresses[c.index], err)
 			case answer.State == control.KeyEnded, answer.State == control.KeyExpired:
@@ -245,30 +291,34 @@ func (a *Agent) askGateways(
 			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // vague refusals: keep any earlier refusal
 				refusal.State = cmp.Or(refusal.State, answer.State)
 			default:
-				return answer, nil
+				return answer, c.under, nil
 			}
 		}
 	}
 	if refusal.State == "" {
-		return refusal, mostInformative(failures)
+		return refusal, key{}, mostInformative(failures)
 	}
 	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) }); i >= 0 {
-		return refusal, failures[i]
+		return refusal, key{}, failures[i]
 	}
-	return refusal, nil
+	return refusal, key{}, nil
 }
 
 // Errors from querying one device port address. Their texts are constant, so that a repeated failure is logged only once.
 var (
 	errOtherServer = errors.New("the server is not a gateway of this cluster: it may be a captive portal, a TLS-terminating proxy " +
-		"or another cluster; or the enrol key was created for a WireGuard key that was retired later")
+		"or another cluster")
 	errPortBusy    = errors.New("the connection ended without an answer; the gateway may be starting, overloaded or out of disk space")
 	errUnreachable = errors.New("check that the network lets TCP through; gateways close the port while the cluster has no enrol key")
 )
 
-func (c portConnection) ask(r control.DeviceRequest) (control.DeviceAnswer, error) {
+func (a *Agent) ask(ctx context.Context, c portConnection) (control.DeviceAnswer, error) {
 	if c.err != nil {
 		return control.DeviceAnswer{}, c.err
+	}
+	r, err := a.deviceRequest(ctx, c.conn)
+	if err != nil {
+		return control.DeviceAnswer{}, err
 	}
 	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
 	answer, err := control.AskDevice(c.conn, r)

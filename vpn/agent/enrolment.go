@@ -2,19 +2,21 @@ package agent
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/tls"
 	"encoding/hex"
 	"errors"
 	"io/fs"
 	"net"
 	"os"
-	"path"
 	"runtime"
 	"slices"
 	"strings"
 
 	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/agent/identity"
 )
 
 // enrolment is the state of a self-enrolled device. It is zero for a device that was started from a configuration file.
@@ -28,13 +30,9 @@ type enrolment struct {
 	// Barred is set if the last response reported the device as pending, disabled or expired, and the device has not connected since.
 	// A barred device never enrols again after it is removed, even if it is ephemeral, because the removal was probably deliberate.
 	Barred bool `json:"barred,omitempty"`
-	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. The client does not
-	// accept these keys and pins again. A service may pass the same old enrol key at every boot, and trusting its old pin
-	// would let an evicted gateway pose as the cluster.
+	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. The client does not go back to
+	// such a key, or to a key with such a pin, although a service may pass the same old key at every boot.
 	Used []string `json:"used,omitempty"`
-	// NamedPin is the pin from a newer enrol key that the user supplied for this device. The client trusts this pin until the
-	// next configuration arrives. This lets a device recover after missing a rotation of the WireGuard key.
-	NamedPin control.Pin `json:"named_pin,omitzero"`
 }
 
 func (e enrolment) exists() bool { return e.Key.Secret != "" }
@@ -49,7 +47,7 @@ func (s *State) used() []string {
 	if !s.Enrolment.exists() {
 		return nil
 	}
-	pin, _ := s.devicePort()
+	pin, _ := s.portPin()
 	all := distinct(slices.Concat(s.Enrolment.Used, []string{hashIdentifier(s.Enrolment.Key.Secret), hashPin(pin)}))
 	if excess := len(all) - maxUsed; excess > 0 {
 		return slices.Delete(all, maxUsed/2, maxUsed/2+excess)
@@ -60,7 +58,7 @@ func (s *State) used() []string {
 // isNew reports whether the device has never used k, and k's pin is either the current pin or one that the device has never used.
 func (s *State) isNew(k control.EnrolKey) bool {
 	used := s.used()
-	pin, _ := s.devicePort()
+	pin, _ := s.portPin()
 	return !slices.Contains(used, hashIdentifier(k.Secret)) && (k.Pin == pin || !slices.Contains(used, hashPin(k.Pin)))
 }
 
@@ -70,23 +68,68 @@ func (s *State) enrolling() bool { return s.Enrolment.exists() && !s.Enrolment.A
 // configured reports whether the device has a configuration. A device that awaits approval has none.
 func (s *State) configured() bool { return len(s.Config.Addresses) > 0 }
 
-// devicePort returns the device port's pin (zero if unknown) and the addresses to try.
-func (s *State) devicePort() (control.Pin, []string) {
+// portPin returns the device port's pin, and the cluster key to which the pin belongs. Both are zero if the pin is unknown. The pin in
+// the enrol key counts only until the client has learned another: an evicted gateway may have the key behind it.
+func (s *State) portPin() (control.Pin, key) {
+	if s.Ports.Pin != (control.Pin{}) {
+		return s.Ports.Pin, s.Ports.Key
+	}
+	return s.Enrolment.Key.Pin, s.Enrolment.Key.WireGuard
+}
+
+// portAddresses returns the addresses of device ports in the order in which they are tried.
+func (s *State) portAddresses() []string {
 	var listed []string
 	for _, g := range s.Config.Gateways {
 		listed = append(listed, g.TCP)
 	}
-	return cmp.Or(s.Config.Pin, s.Enrolment.Key.Pin), distinct(slices.Concat(listed, s.Enrolment.Key.Addresses))
+	return distinct(slices.Concat(listed, s.Enrolment.Key.Addresses, s.Ports.all()))
 }
 
-// deviceRequest builds a request for the device's state. The request also enrols the device, unless the device may have been
-// deliberately removed from the cluster.
-func (s *State) deviceRequest(report control.Report) control.DeviceRequest {
-	var enrolKey *control.EnrolKey
-	if e := &s.Enrolment; s.enrolling() || (e.Ephemeral && !e.Barred) {
-		enrolKey = &e.Key
+// mayEnrol reports whether a request may add the device. It may not if the device may have been deliberately removed from the cluster.
+func (s *State) mayEnrol() bool {
+	return s.enrolling() || (s.Enrolment.Ephemeral && !s.Enrolment.Barred)
+}
+
+// signerOf returns the identity that the device proves with its enrol key, or nil.
+func (a *Agent) signerOf(s *State) Signer {
+	switch {
+	case !s.Enrolment.exists():
+		return nil
+	case a.options.TPM == nil && s.Enrolment.Key.Stateless:
+		return a.options.Machine
 	}
-	return control.NewDeviceRequest(s.PrivateKey, s.PresharedKey, enrolKey, report)
+	return a.options.TPM
+}
+
+// identityError says that the machine cannot prove its identity.
+type identityError struct{ error }
+
+// deviceRequest builds a request for the device's state, for one connection. The request also enrols the device if it may, and proves
+// the machine's identity if there is one. If the proof fails, a device must not enrol without: it would be a second device.
+func (a *Agent) deviceRequest(ctx context.Context, conn *tls.Conn) (control.DeviceRequest, error) {
+	s := a.store.State()
+	enrolKey, signer := s.Enrolment.Key, a.signerOf(&s)
+	_, enrolKey.WireGuard = s.portPin()
+	if !s.mayEnrol() && a.options.TPM != nil { // the TPM is enough
+		enrolKey.Secret = ""
+	}
+	r := control.NewDeviceRequest(s.PrivateKey, s.PresharedKey, &enrolKey, a.options.Report)
+	r.Enrol.Existing = !s.mayEnrol()
+	if signer != nil {
+		binding, err := control.Binding(conn.ConnectionState())
+		if err == nil {
+			r.Enrol.Identity, err = signer.Sign(ctx, enrolKey.Cluster, r.IdentityDigest(binding))
+		}
+		if err != nil && (s.mayEnrol() || !s.configured()) {
+			return r, identityError{err}
+		}
+	}
+	if r.Enrol.Existing && r.Enrol.Identity == nil {
+		r.Enrol = nil
+	}
+	r.Clock = new(a.options.Now().Unix())
+	return r, nil
 }
 
 // accept records a response that confirms that the device exists in the cluster. See receiveAnswer for the key.
@@ -100,7 +143,7 @@ func (s *State) accept(answer control.DeviceAnswer, under key) {
 	if !active {
 		return
 	}
-	if s.configured() && isExposed(under, answer.Config.Epochs) { // the port's key may be as old
+	if isExposed(under, answer.Config.Epochs) { // the port's key may be as old
 		s.followChainAtPort(answer.Config)
 		return
 	}
@@ -127,7 +170,7 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 		u := unanswered.Enrolment
 		if u.Copied && u.Key.Cluster == e.Key.Cluster && !u.Machine.differs(o.Machine) && saved.isNew(u.Key) {
 			e.Used = saved.used()
-			e.Key, e.NamedPin = u.Key, u.NamedPin
+			e.Key = u.Key
 		}
 	case !hasDevice || o.Replace:
 		return o.newDeviceState(*o.Key, saved, unanswered), nil
@@ -137,7 +180,7 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 		return State{}, errOtherCluster
 	case saved.isNew(*o.Key):
 		e.Used = saved.used()
-		e.Key, e.NamedPin = *o.Key, o.Key.Pin
+		e.Key = *o.Key
 	}
 	moved, before := e.Machine.differs(o.Machine), previous.Enrolment
 	back := moved && !before.Machine.differs(o.Machine) && (o.SameDevice || before.Machine.sharesMAC(o.Machine))
@@ -159,12 +202,13 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	return state, nil
 }
 
-// reenrolledState returns the state of a new device that takes its enrol key, pin and gateway addresses from the saved state.
+// reenrolledState returns the state of a new device that takes its enrol key, the gateways' addresses and the cluster's keys from the
+// saved state.
 func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 	current := saved.Enrolment.Key
-	current.Pin, current.Addresses = saved.devicePort()
+	current.Addresses = saved.portAddresses()
 	state := o.newDeviceState(current, saved, unanswered)
-	state.Enrolment.NamedPin = saved.Enrolment.NamedPin
+	state.Ports, state.Config.ClusterKey, state.Config.Epochs = saved.Ports, saved.Config.ClusterKey, saved.Config.Epochs
 	return state
 }
 
@@ -217,14 +261,8 @@ func readMachine(root fs.FS) Machine {
 		return strings.TrimSpace(string(text))
 	}
 	m := Machine{UUID: hashIdentifier(read("sys/class/dmi/id/product_uuid")), ID: hashIdentifier(read("etc/machine-id"))}
-	buses, _ := fs.Glob(root, "sys/class/net/*/device/subsystem") // virtual adapters have no device
-	for _, bus := range buses {
-		adapter := path.Dir(path.Dir(bus))
-		target, _ := fs.ReadLink(root, bus)
-		const permanent = "0" // NET_ADDR_PERM
-		if mac := read(adapter + "/address"); mac != "" && path.Base(target) != "usb" && read(adapter+"/addr_assign_type") == permanent {
-			m.MACs = append(m.MACs, hashIdentifier(mac))
-		}
+	for _, adapter := range identity.Adapters(root) {
+		m.MACs = append(m.MACs, hashIdentifier(adapter.MAC))
 	}
 	return m
 }

@@ -1,12 +1,16 @@
 package agent
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/loop"
@@ -54,7 +58,7 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 // renewal that is newer than k.
 func isExposed(k key, encoded []byte) bool {
 	chain, _ := epoch.Load(encoded) // verify has accepted it
-	if current := chain.WireGuardKeys(); len(current) == 0 || slices.Contains(current, epoch.Key(k)) {
+	if current := safestKeys(chain); len(current) == 0 || slices.Contains(current, epoch.Key(k)) {
 		return false
 	}
 	return slices.ContainsFunc(chain.Renewals(), func(r *epoch.Epoch) bool {
@@ -62,6 +66,21 @@ func isExposed(k key, encoded []byte) bool {
 			return e.WireGuard == epoch.Key(k) && e.Follows(r.ID)
 		})
 	})
+}
+
+// safestKeys returns the announced WireGuard keys that were made under all renewals, or else all announced keys. A key that was made
+// concurrently with an eviction may be known to the evicted gateway.
+func safestKeys(chain epoch.Chain) []epoch.Key {
+	announced, renewals := chain.WireGuardKeys(), chain.Renewals()
+	safe := slices.DeleteFunc(slices.Clone(announced), func(k epoch.Key) bool {
+		return !slices.ContainsFunc(chain.All(), func(e *epoch.Epoch) bool {
+			return e.WireGuard == k && !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !e.Follows(r.ID) })
+		})
+	})
+	if len(safe) == 0 {
+		return announced
+	}
+	return safe
 }
 
 // receive verifies and follows a configuration that has come through the tunnel under the given cluster key. On error s is unchanged.
@@ -90,7 +109,7 @@ func (s *State) followChain(c control.Config) {
 		return
 	}
 	chain, _ := epoch.Load(c.Epochs) // verify has accepted it
-	announced := chain.WireGuardKeys()
+	announced := safestKeys(chain)
 	s.Config.ClusterKey = announced[max(0, slices.Index(announced, c.ClusterKey))]
 }
 
@@ -103,21 +122,35 @@ func (s *State) followChainAtPort(c control.Config) {
 	}
 }
 
-// maxKnownPorts limits knownPorts.Addresses.
-const maxKnownPorts = 16
+// Limits of knownPorts.
+const (
+	maxKnownPorts  = 16 // addresses under one key
+	maxEarlierKeys = 3
+)
 
-// knownPorts are the device ports that configurations have listed since the cluster key last changed. No configuration under that
-// key can remove a port or change the pin, so a stolen gateway cannot hide the others.
+// knownPorts are the device ports that configurations have listed. No configuration under the same cluster key can remove a port or
+// change the pin, so a stolen gateway cannot hide the others. The stolen gateway may also know newer keys than the client does, so the
+// ports of the last few keys are kept.
 type knownPorts struct {
 	Key       key         `json:"key"`
 	Pin       control.Pin `json:"pin"`
 	Addresses []string    `json:"addresses,omitempty"` // HOST:PORT, oldest first
+	Earlier   [][]string  `json:"earlier,omitempty"`   // Addresses under earlier keys, newest key first
+}
+
+// setKey records the cluster's key and its pin.
+func (p *knownPorts) setKey(k key, pin control.Pin) {
+	if p.Key != k && len(p.Addresses) > 0 {
+		earlier := slices.Concat([][]string{p.Addresses}, p.Earlier)
+		p.Addresses, p.Earlier = nil, earlier[:min(len(earlier), maxEarlierKeys)]
+	}
+	p.Key, p.Pin = k, pin
 }
 
 // add records the ports of a configuration.
 func (p *knownPorts) add(c control.Config) {
 	if p.Key != c.ClusterKey || p.Pin == (control.Pin{}) {
-		*p = knownPorts{Key: c.ClusterKey, Pin: c.Pin}
+		p.setKey(c.ClusterKey, c.Pin)
 	}
 	all := slices.Clone(p.Addresses)
 	for _, g := range c.Gateways {
@@ -127,39 +160,105 @@ func (p *knownPorts) add(c control.Config) {
 	p.Addresses = all[:min(len(all), maxKnownPorts)]
 }
 
-// epochBackoff is the pause between two questions for new epochs. Each costs a TLS handshake.
+func (p *knownPorts) all() []string {
+	return distinct(slices.Concat(p.Addresses, slices.Concat(p.Earlier...)))
+}
+
+// needsKeys reports whether a thief may have the key behind the pin, so that the client must send no secret. Either the chain says so, or
+// the enrol key names an epoch that the client has missed.
+func (s *State) needsKeys() bool {
+	chain, _ := epoch.Load(s.Config.Epochs) // verify has accepted it
+	missed := func(id [32]byte) bool { return chain.Find(id) == nil }
+	_, under := s.portPin()
+	return !chain.IsZero() && (isExposed(under, s.Config.Epochs) || slices.ContainsFunc(s.Enrolment.Key.Epochs, missed))
+}
+
+// knownEpoch returns the ID of an epoch that every gateway of the cluster has, and false if the client knows none.
+func (s *State) knownEpoch() (epoch.ID, bool) {
+	if chain, _ := epoch.Load(s.Config.Epochs); !chain.IsZero() { // verify has accepted it
+		return chain.All()[0].ID, true
+	} else if heads := s.Enrolment.Key.Epochs; len(heads) > 0 {
+		return heads[0], true
+	}
+	return epoch.ID{}, false
+}
+
+// receiveKeys verifies and takes the answer to a key request from the device port at an address. On error s is unchanged.
+func (s *State) receiveKeys(keys control.Keys, address string) error {
+	next := *s
+	next.Enrolment.Used = s.used()
+	if len(s.Config.Epochs) == 0 { // begin with the chain as it was when the enrol key was created
+		var heads []epoch.ID
+		for _, id := range s.Enrolment.Key.Epochs {
+			heads = append(heads, id)
+		}
+		theirs, _ := epoch.Load(keys.Epochs) // a malformed chain lacks the heads
+		pinned, ok := theirs.Until(heads)
+		if !ok {
+			return errOldEpoch
+		}
+		next.Config.Epochs, next.Config.ClusterKey = pinned.Encode(), cmp.Or(s.Config.ClusterKey, s.Enrolment.Key.WireGuard)
+	}
+	c, err := next.verify(control.Config{ClusterKey: keys.ClusterKey, Epochs: keys.Epochs, Gateways: []control.Gateway{{Endpoint: address}}})
+	if err != nil {
+		return err
+	}
+	next.followChainAtPort(c)
+	if !isExposed(keys.ClusterKey, c.Epochs) {
+		next.Config.ClusterKey = keys.ClusterKey
+		next.Ports.setKey(keys.ClusterKey, keys.Pin) // unlike the pin in a configuration, this pin is proved
+	}
+	*s = next
+	return nil
+}
+
+// askForKeys sends a key request to the device port at an address, and saves the answer.
+func (a *Agent) askForKeys(ctx context.Context, address string) error {
+	state := a.store.State()
+	known, ok := state.knownEpoch()
+	if !ok {
+		return errors.New("the client knows no epoch of the cluster")
+	}
+	conn, err := a.connectToPort(ctx, control.UnpinnedTLSConfig(), address)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	_ = conn.SetDeadline(time.Now().Add(portDialTimeout)) // if conn is closed, the request fails too
+	keys, err := control.AskKeys(conn.(*tls.Conn), known)
+	if err == nil {
+		a.save(func(s *State) { err = s.receiveKeys(keys, address) })
+	}
+	return err
+}
+
+// epochBackoff is the pause between two questions for new epochs. Each costs a TLS handshake with every known gateway.
 var epochBackoff = loop.Backoff{Min: time.Minute, Max: time.Hour}
 
-// watchEpochs asks a known device port for new epochs from time to time, until ctx is done.
+// watchEpochs asks the known device ports for new epochs from time to time, until ctx is done.
 func (a *Agent) watchEpochs(ctx context.Context) {
 	for wait := epochBackoff.Min; loop.Sleep(ctx, wait-rand.N(wait/10)) == nil; wait = epochBackoff.Next(wait) {
-		if err := a.askForEpochs(ctx); err != nil {
-			a.log.Debug("cannot ask a gateway for new epochs", "error", err)
+		if a.askAllForKeys(ctx) {
+			a.log.Warn("another gateway reports an eviction or new keys; changing to the cluster's new key")
+			a.outdated.raise()
 		}
 	}
 }
 
-// askForEpochs takes the chain of a random known device port that answers.
-func (a *Agent) askForEpochs(ctx context.Context) error {
-	state := a.store.State()
-	addresses := slices.Clone(state.Ports.Addresses)
-	if len(addresses) == 0 || state.PresharedKey == (key{}) { // the preshared key authenticates the request
-		return nil
+// askAllForKeys sends a key request to every known device port, and reports whether the cluster's key has changed.
+func (a *Agent) askAllForKeys(ctx context.Context) bool {
+	before := a.store.State()
+	var requests errgroup.Group
+	requests.SetLimit(maxKnownPorts)
+	for _, address := range before.portAddresses() {
+		requests.Go(func() error {
+			if err := a.askForKeys(ctx, address); err != nil {
+				a.log.Debug("cannot ask a gateway for new epochs", "address", address, "error", err)
+			}
+			return nil
+		})
 	}
-	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
-	request := control.NewDeviceRequest(state.PrivateKey, state.PresharedKey, nil, a.options.Report)
-	answer, err := a.askGateways(ctx, control.TLSConfig(state.Ports.Pin), addresses, request)
-	if err != nil || answer.State != control.DeviceActive {
-		return err
-	}
-	a.save(func(s *State) {
-		if answer.Config, err = s.verify(answer.Config); err == nil {
-			s.followChainAtPort(answer.Config)
-		}
-	})
-	if a.store.State().Config.ClusterKey != state.Config.ClusterKey {
-		a.log.Warn("another gateway reports an eviction or new keys; changing to the cluster's new key")
-		a.outdated.raise()
-	}
-	return err
+	_ = requests.Wait() // the goroutines return no errors
+	return a.store.State().Config.ClusterKey != before.Config.ClusterKey
 }

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -12,7 +13,7 @@ import (
 )
 
 // chainsOfATheft returns the chain of a new cluster, that after a rotation to key{2}, and that after a renewal with key{3}.
-func chainsOfATheft(t *testing.T) (first, rotated, renewed []byte) {
+func chainsOfATheft(t testing.TB) (first, rotated, renewed []byte) {
 	identity, secret := epoch.Secret{1}.SigningKey(), epoch.Secret{2}
 	var chain epoch.Chain
 	next := func(p epoch.Proposal) []byte {
@@ -96,7 +97,86 @@ func TestNoConfigurationHidesKnownPorts(t *testing.T) {
 	for sender := range byte(2 * maxKnownPorts) {
 		s.follow(configOf(sender+1, key{1}, nil))
 	}
-	if pin, _ := s.devicePort(); pin != (control.Pin{1}) || len(s.Ports.Addresses) != maxKnownPorts || s.Ports.Addresses[0] != "192.0.2.1:1" {
+	if pin, _ := s.portPin(); pin != (control.Pin{1}) || len(s.Ports.Addresses) != maxKnownPorts || s.Ports.Addresses[0] != "192.0.2.1:1" {
 		t.Errorf("%+v", s.Ports)
 	}
+}
+
+// A thief knows a key that is newer than the client's, and lists only its own port under that key.
+func TestNewKeyHidesNoKnownPorts(t *testing.T) {
+	first, rotated, _ := chainsOfATheft(t)
+	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
+	s.follow(configOf(1, key{1}, first))
+	if err := s.receive(configOf(66, key{2}, rotated), key{1}); err != nil || !slices.Contains(s.Ports.all(), "192.0.2.1:1") {
+		t.Errorf("%+v, %v", s.Ports, err)
+	}
+}
+
+// The stolen gateway's side of a partition has made key{2}, while the other side has evicted that gateway and made key{3}.
+func TestKeyFromBesideAnEvictionIsExposed(t *testing.T) {
+	first, rotated, _ := chainsOfATheft(t)
+	chain, _ := epoch.Load(first)
+	identity := epoch.Secret{1}.SigningKey()
+	p := epoch.Proposal{Issuer: epoch.KeyOf(identity), Renewal: epoch.Hash{2}, WireGuard: epoch.Key{3}}
+	p.Members = []gateway.ID{p.IssuerID()}
+	chain, err1 := chain.Append(epoch.Issue(chain.Draft(p, epoch.Secret{2}), epoch.Metadata{}, identity))
+	chain, _, err2 := chain.Merge(rotated)
+	if err := errors.Join(err1, err2); err != nil || len(chain.WireGuardKeys()) != 2 {
+		t.Fatal(chain.WireGuardKeys(), err)
+	}
+	s := State{PrivateKey: key{9}, WorkingKey: key{2}, FileEndpoint: "192.0.2.1:1"}
+	s.follow(configOf(1, key{2}, rotated))
+	if err := s.receive(configOf(66, key{2}, chain.Encode()), key{2}); err != nil || s.Config.ClusterKey != (key{3}) || s.Config.DNS[0].As4()[3] != 1 {
+		t.Errorf("follows the thief: %+v, %v", s.Config, err)
+	}
+}
+
+// A device has only an enrol key, and asks a server that it cannot authenticate.
+func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
+	first, rotated, renewed := chainsOfATheft(t)
+	stranger := epoch.Secret{7}.SigningKey()
+	p := epoch.Proposal{Issuer: epoch.KeyOf(stranger), Renewal: epoch.Hash{7}, WireGuard: epoch.Key{7}}
+	p.Members = []gateway.ID{p.IssuerID()}
+	foreign, err := epoch.Chain{}.Append(epoch.Issue(epoch.Chain{}.Draft(p, epoch.Secret{7}), epoch.Metadata{}, stranger))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, c := range map[string]struct {
+		created, answered []byte
+		had, named        key
+		trusted           bool
+	}{
+		"a rotation":                    {first, rotated, key{1}, key{2}, true},
+		"a rotation and a renewal":      {first, renewed, key{1}, key{3}, true},
+		"an unsigned key":               {first, rotated, key{1}, key{7}, false},
+		"a replaced key":                {first, renewed, key{1}, key{2}, false},
+		"the exposed key of the image":  {first, renewed, key{1}, key{1}, false},
+		"a chain from before the image": {renewed, rotated, key{3}, key{2}, false},
+		"the chain of another cluster":  {first, foreign.Encode(), key{1}, key{7}, false},
+		"no chain, and an unsigned key": {first, nil, key{1}, key{7}, false},
+	} {
+		chain, _ := epoch.Load(c.created)
+		s := State{Enrolment: enrolment{Key: control.EnrolKey{WireGuard: c.had, Epochs: [][32]byte{chain.Heads()[0]}}}}
+		err := s.receiveKeys(control.Keys{Epochs: c.answered, ClusterKey: c.named, Pin: control.Pin{66}}, "192.0.2.66:1")
+		if pin, _ := s.portPin(); (pin == control.Pin{66}) != c.trusted {
+			t.Errorf("%s: pin %d, %v", name, pin[0], err)
+		}
+	}
+}
+
+// FuzzReceiveKeys checks that no bytes make a client trust a key that its chain has not signed.
+func FuzzReceiveKeys(f *testing.F) {
+	first, rotated, renewed := chainsOfATheft(f)
+	f.Add(rotated, true)
+	f.Add(renewed, false)
+	chain, _ := epoch.Load(first)
+	f.Fuzz(func(t *testing.T, epochs []byte, configured bool) {
+		s := State{Enrolment: enrolment{Key: control.EnrolKey{WireGuard: key{1}, Epochs: [][32]byte{chain.Heads()[0]}}}}
+		if configured {
+			s.follow(configOf(1, key{1}, first))
+		}
+		if s.receiveKeys(control.Keys{Epochs: epochs, ClusterKey: key{7}, Pin: control.Pin{66}}, "192.0.2.66:1") == nil {
+			t.Error("trusts an unsigned key")
+		}
+	})
 }

@@ -66,7 +66,7 @@ func (a *Agent) search(ctx context.Context) *control.Pong {
 		}
 		reachedByTCP = r.reachedByTCP
 		if ctx.Err() == nil {
-			a.setDisconnected(r.reason())
+			a.setDisconnected(a.blameClock(r.reason()))
 			a.roundFailed.raise()
 		}
 		if interrupted {
@@ -458,9 +458,6 @@ func (s *State) follow(c control.Config) {
 	s.Ports.add(c)
 	c.Pin = s.Ports.Pin
 	s.Config, s.Former = s.FileSettings.fill(c), former[:min(len(former), maxFormer)]
-	if e := &s.Enrolment; e.exists() {
-		e.Key.Pin, e.NamedPin = cmp.Or(c.Pin, e.Key.Pin), control.Pin{}
-	}
 	order := s.order()
 	s.Resolved = maps.Clone(s.Resolved)
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })

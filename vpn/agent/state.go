@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"time"
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/private"
@@ -75,6 +76,8 @@ type State struct {
 	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded
 	Ports      knownPorts                  `json:"ports,omitzero"`
 	Config     control.Config              `json:"config"`
+
+	LastConnected time.Time `json:"last_connected,omitzero"` // by the device's clock; see clock.go
 
 	// newer is set only while the device from previousFile is being restored. It holds the device that stateFile contains. The
 	// client overwrites stateFile only after a gateway confirms that the restored device is active.

@@ -204,30 +204,31 @@ func TestOldEnrolKeysAreIgnored(t *testing.T) {
 		return s
 	}
 	answered := func(s State, pin byte) State {
-		s.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: control.Pin{pin}}}, key{})
+		s.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{ClusterKey: key{pin}, Pin: control.Pin{pin}}}, key{})
 		return s
 	}
 	first, second := newKey("first", 1), newKey("second", 2)
 	enrolled := answered(start(State{}, OpenOptions{Key: first, Machine: Machine{ID: "original"}}), 1)
 	renewed := answered(start(enrolled, OpenOptions{Key: second}), 2)
 	for name, s := range map[string]State{
-		"a second key":         renewed,
-		"a pushed pin":         answered(enrolled, 2),
-		"a replaced device":    answered(start(enrolled, OpenOptions{Key: second, Replace: true}), 2),
-		"a copy":               answered(start(renewed, OpenOptions{Machine: Machine{ID: "copy"}}), 2),
-		"a key with equal pin": start(enrolled, OpenOptions{Key: newKey("second", 1)}),
+		"a second key":       renewed,
+		"a pushed pin":       answered(enrolled, 2),
+		"a replaced device":  answered(start(enrolled, OpenOptions{Key: second, Replace: true}), 2),
+		"a copy":             answered(start(renewed, OpenOptions{Machine: Machine{ID: "copy"}}), 2),
+		"an unanswered copy": start(renewed, OpenOptions{Machine: Machine{ID: "copy"}}),
 	} {
 		for _, old := range []*control.EnrolKey{first, newKey("unused", 1)} {
-			if pin, _ := s.devicePort(); old != first && old.Pin == pin {
-				continue
-			}
-			if got := start(s, OpenOptions{Key: old}).Enrolment; got.Key.Secret != s.Enrolment.Key.Secret || got.NamedPin != s.Enrolment.NamedPin {
+			got := start(s, OpenOptions{Key: old})
+			if pin, _ := got.portPin(); pin != (control.Pin{2}) || got.Enrolment.Key.Secret != s.Enrolment.Key.Secret {
 				t.Errorf("after %s the key %q is accepted", name, old.Secret)
 			}
 		}
-		if got := start(s, OpenOptions{Key: newKey("third", 3)}).Enrolment; got.NamedPin != (control.Pin{3}) {
+		if got := start(s, OpenOptions{Key: newKey("third", 3)}).Enrolment; got.Key.Secret != "third" {
 			t.Errorf("after %s a new key is ignored", name)
 		}
+	}
+	if got := start(start(enrolled, OpenOptions{Key: newKey("second", 1)}), OpenOptions{Key: first}); got.Enrolment.Key.Secret != "second" {
+		t.Error("after a key with an equal pin the first key is accepted")
 	}
 }
 
@@ -249,7 +250,7 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 	s := installed
 	for i := range 2 {
 		s = start(OpenOptions{Machine: clone}, image, s)
-		if e := s.Enrolment; e.Key.Secret != "new" || e.NamedPin != newKey.Pin || s.PrivateKey != installed.PrivateKey {
+		if e := s.Enrolment; e.Key.Secret != "new" || s.PrivateKey != installed.PrivateKey {
 			t.Errorf("start %d: %+v", i, e)
 		}
 	}

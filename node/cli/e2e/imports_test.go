@@ -119,14 +119,15 @@ var mayImport = map[string][]string{
 	"vpn/vpntest":              {"vpn/client"},
 	"bench":                    {"node/api", "vpn/client", "+node", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 
-	"node/agenttest": {"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
+	"node/agenttest": {"+vpn/agent/identity", "+vpn/client", "+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
 
-	"vpn/agent/control": {},
+	"vpn/agent/control":  {},
+	"vpn/agent/identity": {"vpn/agent/control"},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn",
+		"vpn/agent/control", "vpn/agent/host", "vpn/agent/identity", "vpn/udp", "vpn/wsconn",
 		"+vpn/vpntest",
 	},
-	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/identity", "vpn/agent/proxy"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
 

@@ -272,6 +272,10 @@ var (
 		Code: "no-wireguard-key", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "the cluster has no WireGuard key",
 	})
+	StatelessKeysExposed = declare(Kind{
+		Code: "stateless-keys-exposed", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour,
+		Summary: "a stateless enrol key from before an eviction still admits its machines",
+	})
 	OldKeys = declare(Kind{
 		Code: "old-keys", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour, Quiet: true,
 		Summary: "an old WireGuard key is in use",

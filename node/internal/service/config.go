@@ -55,6 +55,9 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	for _, d := range s.store.Devices() {
 		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled), Details: apiDetails(d.Texts())}
 		c.AddDisabled = !d.Enabled && !d.Disabled
+		if d.Enrolment.Identity != "" {
+			c.Identity = cluster.KeyString(d.ID)
+		}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
 		if secrets {
@@ -110,6 +113,7 @@ type configPlan struct {
 // writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
 // hashPasswords. Each lock is taken before its section is planned, because the plan depends on what exists.
 func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map[string]string) (p configPlan, err error) {
+	a.Config.Devices = s.withOwnKeys(a.Config.Devices)
 	if a.Config.Users != nil {
 		s.demoting.Lock()
 		defer s.demoting.Unlock()

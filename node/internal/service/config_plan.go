@@ -12,6 +12,26 @@ import (
 	"gatemesh/node/internal/network"
 )
 
+// withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its present keys.
+func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
+	if !slices.ContainsFunc(want, func(w api.ConfigDevice) bool { return w.Identity != "" }) {
+		return want
+	}
+	keyOf := map[string]string{}
+	for _, d := range s.store.Devices() {
+		if d.Enrolment.Identity != "" {
+			keyOf[cluster.KeyString(d.ID)] = cluster.KeyString(d.Key)
+		}
+	}
+	want = slices.Clone(want)
+	for i, w := range want {
+		if key, ok := keyOf[w.Identity]; ok {
+			want[i].Key, want[i].PresharedKey = key, nil
+		}
+	}
+	return want
+}
+
 // withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the same names.
 func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust nameTrust) ([]api.ConfigDevice, error) {
 	byName := map[string][]cluster.Device{}

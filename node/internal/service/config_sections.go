@@ -63,15 +63,11 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a api.ConfigA
 	if a.Config.EnrolKeys == nil {
 		return nil
 	}
-	keys, err := s.store.WireGuardKeys()
-	if err != nil || len(keys) == 0 {
-		return cmp.Or[error](err, errNoWireGuardKey)
-	}
 	want := slices.Clone(a.Config.EnrolKeys)
 	for i := range want {
 		want[i].Secret = enrolSecret(want[i].Secret)
 	}
-	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge, keys[0].ID)
+	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge)
 	p.change.EnrolKeys, p.Changes, p.Warnings = plan.EnrolKeyEdits, append(p.Changes, plan.Changes...), append(p.Warnings, plan.Warnings...)
 	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
 		for _, g := range plan.Add {
@@ -93,20 +89,15 @@ func enrolSecret(text string) string {
 // PrintEnrolKey implements [api.PrintEnrolKey].
 func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySecret) (api.MintedEnrolKey, error) {
 	secret := enrolSecret(in.Secret)
-	described, pinned, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
+	described, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
 	if err != nil {
 		return api.MintedEnrolKey{}, err
 	}
-	keys, err := s.store.WireGuardKeys()
-	i := slices.IndexFunc(keys, func(k cluster.KeyPair) bool { return k.ID == pinned })
-	if i < 0 {
-		return api.MintedEnrolKey{}, cmp.Or[error](err, errNoWireGuardKey)
-	}
-	key, err := s.enrolKeyFor(keys[i], in.Addresses)
+	key, err := s.enrolKeyFor(in.Addresses)
 	if err != nil {
 		return api.MintedEnrolKey{}, err
 	}
-	key.Secret = secret
+	key.Secret, key.Stateless = secret, described.Stateless
 	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
 }
 

@@ -238,7 +238,7 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats se
 		out.Expires = new(d.Expires)
 	}
 	if e := d.Enrolment; e != (cluster.Enrolment{}) {
-		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending}
+		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity}
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)

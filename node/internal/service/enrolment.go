@@ -1,17 +1,18 @@
 package service
 
 import (
+	"cmp"
 	"context"
-	"crypto/hmac"
 	"errors"
-	"fmt"
 	"net"
 	"slices"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
@@ -25,28 +26,72 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	if err := s.checkAhead(ctx, "add", cluster.Device{Name: "devices with this key", Details: cluster.Details{Tags: tags}}); err != nil {
 		return out, err
 	}
-	keys, err := s.store.WireGuardKeys()
-	if err != nil {
-		return out, err
-	} else if len(keys) == 0 {
-		return out, errNoWireGuardKey
+	if role := api.CallerOf(ctx).Role; want.Stateless && !isUnlimited(role) { // the key's holder can pose as existing devices
+		return out, api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not create a stateless enrol key", role)
 	}
-	key, err := s.enrolKeyFor(keys[0], want.Addresses)
+	key, err := s.enrolKeyFor(want.Addresses)
 	if err != nil {
 		return out, err
 	}
-	if out.EnrolKey, key.Secret, err = s.cfg.Access.CreateEnrolKey(ctx, want, keys[0].ID); err != nil {
+	if out.EnrolKey, key.Secret, err = s.cfg.Access.CreateEnrolKey(ctx, want); err != nil {
 		return out, deviceError(want.Name, err)
 	}
+	key.Stateless = want.Stateless
 	out.Secret, out.Addresses = key.Text(), key.Addresses
 	return out, nil
 }
 
-// enrolKeyFor returns an enrol key without its secret. Devices try the given addresses first.
-func (s *Service) enrolKeyFor(pinned cluster.KeyPair, addresses []string) (key control.EnrolKey, err error) {
-	key = control.EnrolKey{Cluster: [8]byte(s.running.Load().Cluster.ID[:8]), Pin: deviceport.PinOf(pinned.Secret), WireGuard: pinned.Public}
+// enrolKeyFor returns the parts of an enrol key that describe the cluster. Devices try the given addresses first.
+func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err error) {
+	current, chain, err := s.currentKeyAndChain()
+	if err != nil {
+		return key, err
+	}
+	key = control.EnrolKey{Cluster: [8]byte(s.running.Load().Cluster.ID[:8]), Pin: deviceport.PinOf(current.Secret), WireGuard: current.Public}
+	heads := chain.Heads()
+	for _, id := range heads[:min(len(heads), control.MaxEnrolEpochs)] {
+		key.Epochs = append(key.Epochs, id)
+	}
 	key.Addresses, err = s.enrolAddresses(addresses)
 	return key, err
+}
+
+// currentKeyAndChain returns the cluster's current WireGuard key, and a chain that is at least as new.
+func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
+	keys, err := s.store.WireGuardKeys()
+	if len(keys) == 0 {
+		return cluster.KeyPair{}, epoch.Chain{}, cmp.Or[error](err, errNoWireGuardKey)
+	}
+	epochs, err := s.store.Epochs()
+	return keys[0], epochs.Chain, err
+}
+
+// KeySource returns what [control.KeysHandler] needs.
+func (s *Service) KeySource() (control.KeySource, error) {
+	current, chain, err := s.currentKeyAndChain()
+	source := control.KeySource{
+		Keys: control.Keys{Epochs: chain.Encode(), ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret)}, Private: current.Secret,
+	}
+	for _, e := range chain.All() {
+		source.EpochIDs = append(source.EpochIDs, e.ID)
+	}
+	return source, err
+}
+
+// checkStatelessKeys reports the stateless enrol keys that have outlasted a renewal.
+func (s *Service) checkStatelessKeys() []api.Check {
+	all, err := s.store.Grants(cluster.GrantEnrolKey)
+	if err != nil {
+		return problem.Failed("keys", err)
+	}
+	var names []string
+	for _, g := range all {
+		if g.Enrol.Stateless && g.Void {
+			names = append(names, g.Name)
+		}
+	}
+	return problem.StatelessKeysExposed.If(names != nil, "put a new stateless key into the image, then run `gatemesh enrol-key revoke NAME`",
+		"stateless enrol keys that a thief may know still admit their machines: %s", api.NameFew(names))
 }
 
 // ListEnrolKeys implements [api.ListEnrolKeys].
@@ -57,142 +102,6 @@ func (s *Service) ListEnrolKeys(ctx context.Context) ([]api.EnrolKey, error) {
 // RevokeEnrolKey implements [api.RevokeEnrolKey].
 func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
-}
-
-// AnswerDevice returns a device's state. If the device is unknown and presents an enrol key, it is enrolled first. The request
-// is unauthenticated. The from argument is the sender's address, for the audit log.
-func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
-	answer, err := s.answerDevice(ctx, from, r)
-	for cause, state := range map[error]control.DeviceState{
-		cluster.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded, cluster.ErrExpired: control.KeyExpired,
-		cluster.ErrSpent: control.KeyUsedUp, cluster.ErrInvalidKey: control.DeviceRefused, errEnrolmentRefused: control.DeviceRefused,
-	} {
-		if errors.Is(err, cause) {
-			answer.State = state
-		}
-	}
-	if answer.State == "" {
-		answer.State = control.GatewayUnavailable
-	}
-	if ctx.Err() == nil && (answer.State == control.GatewayUnavailable || answer.State == control.DeviceRefused) {
-		s.limitedLog.Warn("cannot enrol a device", "from", from, "err", err)
-	}
-	return answer
-}
-
-// errEnrolmentRefused indicates that a valid enrol key cannot add a device. The reason is logged, not sent.
-var errEnrolmentRefused = errors.New("enrolment refused")
-
-func (s *Service) answerDevice(ctx context.Context, from string, r control.DeviceRequest) (control.DeviceAnswer, error) {
-	if _, err := s.started(); err != nil {
-		return control.DeviceAnswer{}, err
-	}
-	// A read-only or outdated store may lack a revocation of the device or the enrol key.
-	if err := s.store.Refusal(); err != nil {
-		return control.DeviceAnswer{}, err
-	} else if s.store.Outdated() {
-		return control.DeviceAnswer{}, errors.New("this gateway is missing changes from other gateways")
-	}
-	d, proven, err := s.provenDevice(r)
-	switch {
-	case err != nil:
-		return control.DeviceAnswer{}, err
-	case !proven && r.Enrol == nil:
-		return control.DeviceAnswer{State: control.DeviceUnknown}, nil
-	case !proven:
-		failure := s.enrol(ctx, from, r)
-		if d, proven, err = s.provenDevice(r); err != nil || !proven { // even if enrol failed, a duplicate may have succeeded
-			return control.DeviceAnswer{}, errors.Join(failure, err)
-		}
-	}
-	return s.describeToDevice(d)
-}
-
-// provenDevice returns the device named in a request. The second result is true if the device exists and the sender knows its
-// preshared key.
-func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, proven bool, err error) {
-	d, err = s.store.Device(r.PublicKey)
-	if errors.Is(err, cluster.ErrNotFound) {
-		err = nil
-	}
-	proof := control.Proof(r.PublicKey, d.PresharedKey)
-	return d, hmac.Equal(proof[:], r.Proof[:]) && d.PresharedKey != cluster.Key{}, err
-}
-
-// enrol adds the requesting device and waits briefly for replication to the other gateways.
-func (s *Service) enrol(ctx context.Context, from string, r control.DeviceRequest) error {
-	g, err := s.store.Grant(cluster.GrantEnrolKey, cluster.GrantIDOf(r.Enrol.Secret))
-	if err != nil {
-		return err
-	}
-	role, err := s.cfg.Access.CheckEnrolKey(g)
-	if err != nil {
-		return err
-	}
-	if err := s.checkKeyProof(g, r); err != nil {
-		return err
-	}
-	f, err := s.planClientFile(r.PublicKey)
-	if err != nil {
-		return err
-	}
-	report := r.Enrol.Report
-	applicant := cluster.Applicant{
-		Key: r.PublicKey, PresharedKey: r.Enrol.PresharedKey, File: f,
-		Client: cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups},
-	}
-	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	ctx = withRights(ctx, rights{role: role})
-	var d cluster.Device
-	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
-	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
-		d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
-		return err
-	})
-	_, taken := errors.AsType[*cluster.ExistsError](err)
-	if refusal, ok := errors.AsType[*api.Error](err); taken || (ok && refusal.Code != api.Unavailable) {
-		return fmt.Errorf("%w with the key %s: %w", errEnrolmentRefused, g.Name, err)
-	} else if err != nil {
-		return err
-	}
-	s.enrolledHere.Store(d.Key, g.ID)
-	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses, "pending", d.Enrolment.Pending)
-	s.Spread(ctx)
-	return nil
-}
-
-// checkKeyProof refuses an enrolment with enrol key g unless the sender proves possession of the device's private key.
-func (s *Service) checkKeyProof(g cluster.Grant, r control.DeviceRequest) error {
-	keys, err := s.store.WireGuardKeys()
-	if err != nil {
-		return err
-	}
-	for _, k := range keys {
-		if k.ID == g.Enrol.WireGuard && r.ProvesPrivateKey(k.Secret) {
-			return nil
-		}
-	}
-	return fmt.Errorf("%w with the key %s: the sender does not prove that it has the device's private key", errEnrolmentRefused, g.Name)
-}
-
-// describeToDevice returns the state of a device, and its configuration if it may connect.
-func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, error) {
-	answer := control.DeviceAnswer{State: control.DeviceActive, Name: d.Name, Ephemeral: d.Enrolment.Ephemeral}
-	switch {
-	case d.Enrolment.Pending:
-		answer.State = control.DevicePending
-	case !d.Enabled:
-		answer.State = control.DeviceDisabled
-	case s.cfg.Expiry.Expired(d):
-		answer.State = control.DeviceExpired
-	default:
-		configs := s.ClientConfigs()
-		if _, err := configs.Refresh(); err != nil {
-			return control.DeviceAnswer{}, err
-		}
-		answer.Config, _ = configs.For(d, s.store.DeviceFile(d.Key))
-	}
-	return answer, nil
 }
 
 // enrolAddresses returns the addresses for a new enrol key.
@@ -250,18 +159,6 @@ func (all fileGateways) enrolAddresses(given []string, public string) (addresses
 func validTCPEndpoint(address string) bool {
 	_, ok := parseEndpoint(address)
 	return ok && control.Gateway{Endpoint: address}.Valid()
-}
-
-// enrolKeysOf returns the names of the usable enrol keys that would become invalid if the given WireGuard keys were retired.
-func (s *Service) enrolKeysOf(keys []api.Key) (names []string, err error) {
-	all, err := s.store.Grants(cluster.GrantEnrolKey)
-	for _, g := range all {
-		pinned := func(k api.Key) bool { return k.ID == g.Enrol.WireGuard.String() }
-		if g.CheckEnrolment(s.cfg.Now()) == nil && slices.ContainsFunc(keys, pinned) {
-			names = append(names, g.Name)
-		}
-	}
-	return names, err
 }
 
 const (

@@ -206,18 +206,11 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if err != nil {
 		return nil, err
 	}
-	enrolKeys, err := s.enrolKeysOf(keys)
-	if err != nil {
-		return nil, err
-	}
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
 		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
 			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
-	case len(enrolKeys) > 0:
-		return nil, api.Errorf(api.Unavailable, "create new enrol keys, and revoke the listed keys with `gatemesh enrol-key revoke`; or use --force, which invalidates the listed keys",
-			"enrol keys that still need the old key: %s", api.NameFew(enrolKeys))
 	case len(offline) > 0:
 		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
 			"gateways that are offline may have given out files with the old key: %s", api.NameFew(offline))

@@ -66,13 +66,16 @@ func endsOf(rules []cluster.Rule) namedEnds {
 	return n
 }
 
+// isUnlimited reports whether a role is that of an administrator or of the control socket.
+func isUnlimited(role string) bool { return role == "" || role == api.RoleAdmin }
+
 // privilegesOf returns the privileges of a request, or nil for an administrator and on the control socket.
 func (s *Service) privilegesOf(ctx context.Context) (*privileges, error) {
 	r, ok := ctx.Value(rightsKey{}).(rights)
 	if !ok {
 		r.role = api.CallerOf(ctx).Role
 	}
-	if r.role == "" || r.role == api.RoleAdmin {
+	if isUnlimited(r.role) {
 		return nil, nil
 	}
 	c, err1 := s.rules()

@@ -18,6 +18,7 @@ func (s *Service) watch() {
 	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
 		s.checkFilePorts, s.checkConflicts)
 	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
+	s.cfg.Problems.WatchCostly(s.checkStatelessKeys)
 }
 
 // Problems returns the table of problems.

@@ -56,6 +56,8 @@ type Config struct {
 	Problems     *problem.Table
 	Outbound     outbound.Dialer // validates server addresses before they are stored
 
+	ReportTwin func(device cluster.Key, from string) // reports that the machine at an address has the identity of a connected device
+
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 
 	Data      string // the data directory
@@ -125,6 +127,7 @@ type Service struct {
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
 	removed       removedDevices
 	logins        loginCounts
+	deviceWrites  deviceWrites
 	collector     *diagnostics.Collector
 
 	hostNames         hostNames

@@ -26,6 +26,7 @@ import (
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/agent/identity"
 	"gatemesh/vpn/agent/proxy"
 )
 
@@ -56,6 +57,10 @@ func New(version string) *cli.Command {
 			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer to try first, or gateway to be served by; saved for later starts; none clears it"},
 			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
 			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; needed only once"},
+			&cli.StringFlag{
+				Name: "tpm", Usage: "`PATH` of the TPM by which the cluster recognizes this machine, or none", EnvVars: []string{"GATEMESH_CONNECT_TPM"},
+				DefaultText: string(identity.DefaultTPM) + " if this user may open it",
+			},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
 			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy at this address instead of creating an interface", Value: defaultProxy},
 			&cli.StringSliceFlag{
@@ -168,7 +173,10 @@ func connect(c *cli.Context, version string) error {
 	}
 	hostname, _ := os.Hostname() // the hostname is optional
 	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
-	options.OpenLink = linkOpener(c)
+	options.OpenLink, options.TPM = linkOpener(c), findTPM(c.String("tpm"))
+	if runtime.GOOS == "linux" {
+		options.Machine = identity.Machine{Root: os.DirFS("/")}
+	}
 	runNetwork, err := openNetwork(c, proxyConfig, &options)
 	if err != nil {
 		return err
@@ -191,6 +199,22 @@ func connect(c *cli.Context, version string) error {
 		return nil
 	})
 	return group.Wait()
+}
+
+// findTPM returns the TPM that the flag --tpm selects, or nil. A TPM that exists but fails is returned too, because the machine would be
+// another device without it.
+func findTPM(flag string) agent.Signer {
+	if flag == "none" {
+		return nil
+	} else if flag != "" {
+		return identity.TPM(flag)
+	}
+	file, err := os.OpenFile(string(identity.DefaultTPM), os.O_RDWR, 0)
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
+		return nil
+	}
+	_ = file.Close() // nothing was written
+	return identity.DefaultTPM
 }
 
 func newLog(c *cli.Context) *slog.Logger {

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"crypto/ecdh"
 	"crypto/hmac"
 	"crypto/sha256"
 	"crypto/tls"
@@ -39,6 +38,9 @@ type DeviceRequest struct {
 	PublicKey [32]byte      `cbor:"1,keyasint"`
 	Proof     [32]byte      `cbor:"2,keyasint"`           // result of the Proof function
 	Enrol     *EnrolRequest `cbor:"3,keyasint,omitempty"` // if set, adds the device unless it already exists
+	// Clock is the device's time in Unix seconds, by which it dates its handshakes. A gateway that has seen a later handshake resets
+	// the device's clock. Nil: do not check.
+	Clock *int64 `cbor:"4,keyasint,omitempty"`
 }
 
 // EnrolRequest is what a gateway needs to add a device.
@@ -52,13 +54,18 @@ type EnrolRequest struct {
 	// device. The attacker would pick a gateway that has not received the device's record yet, and enrol the device's public key
 	// there.
 	KeyProof [32]byte `cbor:"4,keyasint"`
+
+	// Identity, if set, finds the device that this machine was before. That device then gets the keys of the request. [DeviceHandler]
+	// passes on only requests with a valid signature.
+	Identity *Identity `cbor:"5,keyasint,omitempty"`
+	// Existing says that no device may be added, because the device has been in the cluster and may have been removed on purpose.
+	Existing bool `cbor:"6,keyasint,omitempty"`
 }
 
 // NewDeviceRequest returns a request for the device with the given private and preshared keys. If key is not nil, the request
 // also enrols the device.
 func NewDeviceRequest(privateKey, presharedKey [32]byte, key *EnrolKey, report Report) DeviceRequest {
-	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
-	public := [32]byte(private.PublicKey().Bytes())
+	public := publicKeyOf(privateKey)
 	r := DeviceRequest{PublicKey: public, Proof: Proof(public, presharedKey)}
 	if key != nil {
 		r.Enrol = &EnrolRequest{Secret: key.Secret, PresharedKey: presharedKey, Report: report}
@@ -68,32 +75,22 @@ func NewDeviceRequest(privateKey, presharedKey [32]byte, key *EnrolKey, report R
 }
 
 // ProvesPrivateKey reports whether the sender of an enrolment has the private key of r.PublicKey. clusterKey is the private
-// key that belongs to EnrolKey.WireGuard. r.Enrol must not be nil.
+// half of the cluster's key that the sender has used. r.Enrol must not be nil.
 func (r DeviceRequest) ProvesPrivateKey(clusterKey [32]byte) bool {
 	want, ok := r.keyProof(clusterKey, r.PublicKey)
 	return ok && hmac.Equal(want[:], r.Enrol.KeyProof[:])
 }
 
 // keyProof returns an HMAC of the enrolment, keyed with the X25519 shared secret of the device and the cluster. It returns false
-// for a low-order public key, whose shared secret is predictable (RFC 7748, section 6.1).
+// for a low-order public key.
 func (r DeviceRequest) keyProof(privateKey, publicKey [32]byte) ([32]byte, bool) {
-	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
-	public, _ := ecdh.X25519().NewPublicKey(publicKey[:])
-	shared, err := private.ECDH(public)
-	if err != nil {
-		return [32]byte{}, false
-	}
-	mac := hmac.New(sha256.New, shared)
-	mac.Write(slices.Concat([]byte("gatemesh enrolment v1"), r.PublicKey[:], r.Enrol.PresharedKey[:], []byte(r.Enrol.Secret)))
-	return [32]byte(mac.Sum(nil)), true
+	shared, ok := sharedSecret(privateKey, publicKey)
+	return authenticate(shared, "gatemesh enrolment v1", r.PublicKey[:], r.Enrol.PresharedKey[:], []byte(r.Enrol.Secret)), ok
 }
 
 // Proof returns an HMAC that proves possession of a device's preshared key without disclosing the key.
 func Proof(publicKey, presharedKey [32]byte) [32]byte {
-	mac := hmac.New(sha256.New, presharedKey[:])
-	mac.Write([]byte("gatemesh device request v1"))
-	mac.Write(publicKey[:])
-	return [32]byte(mac.Sum(nil))
+	return authenticate(presharedKey[:], "gatemesh device request v1", publicKey[:])
 }
 
 // DeviceState is the result of a DeviceRequest.
@@ -112,7 +109,9 @@ const (
 	DeviceUnknown      DeviceState = "unknown"     // there is no such device, or the proof is wrong
 	DeviceRefused      DeviceState = "refused"     // the enrol key is valid, but the cluster's rules forbid the device
 	KeyUnknown         DeviceState = "key unknown" // revoked, or not replicated to this gateway yet
-	KeyEnded           DeviceState = "key ended"   // a gateway was evicted, the key's creator lost access, or its WireGuard key was retired
+	DeviceTwin         DeviceState = "twin"        // another machine with the same identity is connected
+	DeviceThrottled    DeviceState = "throttled"   // the device has changed its keys or its clock too often; a later request may succeed
+	KeyEnded           DeviceState = "key ended"   // a gateway was evicted, or the key's creator lost access
 	KeyExpired         DeviceState = "key expired"
 	KeyUsedUp          DeviceState = "key used up"
 	GatewayUnavailable DeviceState = "unavailable" // another gateway, or a later request, may succeed
@@ -128,7 +127,9 @@ type DeviceAnswer struct {
 	State     DeviceState `cbor:"1,keyasint"`
 	Name      string      `cbor:"2,keyasint,omitempty"` // the device's name, if the device exists
 	Ephemeral bool        `cbor:"3,keyasint,omitempty"` // the cluster removes the device some time after its last session
-	Config    Config      `cbor:"-"`                    // only for DeviceActive
+	// Admitted says that the request has changed the device's keys or reset its clock, so that the next handshake may succeed.
+	Admitted bool   `cbor:"5,keyasint,omitempty"`
+	Config   Config `cbor:"-"` // only for DeviceActive
 }
 
 // wireAnswer is the wire form of DeviceAnswer. It encodes Config in the same way as the protocol inside the tunnel, so the same
@@ -177,23 +178,42 @@ func parseDeviceRequest(b []byte) (r DeviceRequest, ok bool) {
 // rejects TLS connections that do not use the hybrid post-quantum key exchange.
 func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest) DeviceAnswer) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.TLS == nil || r.TLS.CurveID != tls.X25519MLKEM768 {
-			http.Error(w, "this request needs the key exchange X25519MLKEM768", http.StatusForbidden)
+		body, binding, ok := readRequest(w, r)
+		if !ok {
 			return
 		}
-		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxDeviceRequest))
 		request, ok := parseDeviceRequest(body)
-		if err != nil || !ok {
+		if !ok || !request.provesIdentity(binding) {
 			http.Error(w, "malformed request", http.StatusBadRequest)
 			return
 		}
-		if body, err = answer(r.Context(), r.RemoteAddr, request).encode(); err != nil { // e.g. the device has no address yet
+		body, err := answer(r.Context(), r.RemoteAddr, request).encode()
+		if err != nil { // e.g. the device has no address yet
 			http.Error(w, "the device has no valid configuration", http.StatusServiceUnavailable)
 			return
 		}
-		w.Header().Set("Content-Type", "application/cbor")
-		_, _ = w.Write(body) // fails only if the client has disconnected
+		writeAnswer(w, body)
 	})
+}
+
+// readRequest returns the body of a request and the [Binding] of its connection. If ok is false, it has refused the request.
+func readRequest(w http.ResponseWriter, r *http.Request) (body []byte, binding [32]byte, ok bool) {
+	if r.TLS == nil || r.TLS.CurveID != tls.X25519MLKEM768 {
+		http.Error(w, "this request needs the key exchange X25519MLKEM768", http.StatusForbidden)
+		return nil, binding, false
+	}
+	binding, err1 := Binding(*r.TLS)
+	body, err2 := io.ReadAll(http.MaxBytesReader(w, r.Body, maxDeviceRequest))
+	if err1 != nil || err2 != nil {
+		http.Error(w, "malformed request", http.StatusBadRequest)
+		return nil, binding, false
+	}
+	return body, binding, true
+}
+
+func writeAnswer(w http.ResponseWriter, body []byte) {
+	w.Header().Set("Content-Type", "application/cbor")
+	_, _ = w.Write(body) // fails only if the client has disconnected
 }
 
 // AskDevice sends a request on a connection to a device port and returns the response. The connection cannot be reused.
@@ -203,27 +223,36 @@ func AskDevice(conn io.ReadWriter, r DeviceRequest) (DeviceAnswer, error) {
 		enrol.Report, _ = parseReport(enrol.Report.encode())
 		r.Enrol = &enrol
 	}
-	body, _ := cbor.Marshal(r) // these types cannot fail
-	request, err := http.NewRequest(http.MethodPost, "https://gatemesh"+devicePath, bytes.NewReader(body))
+	body, err := exchange(conn, devicePath, r)
 	if err != nil {
 		return DeviceAnswer{}, err
 	}
+	return parseDeviceAnswer(body)
+}
+
+// exchange posts a message, and returns the body of the answer.
+func exchange(conn io.ReadWriter, path string, message any) ([]byte, error) {
+	body, _ := cbor.Marshal(message) // the types of requests cannot fail
+	request, err := http.NewRequest(http.MethodPost, "https://gatemesh"+path, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
 	request.Close = true
 	if err := request.Write(conn); err != nil {
-		return DeviceAnswer{}, fmt.Errorf("send the request: %w", err)
+		return nil, fmt.Errorf("send the request: %w", err)
 	}
 	response, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, maxDeviceAnswer)), request)
 	if err != nil {
-		return DeviceAnswer{}, fmt.Errorf("read the answer: %w", err)
+		return nil, fmt.Errorf("read the answer: %w", err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return DeviceAnswer{}, fmt.Errorf("the answer has the HTTP status %d", response.StatusCode)
+		return nil, fmt.Errorf("the answer has the HTTP status %d", response.StatusCode)
 	}
 	if body, err = io.ReadAll(response.Body); err != nil {
-		return DeviceAnswer{}, fmt.Errorf("read the answer: %w", err)
+		return nil, fmt.Errorf("read the answer: %w", err)
 	}
-	return parseDeviceAnswer(body)
+	return body, nil
 }
 
 const (
@@ -233,6 +262,9 @@ const (
 	MaxEnrolAddresses = 12
 	// MaxEnrolKeySize bounds the text of an enrol key, in bytes.
 	MaxEnrolKeySize = 8 << 10
+
+	// MaxEnrolEpochs is the maximum number of epochs in an enrol key.
+	MaxEnrolEpochs = 16
 
 	maxSecret = 64 // bytes
 )
@@ -250,6 +282,10 @@ type EnrolKey struct {
 	Addresses []string `cbor:"4,keyasint"` // HOST:PORT of device ports, in the order in which they are tried
 	// WireGuard is the cluster's public key at the time the enrol key was created. See EnrolRequest.KeyProof.
 	WireGuard [32]byte `cbor:"5,keyasint"`
+	// Epochs are the IDs of the cluster's newest epochs at that time. From these a client follows the chain to later keys.
+	Epochs [][32]byte `cbor:"6,keyasint,omitempty"`
+	// Stateless says that a machine without a TPM proves an identity by its identifiers.
+	Stateless bool `cbor:"7,keyasint,omitempty"`
 }
 
 // Text returns the key's text form: the prefix, then base32 of the key's CBOR encoding and a CRC-32. The text is a secret.
@@ -276,7 +312,7 @@ func ParseEnrolKey(text string) (EnrolKey, error) {
 		return EnrolKey{}, ErrEnrolKey
 	}
 	var k EnrolKey
-	if decoder.Unmarshal(b[:n], &k) != nil || k.Secret == "" || len(k.Secret) > maxSecret || len(k.Addresses) == 0 ||
+	if decoder.Unmarshal(b[:n], &k) != nil || k.Secret == "" || len(k.Secret) > maxSecret || len(k.Addresses) == 0 || len(k.Epochs) > MaxEnrolEpochs ||
 		len(k.Addresses) > MaxEnrolAddresses || slices.ContainsFunc(k.Addresses, func(a string) bool { return !validEndpoint(a) }) {
 		return EnrolKey{}, ErrEnrolKey
 	}
@@ -299,22 +335,24 @@ func (p Pin) ServerName() string { return hex.EncodeToString(p[:8]) + ".gatemesh
 var ErrOtherServer = errors.New("the server is not a gateway of this cluster")
 
 // TLSConfig returns the client configuration for the device port, which allows only TLS 1.3 with X25519MLKEM768. The client
-// requests the server key that matches the first pin, but accepts a key that matches any pin. With any other key, the handshake
-// fails with ErrOtherServer. If the server lacks TLS 1.3 or X25519MLKEM768, the handshake fails earlier, with an error from
-// package tls.
-func TLSConfig(pins ...Pin) *tls.Config {
-	c := &tls.Config{
-		MinVersion: tls.VersionTLS13, CurvePreferences: []tls.CurveID{tls.X25519MLKEM768},
-		InsecureSkipVerify: true, // the pin replaces the checks of chain, name and dates
-		VerifyConnection: func(s tls.ConnectionState) error {
-			if len(s.PeerCertificates) == 0 || !slices.Contains(pins, PinOf(s.PeerCertificates[0])) {
-				return ErrOtherServer
-			}
-			return nil
-		},
-	}
-	if len(pins) > 0 {
-		c.ServerName = pins[0].ServerName()
+// requests the server key that matches the pin. With any other key, the handshake fails with ErrOtherServer. If the server lacks
+// TLS 1.3 or X25519MLKEM768, the handshake fails earlier, with an error from package tls.
+func TLSConfig(pin Pin) *tls.Config {
+	c := UnpinnedTLSConfig()
+	c.ServerName = pin.ServerName()
+	c.VerifyConnection = func(s tls.ConnectionState) error {
+		if len(s.PeerCertificates) == 0 || PinOf(s.PeerCertificates[0]) != pin {
+			return ErrOtherServer
+		}
+		return nil
 	}
 	return c
+}
+
+// UnpinnedTLSConfig is like TLSConfig, but accepts any server. It is only for [AskKeys].
+func UnpinnedTLSConfig() *tls.Config {
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, CurvePreferences: []tls.CurveID{tls.X25519MLKEM768},
+		InsecureSkipVerify: true, // a pin or the signed chain replaces the checks of certificate, name and dates
+	}
 }

@@ -1,6 +1,9 @@
 package control
 
 import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
 	"reflect"
 	"strings"
 	"testing"
@@ -44,6 +47,15 @@ func FuzzDeviceMessages(f *testing.F) {
 		if a, err := parseDeviceAnswer(b); err == nil && a.State == DeviceActive && a.Config.Validate() != nil {
 			t.Errorf("accepted %+v", a)
 		}
+		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && r.Enrol.Identity != nil && r.provesIdentity([32]byte{}) {
+			t.Errorf("accepted %+v", r.Enrol.Identity)
+		}
+		if _, ok := (KeySource{EpochIDs: [][32]byte{{1}}}).answer(b, [32]byte{}); ok {
+			t.Error("answered a stranger")
+		}
+		if k, err := parseKeys(b, [32]byte{}); err == nil {
+			t.Errorf("accepted %+v", k)
+		}
 		if k, err := ParseEnrolKey(string(b)); err == nil && (k.Secret == "" || len(k.Addresses) == 0) {
 			t.Errorf("accepted %+v", k)
 		}
@@ -64,6 +76,59 @@ func TestEnrolmentProvesThePrivateKey(t *testing.T) {
 		r := NewDeviceRequest([32]byte{1: 2}, [32]byte{3}, &key, Report{})
 		if change(&r); r.ProvesPrivateKey(cluster) != (name == "") {
 			t.Errorf("wrong result with %q", name)
+		}
+	}
+}
+
+func TestIdentityIsBoundToRequestAndConnection(t *testing.T) {
+	signer, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	public, _ := signer.PublicKey.Bytes()
+	for name, change := range map[string]func(r *DeviceRequest, binding *[32]byte){
+		"":                      func(*DeviceRequest, *[32]byte) {},
+		"another connection":    func(_ *DeviceRequest, binding *[32]byte) { binding[0]++ },
+		"another public key":    func(r *DeviceRequest, _ *[32]byte) { r.PublicKey[0]++ },
+		"another preshared key": func(r *DeviceRequest, _ *[32]byte) { r.Enrol.PresharedKey[0]++ },
+		"an unknown source":     func(r *DeviceRequest, _ *[32]byte) { r.Enrol.Identity.Source = "other" },
+		"no signature":          func(r *DeviceRequest, _ *[32]byte) { r.Enrol.Identity.Signature = nil },
+	} {
+		r, binding := NewDeviceRequest([32]byte{1: 2}, [32]byte{3}, &sampleKey, Report{}), [32]byte{4}
+		digest := r.IdentityDigest(binding)
+		signature, _ := ecdsa.SignASN1(rand.Reader, signer, digest[:])
+		r.Enrol.Identity = &Identity{IdentityTPM, public, signature}
+		if change(&r, &binding); r.provesIdentity(binding) != (name == "") {
+			t.Errorf("wrong result with %q", name)
+		}
+	}
+	if (&Identity{Source: IdentityTPM, PublicKey: public}).ID() == (&Identity{Source: IdentityMachine, PublicKey: public}).ID() {
+		t.Error("a machine's identifiers can pass for a TPM")
+	}
+}
+
+func TestKeyRequest(t *testing.T) {
+	private, ephemeral, epoch, binding := [32]byte{1: 1}, [32]byte{1: 2}, [32]byte{3}, [32]byte{4}
+	source := KeySource{Keys{[]byte("chain"), publicKeyOf(private), Pin{5}}, private, [][32]byte{{9}, epoch}}
+	ask := func(s KeySource, proof [32]byte) ([]byte, bool) {
+		request, _ := cbor.Marshal(keysRequest{publicKeyOf(ephemeral), proof})
+		return s.answer(request, binding)
+	}
+	answer, _ := ask(source, epochProof(epoch, binding))
+	if keys, err := parseKeys(answer, ephemeral); err != nil || !reflect.DeepEqual(keys, source.Keys) {
+		t.Errorf("%+v, %v", keys, err)
+	}
+	for name, proof := range map[string][32]byte{"a stranger": epochProof([32]byte{8}, binding), "a relay": epochProof(epoch, [32]byte{8})} {
+		if _, ok := ask(source, proof); ok {
+			t.Errorf("%s gets the chain", name)
+		}
+	}
+	var forged keysAnswer
+	_ = cbor.Unmarshal(answer, &forged)
+	forged.Pin[0]++
+	otherPin, _ := cbor.Marshal(forged)
+	source.Private[1]++
+	otherKey, _ := ask(source, epochProof(epoch, binding))
+	for _, answer := range [][]byte{otherPin, otherKey} {
+		if keys, err := parseKeys(answer, ephemeral); err == nil {
+			t.Errorf("accepted %+v", keys)
 		}
 	}
 }

@@ -20,7 +20,7 @@ func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 	for _, g := range all {
 		out = append(out, api.ConfigEnrolKey{
 			Name: g.Name, Expires: g.Expires.Format(time.RFC3339), Uses: &g.Enrol.Uses, Tags: append([]string{}, g.Enrol.Tags.List()...),
-			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral,
+			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral, Stateless: &g.Enrol.Stateless,
 		})
 	}
 	slices.SortStableFunc(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
@@ -42,9 +42,9 @@ func (m *Manager) LockGrants() (unlock func()) {
 	return m.granting.Unlock
 }
 
-// PlanEnrolKeys returns the changes that produce the wanted keys. It revokes the other keys unless merge is set. The parameter
-// "pinned" is as for CreateEnrolKey. The error may be a [cluster.Refusal].
-func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool, pinned cluster.KeyID) (plan EnrolKeyPlan, err error) {
+// PlanEnrolKeys returns the changes that produce the wanted keys. It revokes the other keys unless merge is set.
+// The error may be a [cluster.Refusal].
+func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan EnrolKeyPlan, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	if err != nil {
 		return plan, err
@@ -61,7 +61,7 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool, pinned cl
 			}
 			nameOf[id] = w.Name
 		}
-		if err := m.planEnrolKey(&plan, w, omitted[w.Name], pinned); err != nil {
+		if err := m.planEnrolKey(&plan, w, omitted[w.Name]); err != nil {
 			return plan, api.About(fmt.Sprintf("enrol key %.70q", w.Name), err)
 		}
 		delete(omitted, w.Name)
@@ -80,7 +80,7 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool, pinned cl
 
 // planEnrolKey adds the changes for one key to the plan. The parameter "named" holds the existing keys with its name, oldest
 // first.
-func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named []cluster.Grant, pinned cluster.KeyID) error {
+func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named []cluster.Grant) error {
 	id := cluster.GrantIDOf(w.Secret)
 	matches := func(g cluster.Grant) bool { return w.Secret == "" || g.ID == id }
 	kept := slices.IndexFunc(named, matches)
@@ -117,7 +117,6 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		if err := m.checkNewEnrolKey(g, w.Secret); err != nil {
 			return err
 		}
-		g.Enrol.WireGuard = pinned
 		created := m.cfg.Now().UTC().Truncate(time.Millisecond)
 		plan.Add = append(plan.Add, cluster.Grant{Kind: g.Kind, ID: id, Name: g.Name, Created: created, Expires: g.Expires, Enrol: g.Enrol})
 	}
@@ -156,6 +155,9 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 	if c.Ephemeral != nil {
 		g.Enrol.Ephemeral = *c.Ephemeral
 	}
+	if c.Stateless != nil {
+		g.Enrol.Stateless = *c.Stateless
+	}
 	if c.Tags != nil {
 		g.Enrol.Tags, err = cluster.Tags("").With(c.Tags, nil)
 	}
@@ -189,19 +191,18 @@ func (m *Manager) SetParents(ctx context.Context, keys []cluster.Grant) error {
 	return nil
 }
 
-// EnrolKeyWithSecret returns the open enrol key that ref names, and the ID of its WireGuard key. It fails unless secret is the
-// key's secret.
-func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, pinned cluster.KeyID, err error) {
+// EnrolKeyWithSecret returns the open enrol key that ref names. It fails unless secret is the key's secret.
+func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	g, notFound := find(all, ref, "enrol key", "`gatemesh enrol-key list`")
 	if err := cmp.Or(err, notFound); err != nil {
-		return key, pinned, err
+		return key, err
 	}
 	if g.ID != cluster.GrantIDOf(secret) {
-		return key, pinned, api.Errorf(api.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
+		return key, api.Errorf(api.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
 	}
 	if key = m.enrolKey(g); key.State != api.TokenOpen {
-		return key, pinned, api.Errorf(api.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
+		return key, api.Errorf(api.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
 	}
-	return key, g.Enrol.WireGuard, nil
+	return key, nil
 }

@@ -144,9 +144,8 @@ const (
 	maxEnrolKeyLife = 3650 * day
 )
 
-// CreateEnrolKey stores an enrol key and returns its secret. The parameter "pinned" identifies a WireGuard key of the cluster.
-// Retiring that WireGuard key invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
-func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned cluster.KeyID) (out api.EnrolKey, secret string, err error) {
+// CreateEnrolKey stores an enrol key and returns its secret. The error may be a *cluster.NameError or a *cluster.DetailError.
+func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out api.EnrolKey, secret string, err error) {
 	ttl, err := lifetime(k.TTL, 30*day, maxEnrolKeyLife)
 	if err != nil {
 		return out, "", err
@@ -161,7 +160,7 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned 
 	secret = newSecret("")
 	g := cluster.Grant{
 		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
-		Enrol: cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, WireGuard: pinned},
+		Enrol: cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, Stateless: k.Stateless},
 	}
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
 		return out, "", err
@@ -198,7 +197,8 @@ func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {
 	k := api.EnrolKey{
 		ID: g.ID.String(), Name: g.Name, State: api.TokenOpen, Uses: g.Enrol.Uses, Spent: g.Used, Tags: g.Enrol.Tags.List(),
-		Approve: g.Enrol.Approve, Ephemeral: g.Enrol.Ephemeral, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+		Approve: g.Enrol.Approve, Ephemeral: g.Enrol.Ephemeral, Stateless: g.Enrol.Stateless,
+		CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 	}
 	switch _, err := m.CheckEnrolKey(g); {
 	case errors.Is(err, cluster.ErrRevoked):

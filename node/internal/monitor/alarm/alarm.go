@@ -201,6 +201,14 @@ func (m *Monitor) watchAlternation(row placement.Session) {
 	}
 }
 
+// ReportTwin announces that a second machine has the identity of a connected device. The argument from is that machine's IP:PORT.
+func (m *Monitor) ReportTwin(device cluster.Key, from string) {
+	row, _ := m.cfg.Table.Owner(device)
+	other, _ := netip.ParseAddrPort(from)               // a TCP address
+	other = netip.AddrPortFrom(other.Addr().Unmap(), 0) // each request has another port
+	m.announceAlarm(Alarm{Device: device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{row.Endpoint, other}})
+}
+
 func (m *Monitor) announceAlarm(a Alarm) {
 	m.raiseAlarm(a)
 	for _, member := range m.cfg.Peers.View().Linked() {

@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
@@ -29,12 +30,23 @@ func (d *Doctor) checkDevices() []api.Check {
 			all = append(all, problem.DeviceMisreadsFile.About(a.Name,
 				fmt.Sprintf("device %s has misread its file: it sends traffic to a backup peer, which drops it", a.Name), api.MisreadHint(a.Name)))
 		default:
-			all = append(all, problem.DeviceUsedTwice.About(a.Name,
-				fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), vpn.AddrText(a.Addresses[1])),
-				fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one of the machines is not yours, run `gatemesh device rekey %s`", a.Name)))
+			all = append(all, d.usedTwice(a))
 		}
 	}
 	return all
+}
+
+func (d *Doctor) usedTwice(a alarm.Alarm) api.Check {
+	second := vpn.AddrText(a.Addresses[1])
+	if a.Addresses[1].Port() == 0 {
+		second = a.Addresses[1].Addr().String()
+	}
+	text := fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), second)
+	hint := "give each machine its own file with `gatemesh device add`; if one of the machines is not yours, run `gatemesh device rekey %s`"
+	if device, err := d.cfg.Store.Device(a.Device); err == nil && device.Enrolment.Identity != "" {
+		hint = "two machines have the same TPM or serial number; if one of the machines is not yours, run `gatemesh device disable %s`"
+	}
+	return problem.DeviceUsedTwice.About(a.Name, text, fmt.Sprintf(hint, a.Name))
 }
 
 const largerPoolHint = "remove devices that are no longer needed, or choose a larger pool with `gatemesh cluster set pool PREFIX`"

@@ -17,6 +17,7 @@ function CreateKey() {
       tags: listOf(v.tags),
       approve: "approve" in v,
       ephemeral: "ephemeral" in v,
+      stateless: "stateless" in v,
     })
     show(
       <Dialog title={"Enrol key " + k.name}>
@@ -49,12 +50,22 @@ function CreateKey() {
       />
       <Tick label="Require approval" name="approve" hint="Each device waits until you approve it." />
       <Tick label="Ephemeral" name="ephemeral" hint="Each device is removed 30 minutes after its last session." />
+      <Tick
+        label="Stateless"
+        name="stateless"
+        hint="Recognize machines without a disk or TPM by their serial number or MAC address."
+      />
     </FormDialog>
   )
 }
 
+const revocation = (k: EnrolKey) =>
+  k.stateless
+    ? "No more devices can enrol with it. Machines without a disk or TPM cannot connect after their next boot, unless their image has a new key."
+    : "No more devices can enrol with it. Enrolled devices are kept."
+
 const revoke = (k: EnrolKey) =>
-  confirm(`Revoke the enrol key ${k.name}?`, <p>No more devices can enrol with it. Enrolled devices are kept.</p>, {
+  confirm(`Revoke the enrol key ${k.name}?`, <p>{revocation(k)}</p>, {
     submit: "Revoke key",
     danger: true,
     run: () => call("revokeEnrolKey", k.id).then(() => "Revoked the key."),
@@ -63,7 +74,7 @@ const revoke = (k: EnrolKey) =>
 const name = (k: EnrolKey) => (
   <>
     <span class="named">{k.name}</span>
-    {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral"].map(t => t && <Badge>{t}</Badge>)}
+    {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral", k.stateless && "stateless"].map(t => t && <Badge>{t}</Badge>)}
   </>
 )
 

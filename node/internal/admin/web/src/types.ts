@@ -288,6 +288,7 @@ export interface ConfigDevice {
   enabled?: boolean | null
   preshared_key?: string | null
   add_disabled?: boolean
+  identity?: string
   note?: string | null
   expires?: string | null
   call_at?: string | null
@@ -304,6 +305,7 @@ export interface ConfigEnrolKey {
   tags?: Array<string> | null
   approve?: boolean | null
   ephemeral?: boolean | null
+  stateless?: boolean | null
 }
 
 export interface ConfigReceiver {
@@ -478,6 +480,7 @@ export interface DeviceEnrolment {
   key: string
   ephemeral: boolean
   pending: boolean
+  identity?: string
 }
 
 export interface DeviceExport {
@@ -598,6 +601,7 @@ export interface EnrolKey {
   tags?: Array<string> | null
   approve: boolean
   ephemeral: boolean
+  stateless: boolean
   created_by: string
   created: string
   expires: string
@@ -1037,6 +1041,7 @@ export interface MintedEnrolKey {
   tags?: Array<string> | null
   approve: boolean
   ephemeral: boolean
+  stateless: boolean
   created_by: string
   created: string
   expires: string
@@ -1122,6 +1127,7 @@ export interface NewEnrolKey {
   tags?: Array<string> | null
   approve?: boolean
   ephemeral?: boolean
+  stateless?: boolean
   addresses?: Array<string> | null
 }
 

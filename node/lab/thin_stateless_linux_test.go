@@ -1,0 +1,215 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"reflect"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node/lab/labtest"
+	"gatemesh/vpn/agent"
+)
+
+// diskless is a machine whose root file system forgets everything. All have the same host name and machine-id.
+type diskless struct {
+	t       *testing.T
+	home    *labtest.Home // the network, which several machines use in turn
+	program string
+	image   string // has enrol.key and etc; it is mounted read-only
+	dir     string // has the TPM's state, and run, which is emptied at each boot
+	uuid    string
+	hasTPM  bool
+	clock   string // in the syntax of libfaketime; "": right
+
+	client, tpm *labtest.Process
+	booted      time.Time
+}
+
+// emulated returns the beginning of a command line that runs a Go program with a wrong clock. Go reads the clock without the C library,
+// but qemu-user reads it for the program with the C library.
+func emulated(t *testing.T, clock string) []string {
+	qemu := map[string]string{"amd64": "qemu-x86_64", "arm64": "qemu-aarch64"}[runtime.GOARCH]
+	testenv.NeedPrograms(t, qemu)
+	libraries, _ := filepath.Glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+	if len(libraries) == 0 {
+		t.Skip("needs libfaketime")
+	}
+	return []string{"env", "LD_PRELOAD=" + libraries[0], "FAKETIME=" + clock, "DONT_FAKE_MONOTONIC=1", qemu}
+}
+
+// in1970 is the clock of a machine without a battery.
+func in1970() string { return fmt.Sprint("-", time.Now().Unix()-60) }
+
+func (m *diskless) state() string { return filepath.Join(m.dir, "run") }
+
+// boot starts the machine without any state.
+func (m *diskless) boot() {
+	if err := os.RemoveAll(m.state()); err != nil {
+		m.t.Fatal(err)
+	}
+	m.start()
+}
+
+func (m *diskless) start() {
+	const script = `hostname kiosk; mount -n --bind -o ro "$0" "$0"; mount -n --bind -o ro "$0/etc" /etc; mount -n -t tmpfs none /sys/class
+		mkdir -p /sys/class/dmi/id; echo "$1" >/sys/class/dmi/id/product_uuid; shift; exec "$@"`
+	args := []string{m.program, "connect", "--state", m.state(), "--tpm", "none"}
+	if socket := filepath.Join(m.dir, "tpm"); m.hasTPM {
+		m.tpm = m.home.Start("swtpm", nil, "swtpm", "socket", "--tpm2", "--tpmstate", "dir="+m.dir, "--server", "type=unixio,path="+socket,
+			"--flags", "not-need-init,startup-clear")
+		args[len(args)-1] = socket
+	}
+	if m.clock != "" { // qemu-user lacks some of netlink
+		args = slices.Concat(emulated(m.t, m.clock), args, []string{"--proxy", "1080"})
+	}
+	m.booted = time.Now()
+	m.client = m.home.Start("connect", nil,
+		slices.Concat([]string{"unshare", "--mount", "--uts", "sh", "-ec", script, m.image, m.uuid}, args, []string{"file:" + m.image + "/enrol.key"})...)
+}
+
+// cutPower kills the client and the TPM.
+func (m *diskless) cutPower() {
+	if m.client.Kill(); m.hasTPM {
+		m.tpm.Kill()
+		_ = os.Remove(filepath.Join(m.dir, "tpm"))
+	}
+}
+
+func (m *diskless) status() agent.Status {
+	s, err := agent.ReadStatus(m.t.Context(), m.state()) // fails until the client runs
+	if err != nil && m.clock != "" {                     // the emulator takes seconds to start the program
+		m.booted = time.Now()
+	}
+	return s
+}
+
+// newImage returns the directory of an image with an enrol key.
+func newImage(t *testing.T, enrolKey string) string {
+	dir := t.TempDir()
+	etc := filepath.Join(dir, "etc")
+	if err := errors.Join(os.WriteFile(filepath.Join(dir, "enrol.key"), []byte(enrolKey), 0o600), os.Mkdir(etc, 0o755),
+		os.WriteFile(filepath.Join(etc, "machine-id"), []byte("0123456789abcdef0123456789abcdef\n"), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// bootTogether boots machines at once, and returns the status that each reaches, and the time that this has taken.
+func bootTogether(lab *labtest.Lab, machines []*diskless) (all []agent.Status, took labtest.Durations) {
+	for _, m := range machines {
+		m.boot()
+	}
+	all, took = make([]agent.Status, len(machines)), make(labtest.Durations, len(machines))
+	lab.Eventually(recoverLimit, "each machine is connected or disabled", func() bool {
+		for i, m := range machines {
+			if took[i] != 0 {
+				continue
+			}
+			if all[i] = m.status(); all[i].State == agent.Connected || strings.Contains(all[i].Reason, "is disabled") {
+				took[i] = time.Since(m.booted)
+			}
+		}
+		return !slices.Contains(took, 0)
+	})
+	for _, m := range machines {
+		m.cutPower()
+	}
+	return all, took
+}
+
+// TestLabThinClientBoots boots 5 machines 4 times (-lab.full: 40 machines 10 times) from one read-only image, five at a time. Half
+// have a TPM, and some have their clock in 1970.
+func TestLabThinClientBoots(t *testing.T) {
+	const together = 5
+	lab, n, boots := newLab(t), 5, 4
+	if labtest.Full() {
+		n, boots = 40, 10
+	}
+	testenv.NeedPrograms(t, "swtpm")
+	gws := threeGateways(t, lab)
+	admin := gws[1]
+	admin.CLI("cluster", "set", "device-allowed-ips=100.64.0.0/10", "device-dns=none")
+	image, expiry := newImage(t, admin.CLI("enrol-key", "create", "--stateless", "--uses", strconv.Itoa(n), "--expires", "65s")), time.Now().Add(65*time.Second)
+	var machines []*diskless
+	for i := range n {
+		m := &diskless{t: t, program: admin.Program(), image: image, dir: t.TempDir(), uuid: fmt.Sprintf("4c4c4544-0000-1000-8000-%012d", i), hasTPM: i%2 == 1}
+		if i < together {
+			m.home = lab.Home(fmt.Sprint("shop", i), labtest.PortKept)
+		} else {
+			m.home = machines[i%together].home
+		}
+		if i == 3 || i == 12 || i == 21 {
+			m.clock = in1970()
+		}
+		machines = append(machines, m)
+	}
+	addresses := func() map[string][]string {
+		all := map[string][]string{}
+		for _, d := range admin.Devices() {
+			all[d.Name] = d.Addresses
+		}
+		return all
+	}
+	var names []string
+	var want map[string][]string
+	var times labtest.Durations
+	for boot := range boots {
+		var statuses []agent.Status
+		for some := range slices.Chunk(machines, together) {
+			s, took := bootTogether(lab, some)
+			statuses, times = append(statuses, s...), append(times, took...)
+		}
+		for i, s := range statuses {
+			if boot == 0 {
+				names = append(names, s.Device)
+			} else if s.Device != names[i] || (s.State == agent.Connected) != (i > 1) {
+				t.Errorf("boot %d: %s is %s, and %s: %s", boot, names[i], s.Device, s.State, s.Reason)
+			}
+		}
+		switch boot {
+		case 0:
+			want = addresses()
+			admin.CLI("device", "disable", names[0])
+			admin.CLI("device", "disable", names[1])
+			lab.Observe(time.Until(expiry) + time.Second)
+			lab.Must(strings.Contains(admin.CLI("enrol-key", "list"), "expired"), "the enrol key has expired")
+		case 1:
+			admin.CLI("key", "rotate", "all", "--yes")
+			lab.Observe(3 * time.Second)
+			admin.CLI("key", "retire", "wireguard", "--force")
+		case 2:
+			gws[0].Kill()
+			lab.Eventually(recoverLimit, "gw1 is removed", func() bool { _, err := admin.TryCLI("gateway", "remove", "gw1", "--yes"); return err == nil })
+			gws[0] = addGateway(lab, "gw4", admin)
+		}
+		waitOneCluster(lab, gws)
+	}
+	got := addresses()
+	lab.Must(len(got) == n && reflect.DeepEqual(got, want), "there are %d devices with unchanged names and addresses", len(got))
+	lab.Measure(slices.Max(times) <= 5*time.Second, "%d boots, from the start of the program to the result: %v; target 5 s", len(times), times)
+}
+
+// TestLabThinClientClock starts a device that keeps its state, each time with an earlier clock.
+func TestLabThinClientClock(t *testing.T) {
+	lab := newLab(t)
+	gws := threeGateways(t, lab)
+	m := &diskless{t: t, home: lab.Home("shop", labtest.PortKept), program: gws[0].Program(), dir: t.TempDir()}
+	m.image = newImage(t, gws[0].CLI("enrol-key", "create"))
+	for _, m.clock = range []string{"+0", "-1h", in1970()} {
+		m.start()
+		lab.Eventually(recoverLimit, "the device connects", func() bool { return m.status().State == agent.Connected })
+		took := time.Since(m.booted)
+		lab.Measure(took <= 5*time.Second, "clock %s: connected after %v under emulation; target 5 s", m.clock, labtest.Round(took))
+		m.cutPower()
+	}
+}

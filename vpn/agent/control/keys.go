@@ -1,0 +1,153 @@
+package control
+
+import (
+	"crypto/ecdh"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+
+	"github.com/fxamacker/cbor/v2"
+)
+
+// A key request asks a device port for the cluster's current public keys. It needs no pin, so a client can send it after all keys
+// that it knows have been retired. The server is therefore unauthenticated, and the request contains no secret and does not name the
+// device. The answer authenticates itself: the signed chain vouches for the WireGuard key, and the WireGuard key for the pin.
+
+// KeysPattern is the route of KeysHandler, for an [http.ServeMux].
+const KeysPattern = http.MethodPost + " " + keysPath
+
+const keysPath = "/v1/keys"
+
+// Keys are the current public keys of a cluster.
+type Keys struct {
+	Epochs     []byte   `cbor:"1,keyasint"` // the signed chain; see package epoch
+	ClusterKey [32]byte `cbor:"2,keyasint"`
+	Pin        Pin      `cbor:"3,keyasint"`
+}
+
+type keysRequest struct {
+	Ephemeral [32]byte `cbor:"1,keyasint"` // an X25519 public key
+	Proof     [32]byte `cbor:"2,keyasint"` // see epochProof
+}
+
+type keysAnswer struct {
+	Keys
+	Proof [32]byte `cbor:"4,keyasint"` // see Keys.proof
+}
+
+// epochProof proves that the sender knows the ID of an epoch. The chain names the cluster's gateways, so strangers do not get it.
+func epochProof(epoch, binding [32]byte) [32]byte {
+	return authenticate(epoch[:], "gatemesh key request v1", binding[:])
+}
+
+// proof proves that the holder of the private WireGuard key has named the pin. One argument is that key or its public half, and the
+// other belongs to the client's ephemeral key.
+func (k Keys) proof(privateKey, publicKey [32]byte) ([32]byte, bool) {
+	shared, ok := sharedSecret(privateKey, publicKey)
+	return authenticate(shared, "gatemesh keys v1", k.ClusterKey[:], k.Pin[:]), ok
+}
+
+// KeySource is what a gateway needs to answer a key request.
+type KeySource struct {
+	Keys
+	Private  [32]byte   // the private half of ClusterKey
+	EpochIDs [][32]byte // of all epochs in the chain
+}
+
+// KeysHandler returns the handler for key requests. It calls source for each request.
+func KeysHandler(source func() (KeySource, error)) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, binding, ok := readRequest(w, r)
+		if !ok {
+			return
+		}
+		s, err := source()
+		if err != nil {
+			http.Error(w, "the gateway has no keys yet", http.StatusServiceUnavailable)
+			return
+		}
+		if body, ok = s.answer(body, binding); !ok {
+			http.Error(w, "the request is not from a device of this cluster", http.StatusForbidden)
+			return
+		}
+		writeAnswer(w, body)
+	})
+}
+
+func (s KeySource) answer(request []byte, binding [32]byte) (answer []byte, ok bool) {
+	var r keysRequest
+	isProven := func(id [32]byte) bool {
+		want := epochProof(id, binding)
+		return hmac.Equal(want[:], r.Proof[:])
+	}
+	if decoder.Unmarshal(request, &r) != nil || !slices.ContainsFunc(s.EpochIDs, isProven) {
+		return nil, false
+	}
+	proof, ok := s.proof(s.Private, r.Ephemeral)
+	answer, _ = cbor.Marshal(keysAnswer{s.Keys, proof}) // these types cannot fail
+	return answer, ok
+}
+
+// AskKeys sends a key request on a connection whose handshake is complete. The connection cannot be reused. The argument epoch is the
+// ID of any epoch of the cluster. AskKeys checks that the pin comes from a holder of the returned ClusterKey. The caller must check
+// that the chain vouches for that key.
+func AskKeys(conn *tls.Conn, epoch [32]byte) (Keys, error) {
+	binding, err := Binding(conn.ConnectionState())
+	if err != nil {
+		return Keys{}, err
+	}
+	var ephemeral [32]byte
+	_, _ = rand.Read(ephemeral[:]) // never fails
+	body, err := exchange(conn, keysPath, keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding)})
+	if err != nil {
+		return Keys{}, err
+	}
+	return parseKeys(body, ephemeral)
+}
+
+func parseKeys(b []byte, ephemeral [32]byte) (Keys, error) {
+	var a keysAnswer
+	if decoder.Unmarshal(b, &a) != nil {
+		return Keys{}, errors.New("the answer is malformed")
+	}
+	if want, ok := a.proof(ephemeral, a.ClusterKey); !ok || !hmac.Equal(want[:], a.Proof[:]) {
+		return Keys{}, errors.New("the server lacks the WireGuard key that it names")
+	}
+	return a.Keys, nil
+}
+
+// Binding returns a value that is equal at both ends of a TLS connection, and differs for each connection (RFC 9266).
+func Binding(s tls.ConnectionState) ([32]byte, error) {
+	b, err := s.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
+	if err != nil {
+		return [32]byte{}, fmt.Errorf("export the channel binding: %w", err)
+	}
+	return [32]byte(b), nil
+}
+
+// authenticate returns the HMAC-SHA256 of a label and the parts. At most the last part may vary in length.
+func authenticate(key []byte, label string, parts ...[]byte) [32]byte {
+	mac := hmac.New(sha256.New, key)
+	mac.Write([]byte(label))
+	mac.Write(slices.Concat(parts...))
+	return [32]byte(mac.Sum(nil))
+}
+
+func publicKeyOf(privateKey [32]byte) [32]byte {
+	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
+	return [32]byte(private.PublicKey().Bytes())
+}
+
+// sharedSecret returns the X25519 shared secret. It returns false for a low-order public key, whose shared secret is predictable
+// (RFC 7748, section 6.1).
+func sharedSecret(privateKey, publicKey [32]byte) ([]byte, bool) {
+	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
+	public, _ := ecdh.X25519().NewPublicKey(publicKey[:])
+	shared, err := private.ECDH(public)
+	return shared, err == nil
+}
