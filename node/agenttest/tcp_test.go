@@ -71,16 +71,18 @@ func (w *world) shown() api.Device {
 func TestUDPBlocked(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
-		dials := w.dials.Load()
+		dials, connection := w.dials.Load(), w.shown().Endpoint
 		w.rotateKey()
-		w.keepsAnswering(testenv.Size(15*time.Second, 200*time.Second), time.Second) // the long form includes new session keys
+		w.keepsAnswering(15*time.Second, time.Second)
 		if s := w.store.State(); w.dials.Load() != dials || s.WorkingKey != s.Config.ClusterKey {
 			w.t.Errorf("%d new connections, or the old cluster key", w.dials.Load()-dials)
 		}
+		// The long form includes new session keys. The client then also dials to ask for epochs.
+		w.keepsAnswering(testenv.Size(0, 185*time.Second), time.Second)
 		d := w.shown()
-		if !strings.HasPrefix(d.Endpoint, w.addr.String()) || !strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Dependent ||
+		if d.Endpoint != connection || !strings.HasPrefix(d.Endpoint, w.addr.String()) || !strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Dependent ||
 			d.Reach.Failures[0].Outcome != api.Survives {
-			w.t.Errorf("at %s: %+v", d.Endpoint, d.Reach)
+			w.t.Errorf("at %s, first at %s: %+v", d.Endpoint, connection, d.Reach)
 		}
 	})
 }
