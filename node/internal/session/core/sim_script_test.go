@@ -34,7 +34,7 @@ import (
 //	converge               ends all faults, and checks that the cluster converges; see sim.converge
 //	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or converge
 //	majority 2s            within that time, the linked majority of the running gateways serves all devices, if there is such a majority
-//	expect D G PHASE       the device has that phase at the gateway
+//	expect D G PHASE       the device has that phase at the gateway, or at one of G1,G2
 //	because D G TEXT…      a transition of the device at the gateway has a reason that contains the text
 
 // runScript runs a script until its end or its first failure.
@@ -273,12 +273,17 @@ func (s *sim) check(what string, args []string) {
 		s.resetOutages()
 		return
 	}
-	d, h := s.deviceNamed(args[0]), s.hostNamed(args[1])
-	if h == nil || h.process == nil {
-		s.failf("%s does not run", args[1])
-		return
+	d, want := s.deviceNamed(args[0]), strings.Join(args[2:], " ")
+	var h *host
+	for name := range strings.SplitSeq(args[1], ",") {
+		if h = s.hostNamed(name); h == nil || h.process == nil {
+			s.failf("%s does not run", name)
+			return
+		} else if h.process.core.peek(d.key).phase.String() == want {
+			break
+		}
 	}
-	c, want := h.process.core, strings.Join(args[2:], " ")
+	c := h.process.core
 	if phase := c.peek(d.key).phase; what == "expect" && phase.String() != want {
 		s.failf("%s is %v at %s, want %s", d.name, phase, h.name, want)
 	}
