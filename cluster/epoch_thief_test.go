@@ -391,3 +391,31 @@ func TestRequestUnderWayDuringAnEviction(t *testing.T) {
 		}
 	}
 }
+
+// A thief has written cells with a generation where honest gateways write none.
+func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
+	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
+	a, thief := c.all[0], c.all[1]
+	add(t, a, "laptop", k)
+	check(t, a.EnableDevice(ctx, k, false))
+	check(t, a.EnableDevice(ctx, k, true))
+	converge(t, a, thief)
+	future := crdt.WallTime(wallStart.AddDate(1, 0, 0)) | 1
+	check(t, thief.submit(ctx, func(t *tx) error {
+		r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
+		for _, c := range must(t.Entity(r)).Cells {
+			if crdt.BaseField(c.Field) == fieldOff {
+				return t.Write(r, cell{Field: c.Field, Generation: future, Rank: 2, Value: c.Value})
+			}
+		}
+		return ErrNotFound
+	}))
+	plant(t, thief, settingRef("x"), fieldValue, "thief", future)
+	converge(t, a, thief)
+	check(t, a.Evict(ctx, thief.node))
+	check(t, a.EnableDevice(ctx, k, false))
+	check(t, a.SetSettings(ctx, map[string][]byte{"x": []byte("ours")}))
+	if v, _, _ := a.Setting("x"); string(v) != "ours" || must(a.Device(k)).Enabled {
+		t.Errorf("the setting is %q, and the device %v", v, deviceStates(a))
+	}
+}

@@ -327,6 +327,9 @@ func (t *Tx) Write(r Ref, c Cell) error {
 		}
 	}
 	if old := e.Get(c.Field); old != nil {
+		if c.Generation == 0 { // only a forged cell has a generation here, and would otherwise outrank every write
+			c.Generation = old.Generation
+		}
 		c.Supersedes = newestPerNode(c.Supersedes, old.History())
 		switch far := old.Stamp.Time >= t.stampLimit && kind.NoFutureStamps; {
 		case !far:
