@@ -286,6 +286,9 @@ func (d *Dir) replace(r Reset, saved string) error {
 	if _, err := parseSeed(r.Seed); err != nil {
 		return fmt.Errorf("next identity: %w", err)
 	}
+	if err := d.moveOtherGateway(r, saved); err != nil {
+		return err
+	}
 	if err := os.MkdirAll(saved, 0o700); err != nil {
 		return err
 	}
@@ -309,6 +312,17 @@ func (d *Dir) replace(r Reset, saved string) error {
 		return err
 	}
 	return d.set(d.state.afterReset())
+}
+
+// moveOtherGateway renames the directory named by saved if that was started as a gateway before the reset had filled it. Its store would
+// otherwise be taken for the old store, and the old store be deleted.
+func (d *Dir) moveOtherGateway(r Reset, saved string) error {
+	ours, _, err1 := readSmall(filepath.Join(d.path, IdentityFile))
+	theirs, taken, err2 := readSmall(filepath.Join(saved, IdentityFile))
+	if err := errors.Join(err1, err2); err != nil || !taken || string(ours) == string(theirs) || strings.TrimSpace(string(ours)) == r.Seed {
+		return err
+	}
+	return os.Rename(saved, filepath.Join(d.path, freeName(d.path, r.Saved+"-other")))
 }
 
 // revert restores the gateway's data from the directory named by saved. The current data is lost.
