@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -49,6 +50,9 @@ func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) 
 		return u.dial(ctx, address)
 	}
 	usable := err == nil && (proxy.Scheme == "http" || proxy.Scheme == "https")
+	if usable && proxy.Scheme == "http" && u.Index != 0 { // any host on a guest network could answer, and read the password
+		proxy = &url.URL{Scheme: proxy.Scheme, Host: proxy.Host}
+	}
 	var gatewayDown atomic.Bool // the proxy works and has tried; a direct attempt would only delay the change to another gateway
 	c, failures := firstOf(ctx, proxyHeadStart, closeUnused, func(ctx context.Context) (net.Conn, error) {
 		if !usable { // err may quote the password
@@ -80,10 +84,10 @@ func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) 
 func (u *uplink) connectThrough(ctx context.Context, proxy *url.URL, address string) (c net.Conn, code int, err error) {
 	sent := false
 	if guard := &u.agent.password; proxy.User != nil {
-		if err := guard.admit(ctx); err != nil {
+		if err := guard.admit(ctx, address); err != nil {
 			return nil, 0, err
 		}
-		defer func() { err = cmp.Or(guard.record(sent, code), err) }()
+		defer func() { err = cmp.Or(guard.record(address, sent, code), err) }()
 	}
 	port := cmp.Or(proxy.Port(), map[string]string{"http": "80", "https": "443"}[proxy.Scheme])
 	raw, err := u.dial(ctx, net.JoinHostPort(proxy.Hostname(), port))
@@ -130,24 +134,31 @@ func requestTunnel(c net.Conn, user *url.Userinfo, address string) (code int, er
 // after five wrong passwords, and forgets them after half an hour without one, thus never locks it.
 var passwordPauses = []time.Duration{time.Minute, 4 * time.Minute, 16 * time.Minute, time.Hour}
 
-// untestedGap is how long a request waits for the answer to an earlier request, while the proxy has never accepted the password.
-const untestedGap = time.Second
+const (
+	// untestedGap is how long a request waits for the answer to an earlier request, unless the proxy has just accepted the password.
+	untestedGap = time.Second
+	// answerLife is how long the proxy's answer counts for other requests, too.
+	answerLife = 5 * time.Second
+	// othersFirst is how long the attempt after a pause is reserved for addresses that have not used up such an attempt without a result.
+	othersFirst = time.Minute
+)
 
 var errPassword = errors.New("the user or password is refused; the next attempts wait for up to an hour, or until the client restarts")
 
 // passwordGuard keeps the client from locking the proxy's account with a wrong password. The zero value is ready for use. Its methods
 // may be called concurrently.
 type passwordGuard struct {
-	mu       sync.Mutex // guards the fields below
-	accepted bool       // by the last conclusive answer
-	refusals int        // since the password was last accepted
-	next     time.Time  // when the password may be sent again
+	mu           sync.Mutex // guards the fields below
+	answered     time.Time  // when the password was last accepted or refused
+	refusals     int        // since the password was last accepted
+	next         time.Time  // when the password may be sent again
+	inconclusive []string   // addresses whose requests have said nothing about the password since it was refused
 }
 
-// admit returns nil when the password may be sent once. The caller must then call record.
-func (g *passwordGuard) admit(ctx context.Context) error {
+// admit returns nil when the password may be sent once, in a request for the address. The caller must then call record.
+func (g *passwordGuard) admit(ctx context.Context, address string) error {
 	for {
-		if admitted, err := g.tryAdmit(); admitted || err != nil {
+		if admitted, err := g.tryAdmit(address); admitted || err != nil {
 			return err
 		}
 		if err := loop.Sleep(ctx, untestedGap/20); err != nil {
@@ -156,11 +167,15 @@ func (g *passwordGuard) admit(ctx context.Context) error {
 	}
 }
 
-func (g *passwordGuard) tryAdmit() (bool, error) {
+func (g *passwordGuard) tryAdmit(address string) (bool, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	switch due := !time.Now().Before(g.next); {
-	case g.accepted:
+	next := g.next
+	if slices.Contains(g.inconclusive, address) {
+		next = next.Add(othersFirst)
+	}
+	switch due := !time.Now().Before(next); {
+	case g.refusals == 0 && time.Since(g.answered) < answerLife:
 	case !due && g.refusals > 0:
 		return false, errPassword
 	case !due:
@@ -181,18 +196,25 @@ func (g *passwordGuard) pause() {
 
 // record takes the outcome of an admitted request: whether it was sent, and the status code of the answer, or 0 if there was none. It
 // returns errPassword if the password was refused.
-func (g *passwordGuard) record(sent bool, code int) error {
+func (g *passwordGuard) record(address string, sent bool, code int) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch {
 	case code == http.StatusProxyAuthRequired, code == http.StatusUnauthorized: // tinyproxy answers 401
-		g.accepted, g.refusals = false, g.refusals+1
+		if g.refusals == 0 || time.Since(g.answered) >= answerLife { // parallel requests count once
+			g.refusals++
+		}
+		g.answered = time.Now()
 		g.pause()
 		return errPassword
 	case code/100 == 2:
-		g.accepted, g.refusals = true, 0
+		g.answered, g.refusals, g.next, g.inconclusive = time.Now(), 0, time.Time{}, nil
+		return nil
 	case !sent, code != 0: // this says nothing about the password: Squid refuses a port before it checks one
-		g.next = time.Time{}
+		g.next = time.Now()
+	}
+	if sent && g.refusals > 0 && !slices.Contains(g.inconclusive, address) {
+		g.inconclusive = append(g.inconclusive, address)
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/url"
@@ -111,6 +112,63 @@ func TestWrongProxyPasswordIsSentRarely(t *testing.T) {
 		}
 	})
 }
+
+func TestChangedProxyPasswordIsSentOnce(t *testing.T) {
+	withProxy(t, func(t *testing.T, n *proxyNetwork) {
+		n.answer = func(string) int { return http.StatusOK }
+		if err := n.connect("192.0.2.1:443"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour)
+		n.answer = func(string) int { return http.StatusProxyAuthRequired }
+		var dials errgroup.Group
+		for i := range 5 {
+			dials.Go(func() error { return n.connect(fmt.Sprintf("192.0.2.%d:443", i+1)) })
+		}
+		if err := dials.Wait(); err == nil || len(n.refusals) != 1 {
+			t.Errorf("%d refusals, %v", len(n.refusals), err)
+		}
+	})
+}
+
+func TestDeadGatewayDoesNotUseUpEveryAttempt(t *testing.T) {
+	withProxy(t, func(t *testing.T, n *proxyNetwork) {
+		const dead, alive = "192.0.2.1:443", "192.0.2.2:443"
+		n.answer = func(string) int { return http.StatusProxyAuthRequired }
+		_ = n.connect(dead)
+		n.answer = func(address string) int { return map[string]int{alive: http.StatusOK}[address] }
+		for n.connect(dead) != nil && n.connect(alive) != nil {
+			if time.Sleep(5 * time.Second); time.Since(n.start) > 5*time.Minute {
+				t.Fatal("no connection through the proxy")
+			}
+		}
+	})
+}
+
+func TestProxyPasswordStaysOffOtherUplinks(t *testing.T) {
+	withProxy(t, func(t *testing.T, n *proxyNetwork) {
+		var request strings.Builder
+		n.uplink.Index, n.uplink.Dial = 2, func(context.Context, string, string) (net.Conn, error) {
+			if request.Len() > 0 {
+				return nil, errors.New("connection refused")
+			}
+			return recorder{written: &request}, nil
+		}
+		if _ = n.connect("192.0.2.1:443"); !strings.HasPrefix(request.String(), "CONNECT") || strings.Contains(request.String(), "Authorization") {
+			t.Errorf("the request is %q", &request)
+		}
+	})
+}
+
+// recorder is a connection that ends without an answer.
+type recorder struct {
+	net.Conn
+	written io.Writer
+}
+
+func (r recorder) Write(b []byte) (int, error) { return r.written.Write(b) }
+func (recorder) Read([]byte) (int, error)      { return 0, io.EOF }
+func (recorder) Close() error                  { return nil }
 
 func TestDirectConnectionWhenTheProxyFails(t *testing.T) {
 	const unreachable, hung = -1, 0

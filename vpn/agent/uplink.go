@@ -133,6 +133,13 @@ func (u *uplink) dialAny(ctx context.Context, addrs []netip.Addr, port uint16) (
 			return direct(ctx, "tcp", netip.AddrPortFrom(u.translate(ip.Unmap()), port).String())
 		})
 	}
+	for _, ip := range addrs {
+		if u.NeedsNAT64(ip.Unmap()) { // a policy route may lead there
+			attempts = append(attempts, func(ctx context.Context) (net.Conn, error) {
+				return direct(ctx, "tcp", netip.AddrPortFrom(ip.Unmap(), port).String())
+			})
+		}
+	}
 	return firstConnection(ctx, attemptGap, attempts...)
 }
 
@@ -157,7 +164,8 @@ var (
 )
 
 // discoverNAT64 looks up the uplink's NAT64 prefix, if that is needed to reach the given address and is not known yet. Without an
-// answer it assumes the well-known prefix, because the host may use a name server without DNS64.
+// answer it assumes the well-known prefix, because the host may use a name server without DNS64. In every second pass it assumes
+// instead that there is no NAT64, because the host may have a policy route for IPv4.
 func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	if !u.NeedsNAT64(to) {
 		return
@@ -179,7 +187,7 @@ func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	}
 	prefixes := nat64Prefixes(found)
 	if len(prefixes) == 0 {
-		prefixes = []netip.Prefix{wellKnownPrefix}
+		prefixes = []netip.Prefix{wellKnownPrefix, {}}
 	}
 	u.nat64.Store(&prefixes[u.pass%len(prefixes)])
 }
@@ -216,7 +224,7 @@ func embed(prefix netip.Prefix, ipv4 netip.Addr) netip.Addr {
 
 // translate returns the address at which the uplink reaches a. Call discoverNAT64 first.
 func (u *uplink) translate(a netip.Addr) netip.Addr {
-	if prefix := u.nat64.Load(); prefix != nil && u.NeedsNAT64(a) {
+	if prefix := u.nat64.Load(); prefix != nil && prefix.IsValid() && u.NeedsNAT64(a) {
 		return embed(*prefix, a)
 	}
 	return a

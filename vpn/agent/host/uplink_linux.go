@@ -30,8 +30,7 @@ func Uplinks(ignore string, mark uint32) []Uplink {
 	for _, pattern := range forwarderFiles {
 		paths, _ := filepath.Glob(pattern) // the patterns are valid
 		for _, path := range paths {
-			content, _ := os.ReadFile(path) // an unreadable file names no server
-			configured = append(configured, forwarders(withoutTunnel(string(content)))...)
+			configured = append(configured, forwarders(withoutTunnel(readForwarderFile(path)))...)
 		}
 	}
 	for i, u := range all {
@@ -47,6 +46,16 @@ func Uplinks(ignore string, mark uint32) []Uplink {
 		}
 	}
 	return all
+}
+
+// readForwarderFile returns the content of a file, or "" if that is unreadable or large, as a list of blocked names is.
+func readForwarderFile(path string) string {
+	const maxSize = 256 << 10 // bytes
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxSize {
+		return ""
+	}
+	content, _ := os.ReadFile(path)
+	return string(content)
 }
 
 // dialThrough returns an Uplink.Dial for the named interface; "": the routes decide.
