@@ -42,7 +42,7 @@ func (c *follower) fetch() control.Config {
 	c.f.t.Helper()
 	ctx, cancel := context.WithTimeout(c.f.t.Context(), time.Second)
 	defer cancel()
-	config, err := c.Fetch(ctx, "")
+	config, err := c.Fetch(ctx, "", "")
 	if err != nil {
 		c.f.t.Fatal(err)
 	}

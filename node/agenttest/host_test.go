@@ -1,11 +1,14 @@
 package agenttest
 
 import (
+	"errors"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/vpn/agent"
 )
 
 var (
@@ -67,5 +70,38 @@ func TestDeadTunnelReleasesHost(t *testing.T) {
 		w.blockTCP()
 		time.Sleep(2 * time.Minute)
 		w.expectHost("removed, and the gateways no longer say so", false, false, false)
+	})
+}
+
+func TestDegradedIsShownAtTheGateways(t *testing.T) {
+	inWorld(t, 2, func(w *world) {
+		expect := func(when, cause string) {
+			w.t.Helper()
+			for _, g := range w.gateways {
+				list, err := g.ListDevices(w.t.Context())
+				w.must(err)
+				if d := list[0]; d.Client.Degraded != cause || slices.Contains(d.Problems, api.ClientDegraded) != (cause != "") {
+					w.t.Errorf("%s, at %s: %+v, %q", when, g.Name, d.Client, d.Problems)
+				}
+			}
+		}
+		w.connect()
+		expect("at first", "")
+		w.fault.Store(new(errors.Join(errors.New("no route"), errors.New("no DNS"))))
+		time.Sleep(6 * time.Minute)
+		expect("without an event", "no route; no DNS")
+		if s := w.status(); s.State != agent.Degraded || s.Reason != "no route; no DNS" {
+			w.t.Errorf("%+v", s)
+		}
+		w.fault.Store(nil)
+		time.Sleep(65 * time.Second)
+		expect("after the repair", "")
+		w.fault.Store(new(errors.New("no DNS")))
+		w.status()
+		time.Sleep(3 * time.Second)
+		expect("after a status", "no DNS")
+		w.stop()
+		time.Sleep(5 * time.Minute)
+		expect("offline", "")
 	})
 }

@@ -35,6 +35,7 @@ type world struct {
 	addr, inner netip.Addr
 	slept       atomic.Int64 // by how much the device's wall clock is ahead
 	failApply   atomic.Bool
+	fault       atomic.Pointer[error]                                  // the result of the network's Check
 	dials       atomic.Int64                                           // TCP connections that the device has begun
 	drop        atomic.Pointer[func(port uint16, message []byte) bool] // of what the device sends
 
@@ -216,6 +217,15 @@ type network struct {
 
 func (n network) Device() tun.Device { return n.tun }
 func (n network) Close() error       { return n.tun.Close() }
+
+func (network) Changed() <-chan struct{} { return nil }
+
+func (n network) Check(context.Context) error {
+	if err := n.w.fault.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
 
 func (n network) Apply(s host.Settings) error {
 	if n.w.failApply.Load() {

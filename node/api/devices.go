@@ -285,7 +285,12 @@ type DeviceClient struct {
 	Version  string `json:"version"`
 	OS       string `json:"os"`
 	Hostname string `json:"hostname"`
+	// Degraded says why the device's routes or DNS do not work although its tunnel does. It is set only while the device is connected.
+	Degraded string `json:"degraded,omitempty"`
 }
+
+// ClientDegraded is the problem of a device with DeviceClient.Degraded.
+const ClientDegraded = "degraded"
 
 // DeviceExtras asks for the optional parts of a [Device].
 type DeviceExtras struct {

@@ -253,6 +253,9 @@ func deviceText(d api.Device, now time.Time) string {
 	}
 	if c := d.Client; c != nil {
 		row("client", fmt.Sprintf("version %s on %s, host %s; it updates its configuration automatically", dash(c.Version), dash(c.OS), dash(c.Hostname)))
+		if c.Degraded != "" {
+			row("degraded", c.Degraded)
+		}
 	}
 	if d.Client == nil && d.File != nil {
 		row("kind", d.File.For)

@@ -5,8 +5,10 @@ package lab_test
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/netip"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -182,4 +184,164 @@ func TestLabThinClientDeadTunnel(t *testing.T) {
 	l.Eventually(recoverLimit, "a removed device has its own DNS and routes", func() bool {
 		return l.resolves(portalName) && strings.Contains(l.device.Run("ip", "route", "get", l.server.LAN.String()), "dev eth0")
 	})
+}
+
+// moveTo gives the home another network. The router gets the address, and the device the next one.
+func (l *officeLab) moveTo(router string) {
+	l.t.Helper()
+	p := netip.MustParsePrefix(router)
+	l.device.Outside.Run("sh", "-ec", "ip -4 addr flush dev home; ip addr add "+router+" dev home")
+	l.device.Readdress(netip.PrefixFrom(p.Addr().Next(), p.Bits()))
+	l.device.Run("ip", "route", "replace", "default", "via", p.Addr().String())
+	l.write("resolv.conf", "nameserver "+p.Addr().String()+"\n")
+}
+
+// awaitDegraded waits until the device and the gateway give the same cause.
+func (l *officeLab) awaitDegraded(cause string) {
+	l.t.Helper()
+	l.Eventually(recoverLimit, "the gateway shows the cause", func() bool { return strings.Contains(l.gateway.CLI("device", "show", "kiosk"), cause) })
+	l.Must(strings.Contains(l.gateway.CLI("device", "list"), "degraded"), "the list marks the device")
+	l.awaitState(agent.Degraded, cause)
+}
+
+// TestLabThinClientLocalNetworks moves a device through networks that overlap the office or the pool. The office is 198.51.100.0/24.
+func TestLabThinClientLocalNetworks(t *testing.T) {
+	for name, routes := range map[string]string{"split": "cluster", "full": "0.0.0.0/0,::/0"} {
+		t.Run(name, func(t *testing.T) {
+			l := newOfficeLab(t, routes)
+			other := l.Node("other", labtest.LAN, 100) // not a name server, so it has no route of its own
+			l.start()
+			l.awaitOffice("at home")
+			pool := netip.MustParseAddr("100.64.0.1")
+			for _, router := range []string{"198.0.0.1/8", "198.51.100.1/24", "198.51.100.97/28", l.server.LAN.String() + "/24", "100.64.0.1/10", "100.64.0.1/24"} {
+				l.moveTo(router)
+				l.awaitOffice(router)
+				l.Must(l.reaches(other.LAN), "%s: another server of the office answers", router)
+				l.Must(strings.Contains(l.device.Run("ip", "route", "get", pool.String()), "gmconnect0"), "%s: the pool is in the tunnel", router)
+			}
+			if err := l.device.Sysctl("net/ipv4/conf/all/rp_filter", "1"); err != nil {
+				t.Fatal(err)
+			}
+			l.moveTo(l.server.LAN.String() + "/24")
+			l.awaitDegraded("the host uses " + l.server.LAN.String() + "/32 itself")
+		})
+	}
+}
+
+// TestLabThinClientSecondVPN starts wg-quick with a default route after the client. The other VPN's server is the node "web".
+func TestLabThinClientSecondVPN(t *testing.T) {
+	l := newOfficeLab(t, "cluster")
+	testenv.NeedPrograms(t, "wg-quick", "wireguard-go")
+	serverKey, serverPublic := labtest.NewKey()
+	deviceKey, devicePublic := labtest.NewKey()
+	l.web.Stock(labtest.Module, labtest.Config{
+		PrivateKey: serverKey, ListenPort: 4000, Addresses: []netip.Prefix{netip.MustParsePrefix("10.8.0.1/24")},
+		Peers: []labtest.Peer{{PublicKey: devicePublic, AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.8.0.2/32")}}},
+	}).Up()
+	l.web.Run("sysctl", "-w", "net.ipv4.ip_forward=1")
+	l.nft(l.web, "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }")
+	l.write("other.conf", fmt.Sprintf("[Interface]\nPrivateKey = %s\nAddress = 10.8.0.2/32\n[Peer]\nPublicKey = %s\nAllowedIPs = 0.0.0.0/0\nEndpoint = %s:4000\n",
+		deviceKey, serverPublic, l.web.Addr))
+	l.device.Run("ip", "route", "del", netip.PrefixFrom(l.web.Addr, 24).Masked().String())
+	l.start()
+	l.awaitOffice("alone")
+
+	l.device.Start("wg-quick", nil, l.onDevice("sh", "-ec", "wg-quick up /etc/other.conf; exec sleep 600")...)
+	otherWorks := func() bool { return l.reaches(netip.MustParseAddr("10.8.0.1")) }
+	l.Eventually(recoverLimit, "the other VPN works", otherWorks)
+	l.awaitOffice("beside the other VPN")
+	l.Must(otherWorks(), "the other VPN still works")
+
+	l.gateway.CLI("cluster", "set", "device-allowed-ips=0.0.0.0/0")
+	l.awaitDegraded("traffic to 0.0.0.0/0 leaves through other")
+	l.Must(l.reaches(l.server.LAN) && otherWorks(), "with two default routes, the office and the other VPN work")
+}
+
+// startSystemd starts a system bus on the device, and one of systemd's daemons, such as "resolved".
+func (l *officeLab) startSystemd(daemon string) *labtest.Process {
+	l.t.Helper()
+	testenv.NeedPrograms(l.t, "dbus-daemon", "busctl")
+	program, err := exec.LookPath("systemd-" + daemon)
+	if err != nil {
+		program = "/lib/systemd/systemd-" + daemon
+		testenv.NeedPrograms(l.t, program)
+	}
+	if _, err := os.Stat(filepath.Join(l.etc, "bus.conf")); err != nil {
+		l.write("passwd", "root:x:0:0::/:\nsystemd-resolve:x:991:991::/:\nsystemd-network:x:992:992::/:\n")
+		l.write("group", "root:x:0:\nsystemd-resolve:x:991:\nsystemd-network:x:992:\n")
+		l.write("machine-id", "0123456789abcdef0123456789abcdef\n")
+		l.write("bus.conf", `<busconfig><listen>unix:path=/run/dbus/system_bus_socket</listen><policy context="default">
+			<allow user="*"/><allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>`)
+		l.device.Start("dbus", nil, l.onDevice("sh", "-ec", "mkdir -p /run/dbus /run/systemd; exec dbus-daemon --config-file=/etc/bus.conf")...)
+		l.Eventually(recoverLimit, "the bus runs", func() bool { return l.onBus("org.freedesktop.DBus") })
+	}
+	p := l.device.Start(daemon, nil, l.onDevice(program)...)
+	name := map[string]string{"resolved": "org.freedesktop.resolve1", "networkd": "org.freedesktop.network1"}[daemon]
+	l.Eventually(recoverLimit, daemon+" runs", func() bool { return l.onBus(name) })
+	return p
+}
+
+func (l *officeLab) onBus(name string) bool {
+	_, err := l.device.Try("", l.onDevice("busctl", "call", name, "/", "org.freedesktop.DBus.Peer", "Ping")...)
+	return err == nil
+}
+
+// useResolved makes systemd-resolved the device's resolver, with these lines in its configuration.
+func (l *officeLab) useResolved(settings string) *labtest.Process {
+	l.t.Helper()
+	l.write("systemd/resolved.conf", "[Resolve]\nFallbackDNS=\nLLMNR=no\n"+settings+"\n")
+	l.write("resolv.conf", "nameserver 127.0.0.53\n")
+	p := l.startSystemd("resolved")
+	l.resolved("SetLinkDNS", "eth0", "a(iay)", "1", "2", "4", "192", "168", "1", "1")
+	return p
+}
+
+// resolved calls a method of systemd-resolved for a link, as resolvectl does.
+func (l *officeLab) resolved(method, link, signature string, args ...string) {
+	l.t.Helper()
+	index, _, _ := strings.Cut(l.device.Run("ip", "-o", "link", "show", link), ":")
+	l.device.Run(l.onDevice(append([]string{
+		"busctl", "call", "org.freedesktop.resolve1", "/org/freedesktop/resolve1", "org.freedesktop.resolve1.Manager", method, "i" + signature, index,
+	}, args...)...)...)
+}
+
+// TestLabThinClientResolved runs the client beside a systemd-resolved that insists on DNS over TLS. Then the office's name server
+// fails.
+func TestLabThinClientResolved(t *testing.T) {
+	l := newOfficeLab(t, "0.0.0.0/0,::/0")
+	l.useResolved("DNSOverTLS=yes")
+	l.start()
+	l.awaitOffice("with DNSOverTLS=yes")
+
+	l.names.Kill()
+	l.awaitState(agent.Degraded, "do not answer")
+	l.awaitDegraded("the tunnel's name servers [" + l.server.LAN.String() + "] do not answer")
+	startDnsmasq(l.server.Node, officeName, l.server.LAN)
+	l.Eventually(recoverLimit, "the gateway shows no fault", func() bool { return !strings.Contains(l.gateway.CLI("device", "list"), "degraded") })
+	l.awaitOffice("with the name server back")
+}
+
+// TestLabThinClientDocker looks a name up in a container, which gets the name servers of the host's resolv.conf.
+func TestLabThinClientDocker(t *testing.T) {
+	l := newOfficeLab(t, "cluster")
+	testenv.NeedPrograms(t, "dockerd", "docker", "containerd", "runc", "iptables-nft", "/bin/busybox")
+	l.start()
+	l.awaitOffice("at the start")
+	l.write("passwd", "root:x:0:0::/:\n")
+	l.write("group", "root:x:0:\n")
+	// The daemons get namespaces of their own, so that they end with the test and leave no mounts.
+	const daemon = `mount -t tmpfs none /var/lib; mount -t tmpfs none /opt; mount -t cgroup2 none /sys/fs/cgroup; mkdir /etc/alternatives
+		ln -s "$(command -v iptables-nft)" /etc/alternatives/iptables; exec dockerd --storage-driver vfs --exec-opt native.cgroupdriver=cgroupfs`
+	l.device.Start("dockerd", nil, l.onDevice("unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-ec", daemon)...)
+	shell := func(script string) error {
+		_, err := l.device.Try("", l.onDevice("sh", "-ec", script)...)
+		return err
+	}
+	l.Eventually(recoverLimit, "Docker has an image", func() bool {
+		return shell(`tar -ch /bin/busybox $(ldd /bin/busybox | grep -o '/[^ ]*') | docker import - box`) == nil
+	})
+	const run = "docker run --rm box /bin/busybox "
+	err := shell(run + "nslookup -type=a " + officeName + " | grep -A1 ^Name: | grep " + l.server.LAN.String())
+	l.Must(err == nil, "a container resolves a name of the office (%v)", err)
+	l.Must(shell(run+"ping -c1 -W1 "+l.server.LAN.String()) != nil, "a container reaches nothing else through the tunnel")
 }

@@ -60,6 +60,14 @@ type Signer interface {
 	Sign(ctx context.Context, cluster [8]byte, digest [32]byte) (*control.Identity, error)
 }
 
+// Checker is a Network that can check the result of its settings.
+type Checker interface {
+	// Check returns why programs cannot use the last settings, or nil. The error's text stays the same while its cause does.
+	Check(context.Context) error
+	// Changed returns a channel that receives a value when the result of Check may have changed without a call of Apply.
+	Changed() <-chan struct{}
+}
+
 // Options configures an Agent. Only Network and Log are required.
 type Options struct {
 	Network Network
@@ -108,6 +116,7 @@ type Agent struct {
 	fetched        signal // a configuration was fetched and saved
 	pathChanged    signal // requests a path MTU measurement
 	roundFailed    signal // a search round ended without a response
+	applied        signal // requests a check of the host
 	outageChanged  signal // connection.outage has changed
 
 	transportChanged signal      // switched between UDP and TCP, or to another uplink
@@ -124,6 +133,7 @@ type Agent struct {
 type connection struct {
 	reason    string // why the client is not connected; "" if it is
 	rejection string // why the cluster refuses the device, as reported by the device port; overrides reason
+	fault     string // the last result of checkHost, which is reported to the gateway
 	outage    outage
 	pong      control.Pong
 	endpoint  netip.AddrPort
@@ -159,7 +169,7 @@ func New(store *Store, o Options) (*Agent, error) {
 		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
 		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
 	}
-	a.outageChanged, a.current.outage.release = newSignal(), time.Now()
+	a.applied, a.outageChanged, a.current.outage.release = newSignal(), newSignal(), time.Now()
 	a.udp = &uplinkBind{Bind: o.Bind}
 	a.udp.current.Store(a.readUplinks(0)[0])
 	a.tcp = newTCPBind(a.udp, a.checkNow.raise)
@@ -245,6 +255,7 @@ func (a *Agent) stayConnected(ctx context.Context) error {
 	group.Go(func() error { return a.awaitSleep(ctx) })
 	group.Go(func() error { a.follow(ctx); return nil })
 	group.Go(func() error { a.resolvePreferred(ctx, state.preferred()); return nil })
+	group.Go(func() error { a.watchHost(ctx); return nil })
 	group.Go(func() error { a.measurePath(ctx); return nil })
 	group.Go(func() error { a.leaveFallback(ctx); return nil })
 	return group.Wait()
@@ -346,7 +357,7 @@ func hintf(hint, format string, args ...any) error {
 // Values of Status.State.
 const (
 	Connected     = "connected"
-	Degraded      = "degraded"       // the tunnel answers, but the device's addresses, routes or DNS could not be set
+	Degraded      = "degraded"       // the tunnel answers, but the device's addresses, routes or DNS do not work
 	LoginRequired = "login required" // the tunnel answers, but leads only to the login page
 	NotConnected  = "not connected"
 )
@@ -392,8 +403,8 @@ type GatewayStatus struct {
 	Backup   bool   `json:"backup"`  // the client keeps a backup peer for this gateway
 }
 
-// Status returns the client's status. It sends a ping and reports a connection only if that ping is answered, which may take
-// about a second, or longer on a slow path.
+// Status returns the client's status. It sends a ping and reports a connection only if that ping is answered and a
+// check of the host succeeds. That may take a second, or several on a slow path or if name servers are silent.
 func (a *Agent) Status(ctx context.Context) Status {
 	status := Status{State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy}
 	if status.Reason == "" {
@@ -409,8 +420,13 @@ func (a *Agent) Status(ctx context.Context) Status {
 		}
 	}
 	current, state := a.connection(), a.store.State()
-	if status.State == Connected && current.applyErr != nil {
-		status.State, status.Reason = Degraded, current.applyErr.Error()
+	if status.State == Connected {
+		if status.Reason = a.checkHost(ctx); status.Reason != "" {
+			status.State = Degraded
+		}
+		if status.Reason != current.fault {
+			a.applied.raise()
+		}
 	}
 	if current.saveErr != nil {
 		status.Warning = "cannot save the state: " + current.saveErr.Error()

@@ -70,11 +70,11 @@ func (a *Agent) resolvePreferred(ctx context.Context, endpoint string) {
 	}
 }
 
-// fetch reports the assigned gateway, gets the configuration from the gateway that serves the device, and saves it.
+// fetch reports the assigned gateway and any fault of the host, gets the configuration from the gateway that serves the device, and saves it.
 func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
-	config, err := a.client.Load().Fetch(ctx, assigned)
+	config, err := a.client.Load().Fetch(ctx, assigned, a.connection().fault)
 	if err != nil {
 		return fmt.Errorf("fetch the configuration: %w", err)
 	}
@@ -121,6 +121,7 @@ func (a *Agent) apply() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.current.applyErr = err
+	a.applied.raise()
 	return err
 }
 

@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/internal/loop"
@@ -72,4 +73,68 @@ func (a *Agent) hostSettings(c control.Config) host.Settings {
 		s.DNS, s.Domains = c.DNS, c.Domains
 	}
 	return s
+}
+
+const (
+	// checkPause is the shortest time between two checks of the host, because each sends a DNS query.
+	checkPause = time.Second
+	// checkPeriod is the longest. No event announces that a name server has failed.
+	checkPeriod = 5 * time.Minute
+)
+
+// checkHost returns why the host's programs cannot use the tunnel, or "".
+func (a *Agent) checkHost(ctx context.Context) string {
+	err := a.connection().applyErr
+	if checker, ok := a.options.Network.(Checker); ok && err == nil && !a.store.State().Config.Login.Locked() {
+		err = checker.Check(ctx)
+	}
+	if err == nil {
+		return ""
+	}
+	return strings.ReplaceAll(err.Error(), "\n", "; ")
+}
+
+// watchHost checks the host after each change, and has the result reported to the gateway, until ctx is done.
+func (a *Agent) watchHost(ctx context.Context) {
+	var changed <-chan struct{}
+	if checker, ok := a.options.Network.(Checker); ok {
+		changed = checker.Changed()
+	}
+	backoff := loop.Backoff{Min: 2 * time.Second, Max: time.Minute}
+	for retry := time.Duration(0); ; {
+		a.applied.clear()
+		fault, wait := a.checkHost(ctx), checkPeriod
+		if ctx.Err() != nil {
+			return
+		}
+		if a.setFault(fault); fault == "" {
+			retry = 0
+		} else {
+			retry = backoff.Next(retry)
+			wait = retry
+		}
+		_ = loop.Sleep(ctx, checkPause)
+		select {
+		case <-ctx.Done():
+			return
+		case <-a.applied:
+		case <-changed:
+		case <-time.After(wait):
+		}
+	}
+}
+
+// setFault records the result of checkHost, unless the tunnel has been silent meanwhile.
+func (a *Agent) setFault(fault string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if fault == a.current.fault || a.current.reason != "" {
+		return
+	}
+	if a.current.fault = fault; fault != "" {
+		a.log.Warn("degraded", "reason", fault)
+	} else {
+		a.log.Info("no longer degraded")
+	}
+	a.outdated.raise()
 }

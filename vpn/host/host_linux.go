@@ -216,8 +216,12 @@ func (h *Host) unsubscribe() {
 func (h *Host) readState() (State, error) {
 	n, err := ReadNetwork(h.watched...)
 	h.omitted.Store(new(n.Omitted))
+	var rules []netlink.Rule
+	if len(h.c.Rules) > 0 {
+		rules, _ = listRules() // setPolicy reports the error
+	}
 	return State{
-		Network: n, Interface: h.c.Interface, Index: h.index,
+		Network: n, Rules: rules, Interface: h.c.Interface, Index: h.index,
 		Sysctls:   ReadSysctls(ConntrackMax, LinkKey("ipv6", h.c.Interface, "disable_ipv6")),
 		Forwarded: h.forwarded, Unrouted: h.record.Unrouted, changes: h.record.Changes,
 	}, err

@@ -38,7 +38,7 @@ type Plan struct {
 	// Addresses of the interface. Addresses that other programs have added stay.
 	Addresses []netip.Prefix
 
-	// Rules is a subset of Config.Rules.
+	// Rules is a subset of Config.Rules, apart from the rules with PolicyRule.Suppress.
 	Rules []PolicyRule
 
 	// LoosePathFilter changes the interface's rp_filter from strict to loose.
@@ -107,6 +107,10 @@ type PolicyRule struct {
 	UDPSource uint16 `json:"udp_source,omitempty"`
 	In        string `json:"in,omitempty"`
 	Out       string `json:"-"`
+
+	// Suppress makes the rule ignore the routes that have at most this prefix length; 0: none. Such a rule may have any priority, and
+	// is not listed in Config.Rules. It needs NotMark, and the table of a listed rule.
+	Suppress int `json:"-"`
 }
 
 // isOurs reports whether an owner may have the rule. Undoing another rule would delete the host's own rules or routes.
@@ -124,6 +128,8 @@ type State struct {
 	Network
 	Interface string // name of the owner's interface
 	Index     int    // index of that interface
+
+	Rules []netlink.Rule // all policy rules; nil if Config.Rules is empty or the kernel has none
 
 	// Sysctls holds the current values of the settings for forwarding, reverse path filtering and conntrack.
 	Sysctls map[string]string

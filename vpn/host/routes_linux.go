@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
 )
@@ -85,12 +86,12 @@ func setPolicy(owned []PolicyRule, p Plan, s State) error {
 	if len(owned) == 0 {
 		return nil
 	}
-	have, err := Dump("policy rules", func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
+	have, err := listRules()
 	if errors.Is(err, unix.EOPNOTSUPP) && len(p.Rules) == 0 { // no policy routing in this kernel
 		return nil
 	}
 	var tables []int
-	for _, r := range owned {
+	for _, r := range slices.Concat(owned, suppressingRules(owned, p, have)) {
 		if err == nil {
 			err = r.set(slices.Contains(p.Rules, r), have)
 		}
@@ -112,6 +113,23 @@ func setPolicy(owned []PolicyRule, p Plan, s State) error {
 	return err
 }
 
+func listRules() ([]netlink.Rule, error) {
+	return Dump("policy rules", func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
+}
+
+// suppressingRules returns the owner's rules with PolicyRule.Suppress: first those of the plan, then the others that the kernel has.
+func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyRule {
+	all := slices.DeleteFunc(slices.Clone(p.Rules), func(r PolicyRule) bool { return r.Suppress == 0 })
+	for _, h := range have {
+		r := PolicyRule{Family: h.Family, Priority: h.Priority, Table: h.Table, NotMark: h.Mark, Suppress: h.SuppressPrefixlen}
+		sameTable := func(o PolicyRule) bool { return o.Table == r.Table }
+		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) && !slices.Contains(all, r) {
+			all = append(all, r)
+		}
+	}
+	return all
+}
+
 // set adds or deletes the rule, unless that has been done.
 func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 	rule := netlink.NewRule()
@@ -124,6 +142,8 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 		return h.Family == r.Family && h.Priority == r.Priority && h.Table == r.Table && reflect.DeepEqual(h.Sport, rule.Sport)
 	})
 	switch {
+	case wanted && !exists && r.Suppress > 0:
+		err = r.addSuppressing()
 	case wanted && !exists:
 		rule.OifName = r.Out
 		err = netlink.RuleAdd(rule)
@@ -134,6 +154,19 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 		return fmt.Errorf("change the policy rule with priority %d: %w", r.Priority, err)
 	}
 	return nil
+}
+
+// addSuppressing adds a rule with Suppress and NotMark. netlink.RuleAdd silently omits the prefix length if the table's number is
+// above 255.
+func (r PolicyRule) addSuppressing() error {
+	request := nl.NewNetlinkRequest(unix.RTM_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
+	request.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: uint8(r.Family), Type: unix.FR_ACT_TO_TBL, Flags: unix.FIB_RULE_INVERT}})
+	request.AddData(nl.NewRtAttr(unix.FRA_PRIORITY, nl.Uint32Attr(uint32(r.Priority))))
+	request.AddData(nl.NewRtAttr(unix.FRA_TABLE, nl.Uint32Attr(uint32(r.Table))))
+	request.AddData(nl.NewRtAttr(unix.FRA_FWMARK, nl.Uint32Attr(r.NotMark)))
+	request.AddData(nl.NewRtAttr(unix.FRA_SUPPRESS_PREFIXLEN, nl.Uint32Attr(uint32(r.Suppress))))
+	_, err := request.Execute(unix.NETLINK_ROUTE, 0)
+	return err
 }
 
 // isHostsTable reports whether a table also has the routes of other programs.

@@ -94,6 +94,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
 		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinDefault(e.AllowedIPs),
 	}
+	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
 	for _, n := range d.Networks {
 		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			config.Claimed = append(config.Claimed, n.Local())

@@ -285,6 +285,9 @@ func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *devic
 func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
 		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
+		if c.Degraded != "" && d.Gateway != "" {
+			d.Client.Degraded, d.Problems = c.Degraded, append(d.Problems, api.ClientDegraded)
+		}
 	}
 	if f.Endpoint != "" {
 		d.File = &api.DeviceFile{For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups}

@@ -173,6 +173,9 @@ func (s *Service) stateFilter(
 		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.File.KeyInUse) != 0 {
 			return true
 		}
+		if c := d.File.Client; c != nil && c.Degraded != "" && isConnected(d) {
+			return true
+		}
 		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
 	}, err
 }

@@ -142,12 +142,12 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	return Pong{Gateway: string(a.body), Version: a.version, RTT: time.Since(start)}, nil
 }
 
-// Fetch sends the Report with the given value of Report.Assigned, and returns the device's validated Config. It retransmits lost
+// Fetch sends the Report with the given values of Assigned and Degraded, and returns the device's validated Config. It retransmits lost
 // requests and restarts if the Config changes during the transfer. It gives up when ctx is done. The error may wrap the cause of ctx,
 // or ErrProtocol.
-func (c *Client) Fetch(ctx context.Context, assigned string) (Config, error) {
+func (c *Client) Fetch(ctx context.Context, assigned, degraded string) (Config, error) {
 	report := c.cfg.Report
-	report.Assigned = assigned
+	report.Assigned, report.Degraded = assigned, degraded
 	encoded, err := c.fetchChunks(ctx, report)
 	for errors.Is(err, errChanged) && ctx.Err() == nil {
 		encoded, err = c.fetchChunks(ctx, report)

@@ -185,21 +185,29 @@ func (e Encoded) decode() (Config, error) {
 	return c, nil
 }
 
-// maxReportField is the maximum size of each Report field, in bytes.
-const maxReportField = 64
+// Maximum sizes of the fields of a Report, in bytes. Together they fit into a packet of the smallest MTU.
+const (
+	maxReportField = 64
+	maxDegraded    = 240
+)
 
-// Report describes a client to the gateway. The client truncates each field to 64 bytes and drops unprintable characters.
+var reportLimits = []int{maxReportField, maxReportField, maxReportField, maxReportField, maxDegraded}
+
+// Report describes a client to the gateway. The client truncates Degraded to 240 bytes and the other fields to 64,
+// and drops unprintable characters.
 type Report struct {
 	Version, OS, Hostname string
 	// Assigned is the name of the only gateway to which the client's preferred endpoint leads, or "". Client.Fetch sets it.
 	Assigned string `cbor:",omitempty"`
+	// Degraded says why the device's programs cannot use the tunnel, or is "". Client.Fetch sets it.
+	Degraded string `cbor:",omitempty"`
 }
 
 // encode returns the fields, separated by line feeds.
 func (r Report) encode() []byte {
 	var b []byte
-	for _, field := range []string{r.Version, r.OS, r.Hostname, r.Assigned} {
-		end := len(b) + maxReportField
+	for i, field := range []string{r.Version, r.OS, r.Hostname, r.Assigned, r.Degraded} {
+		end := len(b) + reportLimits[i]
 		for _, c := range field {
 			if unicode.IsPrint(c) && len(b)+utf8.RuneLen(c) <= end {
 				b = utf8.AppendRune(b, c)
@@ -211,9 +219,9 @@ func (r Report) encode() []byte {
 }
 
 func parseReport(b []byte) (Report, bool) {
-	fields := strings.SplitN(string(b), "\n", 4)
-	if len(fields) != 4 || slices.ContainsFunc(fields, func(s string) bool { return !printable(s, maxReportField) }) {
+	fields := strings.SplitN(string(b), "\n", len(reportLimits))
+	if !slices.EqualFunc(fields, reportLimits, printable) {
 		return Report{}, false
 	}
-	return Report{fields[0], fields[1], fields[2], fields[3]}, true
+	return Report{fields[0], fields[1], fields[2], fields[3], fields[4]}, true
 }

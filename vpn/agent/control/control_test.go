@@ -83,7 +83,7 @@ func TestPingIsPaddedBothWays(t *testing.T) {
 func TestFetchSurvivesLossAndChange(t *testing.T) {
 	for _, source := range sources {
 		synctest.Test(t, func(t *testing.T) {
-			report := Report{"1.0", "linux\x1b\n", strings.Repeat("ä", 40), ""}
+			report := Report{"1.0", "linux\x1b\n", strings.Repeat("ä", 40), "", ""}
 			s, want := newTestServer(t, ClientConfig{Source: source, Report: report}, exampleConfig(3000)), exampleConfig(1000)
 			s.alter = func([]byte) bool {
 				if len(s.requests) == 20 {
@@ -91,14 +91,14 @@ func TestFetchSurvivesLossAndChange(t *testing.T) {
 				}
 				return len(s.requests)%3 != 1
 			}
-			got, err := s.Fetch(t.Context(), "gw1")
+			got, err := s.Fetch(t.Context(), "gw1", strings.Repeat("x", 999))
 			if want.Version = s.config.Version(); err != nil || !reflect.DeepEqual(got, want) {
 				t.Fatalf("fetched %d routes, %v", len(got.Routes), err)
 			}
 			if s.largest > minMTU {
 				t.Errorf("a chunk has %d bytes", s.largest)
 			}
-			if got := *s.requests[0].Report; got != (Report{"1.0", "linux", strings.Repeat("ä", 32), "gw1"}) {
+			if got := *s.requests[0].Report; got != (Report{"1.0", "linux", strings.Repeat("ä", 32), "gw1", strings.Repeat("x", maxDegraded)}) {
 				t.Errorf("report %q", got)
 			}
 			if last := s.requests[len(s.requests)-1]; last.Has != want.Version {
@@ -121,7 +121,7 @@ func TestFetchRefusesBadAnswers(t *testing.T) {
 			s.alter = alter
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			_, err := s.Fetch(ctx, "")
+			_, err := s.Fetch(ctx, "", "")
 			if err == nil || !strings.Contains(err.Error(), want) || errors.Is(err, ErrProtocol) != (want == "another version") {
 				t.Errorf("%v, want %q", err, want)
 			}
@@ -132,7 +132,7 @@ func TestFetchRefusesBadAnswers(t *testing.T) {
 func TestOnlyTheServerPushes(t *testing.T) {
 	changes := 0
 	s := newTestServer(t, ClientConfig{Source: sources[0], Changed: func() { changes++ }}, exampleConfig(1))
-	c, _ := s.Fetch(t.Context(), "")
+	c, _ := s.Fetch(t.Context(), "", "")
 	if !s.Receive(Push(sources[0], c.Version)) || changes != 0 {
 		t.Error("the client's own version counts as a change")
 	}
@@ -185,7 +185,7 @@ func TestValidate(t *testing.T) {
 func FuzzPacket(f *testing.F) {
 	for _, source := range sources {
 		f.Add(message{kind: kindPing}.appendPacket(nil, source, serverFor(source), 100))
-		f.Add(message{kind: kindFetch, body: Report{"1", "linux", "h", "gw1"}.encode()}.appendPacket(nil, source, serverFor(source), 0))
+		f.Add(message{kind: kindFetch, body: Report{"1", "linux", "h", "gw1", "no DNS"}.encode()}.appendPacket(nil, source, serverFor(source), 0))
 		f.Add(message{kind: kindFetch, position: 1 << 31}.appendPacket(nil, source, serverFor(source), 0))
 		f.Add(Push(source, 1))
 	}

@@ -198,6 +198,9 @@ func configureResolved(linkIndex int, plan dnsPlan) error {
 	if plan.allNames {
 		domains = append(domains, resolvedDomain{".", true})
 	}
+	// The host's setting is meant for public servers, and the tunnel encrypts the queries anyway. An old systemd-resolved lacks the
+	// method. Host.Check finds out if that matters.
+	_ = callResolved(manager+"SetLinkDNSOverTLS", link, "no")
 	return errors.Join(
 		callResolved(manager+"SetLinkDomains", link, domains),
 		callResolved(manager+"SetLinkDefaultRoute", link, plan.allNames),
@@ -270,7 +273,9 @@ func replaceFile(path, content string) error {
 	if err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), ".resolv.conf.gatemesh")
+	temporary := filepath.Join(filepath.Dir(path), ".resolv.conf.gatemesh") // a fixed name keeps the text of an error constant
+	_ = os.Remove(temporary)                                                // usually there is none
+	f, err := os.OpenFile(temporary, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}

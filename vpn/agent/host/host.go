@@ -106,7 +106,9 @@ func SearchDomains(domains []string) []string {
 
 // IsDefault reports whether a route is a default route, or one of the few parts into which VPNs split one, such as 128.0.0.0/1 or
 // 2000::/3.
-func IsDefault(route netip.Prefix) bool { return route.Bits() <= 3 }
+func IsDefault(route netip.Prefix) bool { return route.Bits() <= defaultBits }
+
+const defaultBits = 3
 
 // Reaches reports whether a route covers the destination and the device has an address of its family.
 func (s Settings) Reaches(destination netip.Addr) bool {
@@ -132,7 +134,6 @@ func masked(prefixes []netip.Prefix) (all []netip.Prefix) {
 
 // Warning messages shared by all systems.
 const (
-	warnLocalRoutes  = "routes within a local network stay outside the tunnel"
 	warnNoNameServer = "no name server is routed through the tunnel; leaving the host's DNS settings unchanged"
 	warnNotApplied   = "cannot apply the tunnel's settings"
 )
@@ -160,6 +161,7 @@ func (w warnings) warn(message string, holds bool, key string, value any) {
 type network struct {
 	links     map[int]string // names by index
 	bridges   []string
+	guests    []string                 // the bridges that lead only to containers and virtual machines of this host
 	routes    []hostRoute              // routes of the main table
 	addresses map[string][]hostAddress // addresses by link name
 }
@@ -201,15 +203,34 @@ func (n network) attached(r hostRoute) bool {
 	})
 }
 
-// localPrefixes returns the destinations that stay outside the tunnel: attached subnets, and a branch router's networks.
-func localPrefixes(s Settings, n network) []netip.Prefix {
-	local := slices.Clone(s.Networks)
-	for _, r := range n.routes {
-		if n.attached(r) {
-			local = append(local, r.to)
+// privateBlocks are the address blocks from which offices and homes alike take their networks (RFC 1918, 6598 and 4193).
+var privateBlocks = []netip.Prefix{
+	netip.MustParsePrefix("10.0.0.0/8"),
+	netip.MustParsePrefix("100.64.0.0/10"),
+	netip.MustParsePrefix("172.16.0.0/12"),
+	netip.MustParsePrefix("192.168.0.0/16"),
+	netip.MustParsePrefix("fd00::/8"),
+}
+
+// claims returns a route that says that all of a local prefix belongs to the office. A default route or a whole private block says
+// no such thing about the subnets in it.
+func (s Settings) claims(local netip.Prefix) (netip.Prefix, bool) {
+	if slices.ContainsFunc(s.Networks, local.Overlaps) {
+		return netip.Prefix{}, false
+	}
+	for _, r := range s.Routes {
+		if covers(r, local) && (r == local || (!IsDefault(r) && !slices.ContainsFunc(privateBlocks, func(b netip.Prefix) bool { return covers(r, b) }))) {
+			return r, true
 		}
 	}
-	return masked(local)
+	return netip.Prefix{}, false
+}
+
+func hostPrefixes(addresses []netip.Addr) (all []netip.Prefix) {
+	for _, a := range addresses {
+		all = append(all, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return all
 }
 
 // linkScoped are the destinations that no tunnel carries: link-local addresses, multicast and broadcast.
@@ -255,8 +276,8 @@ type dnsPlan struct {
 	exclusive bool // do not keep the host's servers in resolv.conf as a fallback
 }
 
-// planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel: an address in a local subnet may
-// belong to an untrusted host.
+// planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel, and so none within the
+// prefixes in local: such an address may belong to an untrusted host.
 //
 // As with wg-quick, search domains do not limit which queries go to the tunnel's servers, because these servers may also serve
 // other internal zones. Only a domain with the "~" prefix enables split DNS.

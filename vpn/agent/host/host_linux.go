@@ -36,11 +36,13 @@ type Host struct {
 	resolver *net.Resolver
 	log      *slog.Logger
 	noRecord error // why the changes to the host cannot be recorded in runDir
+	changed  chan struct{}
 
 	mu       sync.Mutex // guards the rest
 	closed   bool
 	settings *Settings // nil before the first Apply
 	dns      nameService
+	fault    error // why the settings are not in place
 	warnings
 }
 
@@ -48,7 +50,7 @@ type Host struct {
 // wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler))}
-	h.warnings = newWarnings(h.log)
+	h.warnings, h.changed = newWarnings(h.log), make(chan struct{}, 1)
 	if err := h.createLink(); err != nil {
 		return nil, fmt.Errorf("create interface %s: %w", h.name, err)
 	}
@@ -146,15 +148,19 @@ func (h *Host) Apply(s Settings) error {
 		return os.ErrClosed
 	}
 	h.settings = &s
-	err = h.host.Set(s.plan)
-	return h.follow(h.host.Result(), err)
+	err = h.host.Set(func(state host.State) host.Plan { return s.plan(state, h.dns.outsideServers()) })
+	h.fault = h.follow(h.host.Result(), err)
+	return h.fault
 }
 
 // Run repairs the settings when other programs change the host, and checks resolv.conf every 3 s. It logs failures and retries. It
 // returns nil when ctx is done.
 func (h *Host) Run(ctx context.Context) error {
 	var g errgroup.Group
-	g.Go(func() error { h.host.Run(ctx, h.checked); return nil })
+	g.Go(func() error {
+		h.host.Run(ctx, func() { h.checked(); loop.Wake(h.changed) })
+		return nil
+	})
 	for loop.Sleep(ctx, loop.Until(loop.Period)) == nil {
 		h.checked()
 	}
@@ -168,9 +174,12 @@ func (h *Host) checked() {
 	if h.closed || h.settings == nil {
 		return
 	}
-	r := h.host.Result()
-	err := h.follow(r, r.Fault)
-	h.warn(warnNotApplied, err != nil, "error", err)
+	r, content := h.host.Result(), h.dns.content
+	h.fault = h.follow(r, r.Fault)
+	h.warn(warnNotApplied, h.fault != nil, "error", h.fault)
+	if h.dns.content != content {
+		loop.Wake(h.changed)
+	}
 }
 
 // follow sets up DNS for the routes that are in place, and warns of what the plan leaves out. It returns the error of the plan
@@ -190,12 +199,16 @@ func (h *Host) follow(r host.Result, failure error) error {
 			"load the module nf_tables, or set net.ipv4.conf.all.rp_filter=2: %w", cmp.Or(firewallErr, errors.ErrUnsupported))
 		s.Routes = nil
 	}
-	local := localPrefixes(s, n)
-	_, omitted := planRoutes(s, local)
-	h.warn(warnLocalRoutes, len(omitted) > 0, "routes", omitted)
-	dns := planDNS(s, local)
+	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(s.Networks, p) })
+	h.warn("routes within the networks of this branch router stay outside the tunnel", len(omitted) > 0, "routes", omitted)
+	dns := planDNS(s, s.Networks)
 	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
-	return errors.Join(failure, h.dns.apply(dns))
+	before := h.dns.outsideServers()
+	err := h.dns.apply(dns)
+	if !slices.Equal(before, h.dns.outsideServers()) {
+		h.host.Check() // the routes depend on these servers
+	}
+	return errors.Join(failure, err)
 }
 
 // Close undoes all changes and deletes the interface. Further calls do nothing.

@@ -52,7 +52,7 @@ func TestKernelRoutes(t *testing.T) {
 		h := m.open(s)
 		mark := fmt.Sprint(" mark ", h.Mark())
 		m.checkRoutes("203.0.113.1", DefaultName, "2001:db8:1::1", DefaultName, "203.0.113.1"+mark, "wan", "2001:db8:1::1"+mark, "wan",
-			"192.168.1.7", "wan", "192.168.1.8", "wan", "2001:db8::7", "wan", "10.20.0.9", "lan")
+			"192.168.1.7", DefaultName, "192.168.1.8", DefaultName, "192.168.1.1", DefaultName, "2001:db8::7", DefaultName, "2001:db8::8", "wan", "10.20.0.9", "lan")
 
 		s.Addresses, s.Routes, s.MTU = prefixes("100.64.0.3/32 fd00::2/128"), prefixes("10.0.0.0/8 ::/0"), 1200
 		must(t, h.Apply(s))
@@ -103,6 +103,64 @@ func TestKernelRunFollowsHost(t *testing.T) {
 		m.eventually("a former subnet is in the tunnel", routed(DefaultName))
 		m.ip(fmt.Sprint("rule del priority ", rulePriority))
 		m.eventually("a deleted rule is back", routed(DefaultName))
+	})
+}
+
+// checkFault fails unless Check returns an error that contains the text, or nil if the text is empty.
+func (m machine) checkFault(h *Host, text string) {
+	m.t.Helper()
+	if err := h.Check(m.t.Context()); (err == nil) != (text == "") || !strings.Contains(fmt.Sprint(err), text) {
+		m.t.Errorf("Check returns %v, want %q", err, text)
+	}
+}
+
+func TestKernelOtherVPN(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		before, s := m.state(), Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("172.20.0.0/24")}
+		h := m.open(s)
+		alone := m.ip("rule")
+		for range 2 {
+			m.ip("route add default dev lan table 7", "rule add not fwmark 7 table 7", "rule add table main suppress_prefixlength 0")
+			m.checkFault(h, "172.20.0.0/24 leaves through lan")
+			m.repair(h)
+			m.repair(h)
+			m.checkFault(h, "")
+			m.checkRoutes("172.20.0.9", DefaultName, "203.0.113.1", "lan", "192.168.1.9", "wan")
+			m.ip("route flush table 7", "rule del table 7", "rule del table main suppress_prefixlength 0")
+			if m.repair(h); m.ip("rule") != alone {
+				t.Error(m.ip("rule"))
+			}
+		}
+		m.ip("rule add pref 9 to 172.20.0.0/24 table main")
+		m.repair(h)
+		m.checkFault(h, "172.20.0.0/24 leaves through wan")
+		m.ip("rule del pref 9", "route add default dev lan table 7", "rule add not fwmark 7 table 7")
+		s.Routes = prefixes("0.0.0.0/0 172.20.0.0/24")
+		must(t, h.Apply(s))
+		m.checkFault(h, "0.0.0.0/0 leaves through lan")
+		m.checkRoutes("172.20.0.9", DefaultName, "203.0.113.1 mark 7", "wan")
+
+		m.crash(h)
+		m.ip("route flush table 7", "rule del table 7")
+		must(t, m.open(Settings{}).Close())
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+func TestKernelContainerHidesRoute(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		m.ip("link add guests type bridge", "link add one master guests type veth peer two", "link set one up", "link set two up",
+			"link set guests up", "addr add 172.17.0.1/16 dev guests")
+		m.eventually("the bridge has a carrier", func() bool { return !strings.Contains(m.ip("route"), "linkdown") })
+		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("172.16.0.0/12")}
+		h := m.open(s)
+		m.checkFault(h, "")
+		s.Routes = prefixes("172.16.0.0/14")
+		must(t, h.Apply(s))
+		m.checkFault(h, "the host uses 172.17.0.0/16 itself")
+		m.checkRoutes("172.17.0.2", "guests")
 	})
 }
 

@@ -46,6 +46,7 @@ type sharedHost struct {
 	resolver *net.Resolver
 	gateways recentSet // addresses of gateways and HTTP proxies
 	lookups  recentSet // name servers of the host
+	changed  chan struct{}
 
 	mu       sync.Mutex // guards the rest
 	closed   bool
@@ -53,11 +54,14 @@ type sharedHost struct {
 	mtu      int                   // current MTU; 0 if not set
 	routes   map[netip.Prefix]bool // routes that the client has added
 	dns      *dnsPlan              // installed plan; nil if unknown
+	fault    error                 // why the settings are not in place
+	hidden   error                 // why a local network takes some of the tunnel's traffic
 	warnings
 }
 
 func newSharedHost(s system, log *slog.Logger) *sharedHost {
 	h := &sharedHost{system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler)))}
+	h.changed = make(chan struct{}, 1)
 	h.resolver = NewResolver(s.nameServers, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
 		_ = h.keepOutside(&h.lookups, to.Addr()) // on error the query goes through the tunnel, which may work
 		return new(net.Dialer).DialContext(ctx, network, to.String())
@@ -165,7 +169,23 @@ func (h *sharedHost) Apply(s Settings) error {
 		return os.ErrClosed
 	}
 	h.settings = &s
-	return h.reconcile()
+	h.fault = h.reconcile()
+	return h.fault
+}
+
+// Changed returns a channel that receives a value when the result of Check may have changed without a call of Apply.
+func (h *sharedHost) Changed() <-chan struct{} { return h.changed }
+
+// Check returns nil if the last settings are in place, no attached subnet hides a part of them, and a name server of the tunnel
+// answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
+func (h *sharedHost) Check(ctx context.Context) error {
+	h.mu.Lock()
+	dns, fault := h.dns, cmp.Or(h.fault, h.hidden)
+	h.mu.Unlock()
+	if dns == nil || fault != nil {
+		return fault
+	}
+	return dns.check(ctx)
 }
 
 // Run reapplies the settings every 3 s and logs failures. It returns nil when ctx is done.
@@ -181,8 +201,12 @@ func (h *sharedHost) Run(ctx context.Context) error {
 // repair reapplies the last settings. h.mu must be held.
 func (h *sharedHost) repair() {
 	if !h.closed && h.settings != nil {
-		err := h.reconcile()
-		h.warn(warnNotApplied, err != nil, "error", err)
+		before := fmt.Sprint(h.fault, h.hidden)
+		h.fault = h.reconcile()
+		h.warn(warnNotApplied, h.fault != nil, "error", h.fault)
+		if fmt.Sprint(h.fault, h.hidden) != before {
+			loop.Wake(h.changed)
+		}
 	}
 }
 
@@ -205,15 +229,17 @@ func (h *sharedHost) reconcile() error {
 			others.routes = append(others.routes, r)
 		}
 	}
-	local := localPrefixes(s, others)
-	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(local, p) })
-	h.warn(warnLocalRoutes, len(omitted) > 0, "routes", omitted)
+	subnets, local := planSharedLocal(s, others)
 	h.warn("the client sets up forwarding for a branch router only on Linux", len(s.Networks) > 0, "networks", s.Networks)
 
 	// Do not exclude a name server that the tunnel also uses, or all programs would query it outside the tunnel.
 	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool { return slices.Contains(s.DNS, p.Addr()) })
 	excluded := slices.Concat(local, h.gateways.prefixes(), lookups)
 	dns := planDNS(s, excluded)
+	h.hidden = checkHidden(s, subnets)
+	if len(dns.servers) == 0 && slices.ContainsFunc(s.DNS, s.Reaches) {
+		h.hidden = fmt.Errorf("the tunnel's name servers %v have addresses of the local network or of a gateway", s.DNS)
+	}
 	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
 	return errors.Join(h.applyRoutes(s, planSharedRoutes(s.Routes, excluded), present), h.applyDNS(dns))
 }
@@ -318,6 +344,27 @@ func (h *sharedHost) Close() error {
 
 // hostScoped are IPv4 destinations that never leave the host (RFC 1122, section 3.2.1.3).
 var hostScoped = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/8"), netip.MustParsePrefix("127.0.0.0/8")}
+
+// planSharedLocal returns the attached subnets, and the prefixes that stay outside the tunnel. These are a branch router's networks,
+// and the subnets without the longer routes within them.
+func planSharedLocal(s Settings, n network) (subnets, local []netip.Prefix) {
+	local = slices.Clone(s.Networks)
+	for _, r := range n.routes {
+		if !n.attached(r) {
+			continue
+		}
+		var b netipx.IPSetBuilder
+		b.AddPrefix(r.to)
+		for _, route := range s.Routes {
+			if route.Bits() > r.to.Bits() {
+				b.RemovePrefix(route)
+			}
+		}
+		rest, _ := b.IPSet() // the prefixes are valid
+		subnets, local = append(subnets, r.to), append(local, rest.Prefixes()...)
+	}
+	return subnets, local
+}
 
 // planSharedRoutes returns the routes that the tunnel adds to the host's routing table. The result is the smallest list of
 // prefixes that covers the given routes minus the excluded prefixes.

@@ -195,6 +195,19 @@ func TestSharedTableFollowsTheNetwork(t *testing.T) {
 	})
 }
 
+func TestSharedTableBesideLocalNetwork(t *testing.T) {
+	f, h := openFake(t)
+	s := Settings{Addresses: prefixes("100.64.0.3/32"), Routes: prefixes("192.168.1.128/25")}
+	check(t, h.Apply(s))
+	check(t, h.Check(t.Context()))
+	f.want(true, "192.168.1.200")
+	f.want(false, "192.168.1.7")
+	s.Routes = prefixes("192.168.1.0/24")
+	if check(t, h.Apply(s)); h.Check(t.Context()) == nil {
+		t.Error("a route that the local network hides is no fault")
+	}
+}
+
 func TestSharedTableReportsFailures(t *testing.T) {
 	f, h := openFake(t)
 	f.refuse = func(p netip.Prefix, _ bool) bool { return p.Addr().Is6() }

@@ -43,17 +43,18 @@ func (s Settings) effective(state host.State) Settings {
 	return s
 }
 
-// plan is the client's host.Planner.
-func (s Settings) plan(state host.State) host.Plan {
+// plan returns the client's plan. ownServers are the host's own name servers.
+func (s Settings) plan(state host.State, ownServers []netip.Addr) host.Plan {
 	s = s.effective(state)
 	n := networkOf(state.Network, state.Interface)
 	branch, _ := planBranch(s.Networks, s.Claimed, n)
-	p := host.Plan{MTU: s.MTU, Addresses: s.Addresses, Rules: policyRules, Sysctls: planSysctls(state.Sysctls, state.Interface, branch)}
+	p := host.Plan{MTU: s.MTU, Addresses: s.Addresses, Sysctls: planSysctls(state.Sysctls, state.Interface, branch)}
 	p.Watched = s.Networks
-	p.Table = planTable(state.Interface, s.Addresses, branch, n.bridges, state.ChangesFor(p))
-	routes, _ := planRoutes(s, localPrefixes(s, n))
+	p.Table = planTable(state.Interface, s, branch, n, state.ChangesFor(p))
+	routes := planRoutes(s, localPrefixes(s, n, ownServers, strictReversePath(state.Sysctls)))
+	p.Rules = slices.Concat(policyRules, planRivals(routes, state))
 	if state.Sysctls[ipv6Forwarding] == "" { // the kernel lacks IPv6
-		p.Rules = p.Rules[:1]
+		p.Rules = slices.DeleteFunc(p.Rules, func(r host.PolicyRule) bool { return r.Family == unix.AF_INET6 })
 		maps.DeleteFunc(routes, func(to netip.Prefix, _ int) bool { return to.Addr().Is6() })
 	}
 	for to, kind := range routes {
@@ -71,34 +72,6 @@ func (s Settings) plan(state host.State) host.Plan {
 		p.Optional = []host.Part{host.PartTable, host.PartSysctls}
 	}
 	return p
-}
-
-// routePlan is the tunnel's routing table: it maps each destination to a route type, such as unix.RTN_UNICAST.
-type routePlan map[netip.Prefix]int
-
-// planRoutes returns the tunnel's routing table. The second result lists the routes that were left out because they lie within a
-// local prefix.
-//
-// A local prefix inside a tunnel route becomes a throw route, which continues the lookup in the main table. If the device has no
-// address of a route's IP family, the route gets the type "unreachable", so that its traffic does not leak outside the tunnel.
-func planRoutes(s Settings, local []netip.Prefix) (plan routePlan, omitted []netip.Prefix) {
-	plan = routePlan{}
-	for _, route := range s.Routes {
-		if anyCovers(local, route) {
-			omitted = append(omitted, route)
-			continue
-		}
-		plan[route] = unix.RTN_UNICAST
-		if !s.hasFamilyOf(route.Addr()) {
-			plan[route] = unix.RTN_UNREACHABLE
-		}
-		for _, l := range slices.Concat(local, linkScoped) {
-			if covers(route, l) {
-				plan[l] = unix.RTN_THROW
-			}
-		}
-	}
-	return plan, omitted
 }
 
 // branchLink is an interface that leads to all or part of a branch router's network.
@@ -164,7 +137,7 @@ var chains = []nftables.Chain{
 }
 
 // planTable returns the client's nft table. changes are the kernel settings that the client has changed.
-func planTable(tunnel string, addresses []netip.Prefix, branch []branchLink, bridges []string, changes []host.Change) nft.Table {
+func planTable(tunnel string, s Settings, branch []branchLink, n network, changes []host.Change) nft.Table {
 	var l nft.Rules
 	// Copy the mark of WireGuard's own packets to their replies. For an unmarked reply, the reverse path filter would find the route
 	// through the tunnel, and would drop the reply because it arrived on another interface.
@@ -172,12 +145,25 @@ func planTable(tunnel string, addresses []netip.Prefix, branch []branchLink, bri
 	l.Add("prerouting", "mark replies", nft.MarkPacket(socketMark))
 	for _, f := range nft.Families {
 		l.Add("prerouting", "tunnel address from outside", nft.InLink.Match(nft.IsNot, tunnel), nft.InLink.Match(nft.IsNot, "lo"),
-			f.In(nft.Destination, addresses), nft.Counter, nft.Drop)
+			f.In(nft.Destination, s.Addresses), nft.Counter, nft.Drop)
 	}
 	if len(branch) == 0 {
-		bridges = nil // no rule would drop their frames
+		n.bridges = nil // no rule would drop their frames
 	}
-	return nft.Table{Chains: chains, Rules: slices.Concat(l, tunnelRules(tunnel, branch), transitRules(bridges, changes))}
+	return nft.Table{Chains: chains, Rules: slices.Concat(l, guestRules(tunnel, s, n.guests), tunnelRules(tunnel, branch), transitRules(n.bridges, changes))}
+}
+
+// guestRules let the host's containers ask the tunnel's name servers, which they find in their copy of the host's resolv.conf. The
+// container engine translates their addresses.
+func guestRules(tunnel string, s Settings, guests []string) (l nft.Rules) {
+	servers := hostPrefixes(planDNS(s, s.Networks).servers)
+	for _, f := range nft.Families {
+		for _, port := range []nft.Term{nft.UDPTo(53), nft.TCPTo(53)} {
+			l.Add("forward", "query of a container", nft.InLink.In(guests), toLink(tunnel), f.In(nft.Destination, servers), port, nft.Accept)
+		}
+		l.Add("forward", "answer to a container", fromLink(tunnel), nft.OutLink.In(guests), f.In(nft.Source, servers), nft.CtEstablished, nft.Accept)
+	}
+	return l
 }
 
 func fromLink(name string) nft.Term { return nft.InLink.Match(nft.Is, name) }
@@ -246,7 +232,23 @@ func networkOf(from host.Network, ignore string) network {
 			}
 		}
 	}
+	n.guests = guestBridges(from.Links, n.routes)
 	return n
+}
+
+// guestBridges returns the bridges that have only virtual ports and no default route.
+func guestBridges(links []netlink.Link, routes []hostRoute) (names []string) {
+	for _, bridge := range links {
+		b := bridge.Attrs()
+		physical := func(l netlink.Link) bool {
+			return l.Attrs().MasterIndex == b.Index && l.Type() != "veth" && l.Type() != "tuntap"
+		}
+		uplink := func(r hostRoute) bool { return r.link == b.Name && IsDefault(r.to) }
+		if bridge.Type() == "bridge" && !slices.ContainsFunc(links, physical) && !slices.ContainsFunc(routes, uplink) {
+			names = append(names, b.Name)
+		}
+	}
+	return names
 }
 
 func nextHop(hop *netlink.NexthopInfo) netip.Addr {

@@ -12,26 +12,49 @@ import (
 
 func TestPlanRoutes(t *testing.T) {
 	kinds := map[int]string{unix.RTN_UNICAST: "tunnel", unix.RTN_THROW: "local", unix.RTN_UNREACHABLE: "unreachable"}
-	for _, c := range []struct{ name, routes, networks, want, omitted string }{
-		{"apart", "10.0.0.0/8", "", "10.0.0.0/8 tunnel", ""},
-		{"shorter", "192.168.0.0/16", "", "192.168.0.0/16 tunnel, 192.168.1.0/24 local", ""},
-		{"equal", "192.168.1.0/24", "", "", "192.168.1.0/24"},
-		{"longer", "192.168.1.7/32", "", "", "192.168.1.7/32"},
-		{"behind a router", "172.16.0.0/16", "", "172.16.0.0/16 tunnel", ""},
-		{"default", "0.0.0.0/0", "", "0.0.0.0/0 tunnel, 192.168.1.0/24 local", ""},
-		{"no IPv6 address", "::/0", "", "2001:db8::/64 local, ::/0 unreachable", ""},
-		{"branch", "10.0.0.0/8 10.2.3.0/24", "10.2.0.0/16", "10.0.0.0/8 tunnel, 10.2.0.0/16 local", "10.2.3.0/24"},
+	for _, c := range []struct{ name, routes, networks, want string }{
+		{"apart", "10.0.0.0/8", "", "10.0.0.0/8 tunnel"},
+		{"shorter", "192.168.0.0/16", "", "192.168.0.0/16 tunnel, 192.168.1.0/24 local"},
+		{"equal", "192.168.1.0/24", "", "192.168.1.0/24 tunnel"},
+		{"a little shorter", "192.168.0.0/22", "", "192.168.0.0/22 tunnel"},
+		{"longer", "192.168.1.7/32", "", "192.168.1.7/32 tunnel"},
+		{"behind a router", "172.16.0.0/16", "", "172.16.0.0/16 tunnel"},
+		{"default", "0.0.0.0/0", "", "0.0.0.0/0 tunnel, 192.168.1.0/24 local"},
+		{"no IPv6 address", "::/0", "", "2001:db8::/64 local, ::/0 unreachable"},
+		{"branch", "10.0.0.0/8 10.2.3.0/24", "10.2.0.0/16", "10.0.0.0/8 tunnel, 10.2.0.0/16 local"},
 	} {
 		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes(c.routes), Networks: prefixes(c.networks)}
-		plan, omitted := planRoutes(s, localPrefixes(s, testNetwork()))
+		plan := planRoutes(s, localPrefixes(s, testNetwork(), nil, false))
 		var got []string
 		for to, kind := range plan {
 			if !slices.Contains(linkScoped, to) {
 				got = append(got, to.String()+" "+kinds[kind])
 			}
 		}
-		if slices.Sort(got); strings.Join(got, ", ") != c.want || !slices.Equal(omitted, prefixes(c.omitted)) {
-			t.Errorf("%s: %v without %v", c.name, got, omitted)
+		if slices.Sort(got); strings.Join(got, ", ") != c.want {
+			t.Errorf("%s: %v", c.name, got)
+		}
+	}
+}
+
+// The office has the prefix of the local network, whose router is also its name server.
+func TestPlanNeighbours(t *testing.T) {
+	router := addresses("192.168.1.1")
+	for _, c := range []struct {
+		name, servers, domains string
+		strict, local          bool
+	}{
+		{"the tunnel resolves all names", "192.168.1.53", "", false, false},
+		{"the office's name server has the router's address", "192.168.1.1", "~corp", false, false},
+		{"no name server", "", "", false, true},
+		{"split DNS", "192.168.1.53", "~corp", false, true},
+		{"strict reverse path filter", "192.168.1.1", "", true, true},
+	} {
+		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("192.168.1.0/24"), DNS: addresses(c.servers), Domains: strings.Fields(c.domains)}
+		plan := planRoutes(s, localPrefixes(s, testNetwork(), router, c.strict))
+		err := checkHidden(s, plan.local())
+		if (plan.kindOf(router[0]) == unix.RTN_THROW) != c.local || (err != nil) != c.local || plan.kindOf(router[0].Next()) != unix.RTN_UNICAST {
+			t.Errorf("%s: %v, %v", c.name, plan, err)
 		}
 	}
 }
@@ -73,7 +96,7 @@ func TestPlanDNS(t *testing.T) {
 		{"attached, or no address", "0.0.0.0/0 ::/0", "192.168.1.53 fd00::53 10.0.0.53", "", "nameserver 10.0.0.53\n", true, true},
 	} {
 		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes(c.routes), DNS: addresses(c.servers), Domains: strings.Fields(c.domains)}
-		if plan := planDNS(s, localPrefixes(s, testNetwork())); plan.directives() != c.want || plan.allNames != c.allNames || plan.exclusive != c.exclusive {
+		if plan := planDNS(s, prefixes("192.168.1.0/24")); plan.directives() != c.want || plan.allNames != c.allNames || plan.exclusive != c.exclusive {
 			t.Errorf("%s: %+v", c.name, plan)
 		}
 	}

@@ -135,8 +135,15 @@ func UDPTo(port uint16) Term {
 	if port == 0 {
 		return Term{}
 	}
-	return newTerm(fmt.Sprintf("udp dport %d", port), loadMeta(expr.MetaKeyL4PROTO), Is.compare([]byte{unix.IPPROTO_UDP}),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, Is.compare(binary.BigEndian.AppendUint16(nil, port)))
+	return matchPort("udp dport", unix.IPPROTO_UDP, 2, port)
+}
+
+// TCPTo matches segments for a port.
+func TCPTo(port uint16) Term { return matchPort("tcp dport", unix.IPPROTO_TCP, 2, port) }
+
+func matchPort(field string, protocol byte, offset uint32, port uint16) Term {
+	return newTerm(fmt.Sprint(field, " ", port), loadMeta(expr.MetaKeyL4PROTO), Is.compare([]byte{protocol}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: 2}, Is.compare(binary.BigEndian.AppendUint16(nil, port)))
 }
 
 // ToNATPorts matches the packets of a protocol for the ports that mappings of a NAT address use.

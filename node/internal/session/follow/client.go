@@ -96,7 +96,9 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 // setReport keeps the report r until it is saved, unless the store already has the same values. The report may be nil.
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
-	if r != nil && saved != nil && *r == (control.Report{Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned}) {
+	if r != nil && saved != nil && *r == (control.Report{
+		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned, Degraded: saved.Degraded,
+	}) {
 		r = nil
 	}
 	c.report = r
@@ -149,7 +151,7 @@ func (c *client) record() (_ *cluster.Client, unsaved bool) {
 	case c.has == 0 || c.has != c.versionToPush():
 		return nil, false
 	case c.report != nil:
-		r = cluster.Client{Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned}
+		r = cluster.Client{Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned, Degraded: c.report.Degraded}
 	default:
 		r = *c.file.Client
 	}

@@ -474,6 +474,7 @@ export interface DeviceClient {
   version: string
   os: string
   hostname: string
+  degraded?: string
 }
 
 export interface DeviceEnrolment {
