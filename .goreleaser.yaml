@@ -92,6 +92,7 @@ nfpms:
       routes and DNS.
     contents:
       - {src: packaging/systemd/gatemesh-connect.service, dst: /usr/lib/systemd/system/gatemesh-connect.service, file_info: *file}
+      - {src: packaging/systemd/gatemesh-kill-switch.service, dst: /usr/lib/systemd/system/gatemesh-kill-switch.service, file_info: *file}
       - {src: bin/doc/gatemesh-connect.1.gz, dst: /usr/share/man/man1/gatemesh-connect.1.gz, file_info: *file}
       - {src: bin/doc/changelog.gz, dst: /usr/share/doc/gatemesh-connect/changelog.gz, file_info: *file}
       - {src: packaging/debian/copyright, dst: /usr/share/doc/gatemesh-connect/copyright, file_info: *file, packager: deb}

@@ -257,6 +257,24 @@ func (s *Store) SetClients(ctx context.Context, byDevice map[Key]*Client) error 
 	})
 }
 
+// SettingClientKillSwitch lists the tags of the devices whose clients set a kill switch; see ParseKillSwitch.
+const SettingClientKillSwitch = "client-kill-switch"
+
+// ParseKillSwitch reads a list of tags such as "kiosk, till".
+func ParseKillSwitch(s string) ([]string, error) {
+	const maxTags = 256
+	tags := splitList(s)
+	if len(tags) > maxTags {
+		return nil, fmt.Errorf("too many tags: %d, the limit is %d", len(tags), maxTags)
+	}
+	for _, tag := range tags {
+		if err := CheckTag(tag); err != nil {
+			return nil, err
+		}
+	}
+	return tags, nil
+}
+
 // SettingClientBalancers assigns load balancers to tags; see ParseBalancers.
 const SettingClientBalancers = "client-balancers"
 

@@ -160,6 +160,7 @@ var AdminSettings = []AdminSetting{
 	},
 	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that adding a branch does not change other devices' files", parses(ParseBranchSummary)},
 	{SettingClientBalancers, "", "none", "load balancers that the client tries first, by device tag: TAG=HOST:PORT, …", parses(ParseBalancers)},
+	{SettingClientKillSwitch, "", "none", "tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseKillSwitch)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu; used in new configuration files and by the gateways", orNone(between(1280, 1420))},

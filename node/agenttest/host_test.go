@@ -105,3 +105,45 @@ func TestDegradedIsShownAtTheGateways(t *testing.T) {
 		expect("offline", "")
 	})
 }
+
+func TestKillSwitchKeepsHost(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		expect := func(when, state string) {
+			w.t.Helper()
+			closed := state == agent.KillSwitchOn
+			if w.expectHost(when, true, closed, closed); w.settings.Load().KillSwitch != closed || w.status().KillSwitch != state {
+				w.t.Errorf("%s: %+v, %+v", when, w.settings.Load(), w.status())
+			}
+		}
+		w.withOffice()
+		w.set("client-kill-switch", "till, kiosk")
+		w.connect()
+		if w.settings.Load().KillSwitch {
+			w.t.Error("a device without the tag has a kill switch")
+		}
+		_, err := w.gateways[0].ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}})
+		w.must(err)
+		time.Sleep(time.Second)
+		w.agent.OpenKillSwitch(time.Minute)
+		expect("while the tunnel works", agent.KillSwitchOn)
+		w.cutOff(true, 20*time.Second)
+		expect("in a long outage", agent.KillSwitchOn)
+		w.stop()
+		w.start()
+		expect("after a start without a gateway", agent.KillSwitchOn)
+
+		w.agent.OpenKillSwitch(10 * time.Second)
+		time.Sleep(9 * time.Second)
+		expect("opened", agent.KillSwitchOpen)
+		time.Sleep(2 * time.Second)
+		expect("after the limit", agent.KillSwitchOn)
+		w.agent.OpenKillSwitch(time.Hour)
+		w.cutOff(false, 5*time.Second)
+		expect("after a gateway has answered", agent.KillSwitchOn)
+
+		_, err = w.gateways[0].CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		w.must(errors.Join(err, w.gateways[0].RemoveDevice(w.t.Context(), "laptop")))
+		time.Sleep(time.Minute)
+		expect("removed", agent.KillSwitchOn)
+	})
+}

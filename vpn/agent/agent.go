@@ -75,6 +75,8 @@ type Options struct {
 	Report  control.Report
 	// Interface is the name of the TUN interface, and Proxy is the address of the proxy. The status shows whichever is set.
 	Interface, Proxy string
+	// KillSwitch sets the kill switch even if the cluster does not.
+	KillSwitch bool
 
 	Bind conn.Bind // if nil, UDP sockets are used
 	Mark uint32    // the sockets' fwmark; 0: none
@@ -205,10 +207,12 @@ func (a *Agent) Run(ctx context.Context) error {
 	group.Go(func() error { a.watchClock(ctx); return nil })
 	group.Go(func() error { a.watchLogin(ctx); return nil })
 	group.Go(func() error {
+		stop := a.watchOutage(ctx)
 		err := a.enrol(ctx)
 		if err == nil && ctx.Err() == nil {
 			a.connect(ctx)
 		}
+		stop()
 		a.tunnel.device.Close()
 		a.tcp.wait()
 		return cmp.Or(a.options.Network.Close(), err)
@@ -222,7 +226,6 @@ func (a *Agent) connect(ctx context.Context) {
 	var queries errgroup.Group
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
 	queries.Go(func() error { a.watchEpochs(ctx); return nil })
-	queries.Go(func() error { a.watchOutage(ctx); return nil })
 	if a.clockIsBehind() {
 		a.roundFailed.raise() // the first round would fail, so query the device port at once
 	}
@@ -375,6 +378,8 @@ type Status struct {
 	Warning string `json:"warning,omitempty"` // why the state cannot be saved
 	Device  string `json:"device"`
 
+	KillSwitch string `json:"kill_switch,omitempty"` // KillSwitchOn, KillSwitchOpen, or "" if none is set
+
 	Login *LoginStatus `json:"login,omitempty"` // nil: the device needs no login
 
 	// Gateway, Endpoint, Transport and RoundTripMS are set only while the tunnel is up.
@@ -433,6 +438,7 @@ func (a *Agent) Status(ctx context.Context) Status {
 	}
 	config := state.Config
 	status.addLogin(config.Login)
+	status.KillSwitch = a.killSwitch(config)
 	status.Device, status.Preferred, status.MTU = config.Name, state.preferred(), a.mtu(config)
 	status.Addresses, status.Routes, status.DNS = config.Addresses, config.Routes, config.DNS
 	for _, g := range config.Gateways {
@@ -466,7 +472,12 @@ func (s *Store) Listen() (net.Listener, error) {
 	return l, nil
 }
 
-// ServeStatus writes the status as JSON to every connection, until ctx ends. It closes l.
+// request is what a program sends to the status socket, as JSON. The answer is a Status.
+type request struct {
+	OpenKillSwitch time.Duration `json:"open_kill_switch,omitempty"`
+}
+
+// ServeStatus answers a request on every connection, until ctx ends. It closes l.
 func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 	defer l.Close()
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
@@ -481,6 +492,14 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 		requests.Go(func() error {
 			defer c.Close()
 			_ = c.SetDeadline(time.Now().Add(statusTimeout))
+			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+			var r request
+			if err := json.NewDecoder(io.LimitReader(c, 1024)).Decode(&r); err != nil {
+				return err
+			}
+			if r.OpenKillSwitch > 0 {
+				a.OpenKillSwitch(r.OpenKillSwitch)
+			}
 			return json.NewEncoder(c).Encode(a.Status(ctx))
 		})
 	}
@@ -488,7 +507,9 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 }
 
 // ReadStatus queries the status of the client that is running on a state directory.
-func ReadStatus(ctx context.Context, dir string) (Status, error) {
+func ReadStatus(ctx context.Context, dir string) (Status, error) { return ask(ctx, dir, request{}) }
+
+func ask(ctx context.Context, dir string, r request) (Status, error) {
 	c, err := private.Dial(ctx, filepath.Join(dir, socketFile))
 	if errors.Is(err, fs.ErrPermission) {
 		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to query the client on %s", dir)
@@ -500,6 +521,7 @@ func ReadStatus(ctx context.Context, dir string) (Status, error) {
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 	_ = c.SetDeadline(time.Now().Add(statusTimeout)) // if c is closed, the read fails too
+	_ = json.NewEncoder(c).Encode(r)                 // after an error the read fails too
 	var status Status
 	if err := json.NewDecoder(io.LimitReader(c, maxStateSize)).Decode(&status); err != nil {
 		return Status{}, fmt.Errorf("read the client's status: %w", err)

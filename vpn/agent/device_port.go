@@ -126,7 +126,7 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.log.Debug("cannot ask a gateway about this device", "error", err)
 		}
 		a.setRejection(rejections[result].reason)
-		if err == nil && result != control.DeviceActive {
+		if _, refused := rejections[result]; refused && err == nil {
 			a.shortenOutage(result)
 		}
 		after := a.store.State().Config

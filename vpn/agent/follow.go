@@ -105,7 +105,9 @@ func (a *Agent) apply() error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
 	state := a.store.State()
-	if !state.configured() {
+	if !state.configured() && a.options.KillSwitch {
+		return a.options.Network.Apply(a.hostSettings(control.Config{}))
+	} else if !state.configured() { // the kill switch of an earlier run stays until a configuration says otherwise
 		return nil
 	}
 	config := state.Config

@@ -1,10 +1,13 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
@@ -19,6 +22,7 @@ const releaseWait = 10 * time.Second
 type outage struct {
 	release time.Time // from when on the host has its own DNS and default route
 	removed bool      // the cluster has said that it does not know the device
+	open    time.Time // until when the kill switch is open
 }
 
 func (o outage) released(now time.Time) bool { return !o.release.IsZero() && !now.Before(o.release) }
@@ -45,24 +49,34 @@ func (a *Agent) shortenOutage(refusal control.DeviceState) {
 	}
 }
 
-// watchOutage updates the host when an outage has lasted long enough, until ctx is done.
-func (a *Agent) watchOutage(ctx context.Context) {
-	for due := (<-chan time.Time)(nil); loop.Wait(ctx, a.outageChanged, due); {
-		due = nil
-		if o, now := a.connection().outage, time.Now(); o.released(now) {
-			a.logFailure(a.apply())
-		} else if !o.release.IsZero() {
-			due = time.After(o.release.Sub(now))
+// watchOutage starts to update the host at the times of an outage. After stop has returned, it changes nothing more.
+func (a *Agent) watchOutage(ctx context.Context) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var group errgroup.Group
+	group.Go(func() error {
+		for due := (<-chan time.Time)(nil); loop.Wait(ctx, a.outageChanged, due); {
+			o, now := a.connection().outage, time.Now()
+			if due = nil; o.released(now) {
+				a.logFailure(a.apply())
+			}
+			if next := cmp.Or(o.open, o.release); next.After(now) {
+				due = time.After(next.Sub(now))
+			}
 		}
-	}
+		return nil
+	})
+	return func() { cancel(); _ = group.Wait() }
 }
 
 // hostSettings returns what the host should have now.
 //
 // Without a working tunnel the host needs its own DNS and default route, to open a captive portal for instance. The other routes
-// stay, or whoever blocks the tunnel would receive their traffic unencrypted.
+// stay, or whoever blocks the tunnel would receive their traffic unencrypted. Under the kill switch the host gets nothing back.
 func (a *Agent) hostSettings(c control.Config) host.Settings {
 	s, o := host.Settings{Addresses: c.Addresses, MTU: a.mtu(c)}, a.connection().outage
+	if s.KillSwitch = a.killSwitch(c) == KillSwitchOn; s.KillSwitch {
+		o = outage{}
+	}
 	if o.removed {
 		return s
 	}
@@ -84,9 +98,13 @@ const (
 
 // checkHost returns why the host's programs cannot use the tunnel, or "".
 func (a *Agent) checkHost(ctx context.Context) string {
-	err := a.connection().applyErr
-	if checker, ok := a.options.Network.(Checker); ok && err == nil && !a.store.State().Config.Login.Locked() {
+	err, config := a.connection().applyErr, a.store.State().Config
+	switch checker, ok := a.options.Network.(Checker); {
+	case err != nil || config.Login.Locked():
+	case ok:
 		err = checker.Check(ctx)
+	case a.killSwitch(config) != "":
+		err = host.ErrNoKillSwitch
 	}
 	if err == nil {
 		return ""

@@ -81,6 +81,10 @@ func (h *Host) Lease(a netip.Addr, lifetime time.Duration) error {
 	return nil
 }
 
+// ownProtocol marks the policy rules, and the routes of an owner's table. Whenever systemd-networkd configures an interface, it deletes
+// the rules and the routes without an interface that have another protocol.
+const ownProtocol = unix.RTPROT_KERNEL
+
 // setPolicy applies PartPolicy. owned lists all rules that may exist.
 func setPolicy(owned []PolicyRule, p Plan, s State) error {
 	if len(owned) == 0 {
@@ -145,7 +149,7 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 	case wanted && !exists && r.Suppress > 0:
 		err = r.addSuppressing()
 	case wanted && !exists:
-		rule.OifName = r.Out
+		rule.OifName, rule.Protocol = r.Out, ownProtocol
 		err = netlink.RuleAdd(rule)
 	case exists && !wanted:
 		err = netlink.RuleDel(rule) // whatever its outgoing interface, which may have had another name before a crash
@@ -165,6 +169,7 @@ func (r PolicyRule) addSuppressing() error {
 	request.AddData(nl.NewRtAttr(unix.FRA_TABLE, nl.Uint32Attr(uint32(r.Table))))
 	request.AddData(nl.NewRtAttr(unix.FRA_FWMARK, nl.Uint32Attr(r.NotMark)))
 	request.AddData(nl.NewRtAttr(unix.FRA_SUPPRESS_PREFIXLEN, nl.Uint32Attr(uint32(r.Suppress))))
+	request.AddData(nl.NewRtAttr(unix.FRA_PROTOCOL, nl.Uint8Attr(ownProtocol)))
 	_, err := request.Execute(unix.NETLINK_ROUTE, 0)
 	return err
 }
@@ -232,6 +237,9 @@ func setRoutes(table int, p, last Plan, s State) (added bool, err error) {
 		add = netlink.RouteAdd
 	}
 	for _, r := range missing {
+		if !isHostsTable(table) {
+			r.Protocol = ownProtocol
+		}
 		switch failure := add(&r.Route); {
 		case failure == nil:
 			added = true

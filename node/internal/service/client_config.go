@@ -37,7 +37,8 @@ type clientSettings struct {
 	pin        control.Pin
 	epochs     []byte
 	balancers  cluster.Balancers
-	gatewayMTU int // 0: not set
+	killSwitch []string // tags
+	gatewayMTU int      // 0: not set
 	loginURL   string
 }
 
@@ -57,7 +58,8 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	loginURL, err7 := c.refreshLogins()
 	epochs, err8 := s.store.Epochs() // after the key, so that the chain announces it
-	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7, err8); err != nil {
+	killSwitch, err9 := s.store.AdminSetting(cluster.SettingClientKillSwitch)
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7, err8, err9); err != nil {
 		return false, err
 	}
 	files.gateways = gateways
@@ -65,8 +67,9 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
-	next.balancers, _ = cluster.ParseBalancers(balancers) // checked when it was set
-	next.gatewayMTU, _ = strconv.Atoi(mtu)                // 0 if empty
+	next.killSwitch, _ = cluster.ParseKillSwitch(killSwitch) // checked when it was set
+	next.balancers, _ = cluster.ParseBalancers(balancers)    // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)                   // 0 if empty
 	if reflect.DeepEqual(next, c.settings) {
 		return false, nil
 	}
@@ -93,6 +96,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
 		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinDefault(e.AllowedIPs),
+		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
 	for _, n := range d.Networks {

@@ -9,11 +9,15 @@ import (
 	"time"
 )
 
-// ListenUDP opens an IPv4 socket on the node until the test ends.
+// ListenUDP opens a socket on the node until the test ends. It is an IPv4 socket unless addr is an IPv6 address.
 func (n *Node) ListenUDP(addr netip.AddrPort) (conn *net.UDPConn) {
 	n.lab.tb.Helper()
+	network := "udp4"
+	if addr.Addr().Is6() {
+		network = "udp6"
+	}
 	err := n.inside(func() (err error) {
-		conn, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(addr))
+		conn, err = net.ListenUDP(network, net.UDPAddrFromAddrPort(addr))
 		return err
 	})
 	if err != nil {

@@ -67,6 +67,7 @@ func New(version string) *cli.Command {
 				Name: "forward", Aliases: []string{"L"},
 				Usage: "`[ADDRESS:]PORT:HOST:PORT` forward a local TCP port through the tunnel instead of creating an interface; repeatable",
 			},
+			killSwitchFlag(),
 			&cli.BoolFlag{Name: "no-browser", Usage: "only print the link when a login is required"},
 			&cli.BoolFlag{Name: "debug", Usage: "log more"},
 		},
@@ -75,8 +76,8 @@ func New(version string) *cli.Command {
 			Name:   "status",
 			Usage:  "check the connection; exit with status 1 unless it works",
 			Flags:  []cli.Flag{stateFlag(), &cli.BoolFlag{Name: "json", Usage: "print JSON"}},
-			Action: status,
-		}},
+			Action: withState(status),
+		}, killSwitchCommand()},
 	})
 }
 
@@ -173,7 +174,7 @@ func connect(c *cli.Context, version string) error {
 	}
 	hostname, _ := os.Hostname() // the hostname is optional
 	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
-	options.OpenLink, options.TPM = linkOpener(c), findTPM(c.String("tpm"))
+	options.OpenLink, options.TPM, options.KillSwitch = linkOpener(c), findTPM(c.String("tpm")), c.Bool("kill-switch")
 	if runtime.GOOS == "linux" {
 		options.Machine = identity.Machine{Root: os.DirFS("/")}
 	}
@@ -284,6 +285,9 @@ func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
 	if wantsProxy(c) && c.IsSet("interface") {
 		return config, usagef("--interface cannot be combined with --proxy or --forward")
 	}
+	if c.Bool("kill-switch") && (wantsProxy(c) || runtime.GOOS != "linux") {
+		return config, usagef("--kill-switch: %w", host.ErrNoKillSwitch)
+	}
 	if c.IsSet("proxy") || !c.IsSet("forward") {
 		if config.Listen, err = proxy.ParseListen(c.String("proxy")); err != nil {
 			return config, usagef("--proxy: %w", err)
@@ -310,6 +314,9 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 			o.Log.Info("created the network interface", "interface", h.Name())
 			return h.Run, nil
 		}
+		if o.KillSwitch {
+			return nil, fmt.Errorf("%w: %w", host.ErrNoKillSwitch, err)
+		}
 		if c.IsSet("interface") || (!errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported)) {
 			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
 		}
@@ -331,14 +338,7 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 // ErrNotConnected makes `status` exit with status 1. It is not printed, because the command has already printed the reason.
 var ErrNotConnected = errors.New("not connected")
 
-func status(c *cli.Context) error {
-	if c.NArg() > 0 {
-		return usagef("unexpected argument %q", c.Args().First())
-	}
-	dir, err := stateDir(c)
-	if err != nil {
-		return err
-	}
+func status(c *cli.Context, dir string) error {
 	s, err := agent.ReadStatus(c.Context, dir)
 	if err != nil {
 		return err
@@ -368,6 +368,7 @@ func printStatus(w io.Writer, s agent.Status) error {
 		{"Warning", s.Warning},
 		{"Device", s.Device},
 		{"Login", loginText(s.Login)},
+		{"Kill switch", s.KillSwitch},
 		{"Gateway", gateway},
 		{"Transport", s.Transport},
 		{"Uplink", s.Uplink},

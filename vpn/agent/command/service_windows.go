@@ -34,10 +34,11 @@ func systemState() (string, error) {
 
 // withService adds the flag and the subcommands for the Windows service.
 func withService(connect *cli.Command) *cli.Command {
-	// install-service omits three flags. --replace and --same-device take effect only after a gateway has responded, so they
+	// install-service omits four flags. Windows has no kill switch.
+	// --replace and --same-device take effect only after a gateway has responded, so they
 	// need a foreground run. installService explains why --state is omitted.
 	installFlags := slices.DeleteFunc(slices.Clone(connect.Flags), func(f cli.Flag) bool {
-		return slices.Contains([]string{"replace", "same-device", "state"}, f.Names()[0])
+		return slices.Contains([]string{"replace", "same-device", "state", "kill-switch"}, f.Names()[0])
 	})
 	connect.Subcommands = append(connect.Subcommands, &cli.Command{
 		Name: "install-service", Usage: "run the client as a Windows service, now and at every boot",

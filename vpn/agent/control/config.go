@@ -46,6 +46,7 @@ type Config struct {
 	Login      Login          `cbor:"15,keyasint,omitzero"`
 	Epochs     []byte         `cbor:"16,keyasint,omitempty"` // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
 	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"` // the pool and the networks, if a default route in Routes leads to them
+	KillSwitch bool           `cbor:"21,keyasint,omitempty"` // traffic for Routes must never leave outside the tunnel
 }
 
 // Covers reports whether one of the routes contains all of p.

@@ -40,6 +40,9 @@ var (
 	ErrInUse        = errors.New("another client is running on this host")
 )
 
+// ErrNoKillSwitch says that the client cannot enforce Settings.KillSwitch here.
+var ErrNoKillSwitch = errors.New("the kill switch needs Linux and a network interface")
+
 // Config configures [Open]. The zero value is valid.
 type Config struct {
 	Name string       // name of the TUN interface; "" means DefaultName
@@ -54,6 +57,10 @@ type Settings struct {
 	Claimed   []netip.Prefix // like Networks, but before subnets of other branches are cut out
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
+
+	// KillSwitch drops what would leave outside the tunnel: the packets for Routes, or all packets if there is a default route or no
+	// route. That lasts beyond the process, until settings without KillSwitch are applied, or until [RemoveKillSwitch].
+	KillSwitch bool
 
 	// Domains are search domains. As in systemd, "~example.org" is a routing-only domain and "~." matches all names. Normally all
 	// queries go to the tunnel's name servers. Split DNS is used instead if three conditions hold: some domain starts with "~",

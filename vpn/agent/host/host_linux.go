@@ -44,6 +44,8 @@ type Host struct {
 	dns      nameService
 	fault    error // why the settings are not in place
 	warnings
+
+	killSwitchErr error // result of keepKillSwitch
 }
 
 // Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until Apply. Errors
@@ -149,6 +151,7 @@ func (h *Host) Apply(s Settings) error {
 	}
 	h.settings = &s
 	err = h.host.Set(func(state host.State) host.Plan { return s.plan(state, h.dns.outsideServers()) })
+	h.keepKillSwitch()
 	h.fault = h.follow(h.host.Result(), err)
 	return h.fault
 }
@@ -158,13 +161,24 @@ func (h *Host) Apply(s Settings) error {
 func (h *Host) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error {
-		h.host.Run(ctx, func() { h.checked(); loop.Wake(h.changed) })
+		h.host.Run(ctx, h.repaired)
 		return nil
 	})
 	for loop.Sleep(ctx, loop.Until(loop.Period)) == nil {
 		h.checked()
 	}
 	return g.Wait()
+}
+
+// repaired follows a check that a change of the host has caused.
+func (h *Host) repaired() {
+	h.mu.Lock()
+	if !h.closed && h.settings != nil {
+		h.keepKillSwitch()
+	}
+	h.mu.Unlock()
+	h.checked()
+	loop.Wake(h.changed)
 }
 
 // checked follows the last check of the host.
@@ -208,10 +222,10 @@ func (h *Host) follow(r host.Result, failure error) error {
 	if !slices.Equal(before, h.dns.outsideServers()) {
 		h.host.Check() // the routes depend on these servers
 	}
-	return errors.Join(failure, err)
+	return errors.Join(h.killSwitchErr, failure, err)
 }
 
-// Close undoes all changes and deletes the interface. Further calls do nothing.
+// Close undoes all changes except the kill switch, and deletes the interface. Further calls do nothing.
 func (h *Host) Close() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()

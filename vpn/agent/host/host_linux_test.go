@@ -18,6 +18,7 @@ import (
 	"github.com/miekg/dns"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+	"golang.zx2c4.com/wireguard/tun"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/internal/netmon"
@@ -75,13 +76,15 @@ func TestKernelRoutes(t *testing.T) {
 
 func TestKernelApplyIsQuiet(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		h := m.open(branchRouter())
+		s := branchRouter()
+		s.KillSwitch = true
+		h := m.open(s)
 		network, err := netmon.Subscribe(netmon.Network)
 		must(t, err)
 		tables, err := netmon.Subscribe(netmon.Nftables)
 		must(t, err)
 		for range 100 { // the kernel's own messages about new links end at some time
-			must(t, h.Apply(branchRouter()))
+			must(t, h.Apply(s))
 			if !network.Changed() && !tables.Changed() {
 				return
 			}
@@ -142,6 +145,56 @@ func TestKernelOtherVPN(t *testing.T) {
 
 		m.crash(h)
 		m.ip("route flush table 7", "rule del table 7")
+		must(t, m.open(Settings{}).Close())
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+// checkSent fails unless a datagram of a program to each address leaves through a link exactly if want is true.
+func (m machine) checkSent(link tun.Device, want bool, to string) {
+	m.t.Helper()
+	for _, a := range addresses(to) {
+		if conn, err := net.Dial("udp", netip.AddrPortFrom(a, 9).String()); err == nil {
+			_, _ = conn.Write([]byte{0})
+			conn.Close()
+		}
+		if sent := m.next(link, 0) != nil; sent != want {
+			m.t.Errorf("a datagram to %s has left: %t", a, sent)
+		}
+	}
+}
+
+func TestKernelKillSwitch(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		const everywhere = "203.0.113.1 2001:db8:1::1 192.168.1.1 2001:db8::1"
+		m.setSysctls(map[string]string{"ipv4/ip_forward": "1"})
+		before := m.state()
+		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("0.0.0.0/0"), KillSwitch: true}
+		h := m.open(s)
+		m.checkFault(h, "blocks the host's name servers")
+		m.checkSent(h.Device(), true, "203.0.113.1")
+		m.checkSent(m.wan, false, everywhere)
+		must(t, RemoveKillSwitch())
+		m.repair(h)
+		m.crash(h)
+		m.checkSent(m.wan, false, everywhere)
+		m.checkForwarded(m.lan, m.wan, "10.20.0.9", "203.0.113.1", 0)
+		h, err := Open(Config{})
+		must(t, err)
+		own, err := h.DialContext(t.Context(), "udp", "203.0.113.1:9")
+		must(t, err)
+		if _, err := own.Write([]byte{0}); err != nil || m.next(m.wan, 0) == nil {
+			t.Errorf("the client's own datagram has not left: %v", err)
+		}
+		must(t, h.Close())
+		m.checkSent(m.wan, false, everywhere)
+
+		s.Routes = prefixes("172.20.0.0/24 fd10::/48")
+		must(t, m.open(s).Close())
+		m.checkSent(m.wan, true, everywhere)
+		m.checkSent(m.wan, false, "172.20.0.9 fd10::1")
 		must(t, m.open(Settings{}).Close())
 		if after := m.state(); after != before {
 			t.Errorf("before:\n%s\nafter:\n%s", before, after)

@@ -47,3 +47,9 @@ func Uplinks(ignore string, _ uint32) []Uplink {
 	n.routes = slices.DeleteFunc(n.routes, func(r hostRoute) bool { return r.link == ignore })
 	return []Uplink{{Routes: n.uplinks()[0].Routes}}
 }
+
+// SetKillSwitch returns ErrNoKillSwitch.
+func SetKillSwitch(Settings) error { return ErrNoKillSwitch }
+
+// RemoveKillSwitch does nothing, because only Linux has a kill switch.
+func RemoveKillSwitch() error { return nil }

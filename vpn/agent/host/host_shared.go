@@ -55,7 +55,7 @@ type sharedHost struct {
 	routes   map[netip.Prefix]bool // routes that the client has added
 	dns      *dnsPlan              // installed plan; nil if unknown
 	fault    error                 // why the settings are not in place
-	hidden   error                 // why a local network takes some of the tunnel's traffic
+	lacking  error                 // what the settings ask for and this host cannot do
 	warnings
 }
 
@@ -180,7 +180,7 @@ func (h *sharedHost) Changed() <-chan struct{} { return h.changed }
 // answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
 func (h *sharedHost) Check(ctx context.Context) error {
 	h.mu.Lock()
-	dns, fault := h.dns, cmp.Or(h.fault, h.hidden)
+	dns, fault := h.dns, cmp.Or(h.fault, h.lacking)
 	h.mu.Unlock()
 	if dns == nil || fault != nil {
 		return fault
@@ -201,10 +201,10 @@ func (h *sharedHost) Run(ctx context.Context) error {
 // repair reapplies the last settings. h.mu must be held.
 func (h *sharedHost) repair() {
 	if !h.closed && h.settings != nil {
-		before := fmt.Sprint(h.fault, h.hidden)
+		before := fmt.Sprint(h.fault, h.lacking)
 		h.fault = h.reconcile()
 		h.warn(warnNotApplied, h.fault != nil, "error", h.fault)
-		if fmt.Sprint(h.fault, h.hidden) != before {
+		if fmt.Sprint(h.fault, h.lacking) != before {
 			loop.Wake(h.changed)
 		}
 	}
@@ -236,9 +236,12 @@ func (h *sharedHost) reconcile() error {
 	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool { return slices.Contains(s.DNS, p.Addr()) })
 	excluded := slices.Concat(local, h.gateways.prefixes(), lookups)
 	dns := planDNS(s, excluded)
-	h.hidden = checkHidden(s, subnets)
+	h.lacking = checkHidden(s, subnets)
 	if len(dns.servers) == 0 && slices.ContainsFunc(s.DNS, s.Reaches) {
-		h.hidden = fmt.Errorf("the tunnel's name servers %v have addresses of the local network or of a gateway", s.DNS)
+		h.lacking = fmt.Errorf("the tunnel's name servers %v have addresses of the local network or of a gateway", s.DNS)
+	}
+	if s.KillSwitch {
+		h.lacking = ErrNoKillSwitch
 	}
 	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
 	return errors.Join(h.applyRoutes(s, planSharedRoutes(s.Routes, excluded), present), h.applyDNS(dns))

@@ -120,7 +120,7 @@ func (m machine) setSysctls(values map[string]string) {
 // repair does what Run does after a change.
 func (m machine) repair(h *Host) {
 	h.host.Check()
-	h.checked()
+	h.repaired()
 }
 
 // crash does what the kernel does for a killed process.

@@ -85,6 +85,10 @@ var (
 	CtDNAT         = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, IsNot)
 	CtUnconfirmed  = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, Is)
 
+	// NeighbourDiscovery matches the messages that IPv6 needs on a link (RFC 4861), with the multicast reports that they depend on.
+	NeighbourDiscovery = icmpTypes("icmpv6 type { 131, 133, 134, 135, 136, 143 }",
+		unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 131, 133, 134, 135, 136, 143)
+
 	NotOfRoot = newTerm("meta skuid != 0", loadMeta(expr.MetaKeySKUID), IsNot.compare(native32(0)))
 )
 
@@ -137,6 +141,9 @@ func UDPTo(port uint16) Term {
 	}
 	return matchPort("udp dport", unix.IPPROTO_UDP, 2, port)
 }
+
+// UDPFrom matches datagrams from a port.
+func UDPFrom(port uint16) Term { return matchPort("udp sport", unix.IPPROTO_UDP, 0, port) }
 
 // TCPTo matches segments for a port.
 func TCPTo(port uint16) Term { return matchPort("tcp dport", unix.IPPROTO_TCP, 2, port) }
@@ -404,6 +411,11 @@ func (f Family) PerSource(s Set, limit Term) Term {
 		text: fmt.Sprintf("%s @%s { %s saddr %s }", verb, s.Name, f.header, limit.text), family: f.number,
 		exprs: []expr.Any{f.loadAddress(Source), &expr.Dynset{SrcRegKey: 1, SetName: s.Name, Operation: operation, Exprs: limit.exprs}},
 	}
+}
+
+// HasMark matches the packets with a mark.
+func HasMark(mark uint32) Term {
+	return newTerm(fmt.Sprintf("meta mark %#x", mark), loadMeta(expr.MetaKeyMARK), Is.compare(native32(mark)))
 }
 
 // MarkFlow copies a packet's mark to its flow, if the packet has this mark.

@@ -121,6 +121,12 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { lines: "warehouse=lb.example.com:51820" },
       empty: "None",
     },
+    "client-kill-switch": {
+      label: "Kill switch by tag",
+      help: "The gatemesh client on a Linux device with one of these tags drops the tunnel's traffic while the tunnel is down.",
+      input: { lines: "kiosk\ntill" },
+      empty: "None",
+    },
   },
   Gateways: {
     joins: { label: "New gateways may join", help: "While this is off, no key or token admits a gateway.", input: onOff },
