@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -24,7 +25,8 @@ import (
 const (
 	resolvConf         = "/etc/resolv.conf"
 	resolvedUplinkConf = "/run/systemd/resolve/resolv.conf"
-	resolvconfRecord   = "tun99.gatemesh" // Debian's resolvconf sorts tun* records first; openresolv does so for tun[0-9]*
+	resolvedLinks      = "/run/systemd/resolve/netif" // has a file for each link with settings; its format is private
+	resolvconfRecord   = "tun99.gatemesh"             // Debian's resolvconf sorts tun* records first; openresolv does so for tun[0-9]*
 	dnsTimeout         = 10 * time.Second
 )
 
@@ -36,19 +38,20 @@ type nameService struct {
 	manager dnsManager // the manager that installed the plan; "" if none
 	plan    dnsPlan
 	content string   // content of resolv.conf when the plan was installed
+	link    string   // result of readLink when the plan was installed
 	lock    *os.File // held while plan is installed in resolv.conf or resolvconf; see lockDNS
 
 	outside atomic.Pointer[[]netip.Addr] // the host's own name servers
 }
 
-// apply installs the plan, unless neither the plan nor resolv.conf has changed.
+// apply installs the plan, unless the plan, resolv.conf and the link's settings in systemd-resolved are all unchanged.
 func (d *nameService) apply(plan dnsPlan) error {
 	content, err := readResolvConf()
 	if err != nil {
 		return err
 	}
 	defer d.findOutsideServers()
-	if reflect.DeepEqual(plan, d.plan) && content == d.content {
+	if reflect.DeepEqual(plan, d.plan) && content == d.content && d.readLink() == d.link {
 		return nil
 	}
 	var manager dnsManager
@@ -65,6 +68,7 @@ func (d *nameService) apply(plan dnsPlan) error {
 	if err := d.install(manager, plan); err != nil {
 		return fmt.Errorf("set name servers with %s: %w", manager, err)
 	}
+	d.link = d.readLink()
 	d.log.Debug("name servers set", "manager", manager, "servers", plan.servers, "domains", plan.domains)
 	if manager == managerFile {
 		d.content = withTunnel(content, plan)
@@ -72,6 +76,15 @@ func (d *nameService) apply(plan dnsPlan) error {
 	}
 	d.content, err = readResolvConf()
 	return err
+}
+
+// readLink returns a text that changes with the link's settings in systemd-resolved, or "" with another manager.
+func (d *nameService) readLink() string {
+	if d.manager != managerResolved {
+		return ""
+	}
+	content, _ := os.ReadFile(filepath.Join(resolvedLinks, strconv.Itoa(d.linkIndex))) // missing if the settings are lost
+	return string(content)
 }
 
 // remove undoes the DNS changes made by this process or by a crashed client. systemd-resolved needs no cleanup, because it
@@ -198,8 +211,9 @@ func configureResolved(linkIndex int, plan dnsPlan) error {
 	if plan.allNames {
 		domains = append(domains, resolvedDomain{".", true})
 	}
-	// The host's setting is meant for public servers, and the tunnel encrypts the queries anyway. An old systemd-resolved lacks the
-	// method. Host.Check finds out if that matters.
+	// The host's settings are meant for public servers: the tunnel encrypts the queries anyway, and private zones are not signed. An
+	// old systemd-resolved lacks these methods.
+	_ = callResolved(manager+"SetLinkDNSSEC", link, "no")
 	_ = callResolved(manager+"SetLinkDNSOverTLS", link, "no")
 	return errors.Join(
 		callResolved(manager+"SetLinkDomains", link, domains),
