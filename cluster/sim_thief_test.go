@@ -39,8 +39,8 @@ type crime struct {
 	disks   []image      // that the thief can start from
 	evicted *testGateway
 
-	honest, forged map[uint64]bool // hashes of cells, by where they appeared first
-	created        map[ref][]uint64
+	honest, forged map[uint64]bool   // hashes of cells, by where they appeared first
+	created        map[ref][]cell    // by honest gateways
 	deleted        map[ref]uint64    // greatest generation that an honest gateway has ended
 	removed        map[string]uint64 // greatest rank of an honest removal from a set, by entity and field
 	aware          map[*testGateway]bool
@@ -121,7 +121,7 @@ func (w *world) keyed() {
 // watch replaces the invariants of sim_check_test.go, which assume that nobody lies.
 func (w *world) watch() *crime {
 	c := &crime{
-		honest: map[uint64]bool{}, forged: map[uint64]bool{}, created: map[ref][]uint64{}, deleted: map[ref]uint64{},
+		honest: map[uint64]bool{}, forged: map[uint64]bool{}, created: map[ref][]cell{}, deleted: map[ref]uint64{},
 		removed: map[string]uint64{}, aware: map[*testGateway]bool{}, keys: map[KeyID]bool{}, epochs: map[epoch.ID]bool{},
 	}
 	w.crime = c
@@ -384,7 +384,7 @@ func (c *crime) examine(g *testGateway) {
 			case x.Field == "" && x.Generation%2 == 0:
 				c.honest[hash], c.deleted[r] = true, max(c.deleted[r], x.Generation)
 			case x.Field == "":
-				c.honest[hash], c.created[r] = true, append(c.created[r], x.Generation)
+				c.honest[hash], c.created[r] = true, append(c.created[r], *x)
 			case x.IsRemoval():
 				c.honest[hash], c.removed[string(r)+x.Field] = true, max(c.removed[string(r)+x.Field], x.Rank)
 			default:
@@ -491,7 +491,7 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 	}
 	for _, a := range g.w.acked {
 		reported := slices.ContainsFunc(lost, func(l crdt.LostWrite) bool {
-			return l.Ref == a.Ref && l.Cell.Field == a.Cell.Field && (l.Omitted || l.Cell.Compare(&a.Cell) >= 0)
+			return l.Ref == a.Ref && l.Cell.Field == a.Cell.Field && (l.Omitted || l.Cell.Compare(&a.Cell) >= 0 || l.Cell.HasEffectOf(&a.Cell))
 		})
 		if now := g.entity(a.Ref).Get(a.Cell.Field); now != nil && !now.InSet() && now.Field != "" && bytes.Equal(now.Value, a.Cell.Value) {
 			continue // an equal value is no conflict
@@ -500,7 +500,11 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 		if rank, ok := c.removed[string(a.Ref)+a.Cell.Field]; ok && rank >= a.Cell.Rank && g.entity(a.Ref).Get(a.Cell.Field) == nil {
 			purged = true // together with its removal
 		}
-		ofThief := a.Cell.Generation > 0 && !slices.Contains(c.created[a.Ref], a.Cell.Generation) && len(g.entity(a.Ref).Cells) == 0
+		// An edit disappears with its entity if only an evicted gateway has created that.
+		ofThief := a.Cell.Generation > 0 && g.entity(a.Ref).Generation() == 0 && !slices.ContainsFunc(c.created[a.Ref], func(x cell) bool {
+			_, evicted, _ := g.store.Evicted(x.Stamp.Replica.Node())
+			return x.Generation == a.Cell.Generation && (c.thief != nil || !evicted)
+		})
 		if slices.Contains(writers, a.by) && !c.forged[a.Cell.Hash(a.Ref)] && c.wrote(a) && !g.covers(&a.PlacedCell) && !reported && !purged && !ofThief {
 			g.w.fail("gateway %d was told that it %s, which is lost silently: %s", a.by.i, a.what, fmt.Sprint(a.Cell.Field, a.Cell.Generation))
 		}
