@@ -201,6 +201,7 @@ type Client struct {
 	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // backup gateways in the last configuration that the client acknowledged
 	Assigned string          `cbor:"5,keyasint,omitempty"` // name of the only gateway to which the client's preferred endpoint leads, or ""
 	Degraded string          `cbor:"7,keyasint,omitempty"` // why the device's programs cannot use the tunnel, or ""
+	FileKey  string          `cbor:"8,keyasint,omitempty"` // the beginning of the cluster's key in base64 with which the device starts at each boot, or ""
 	// Endpoints are the gateways' endpoints in the configurations that the client has acknowledged. The list is empty if that is not
 	// known, or if the client also has an endpoint that belongs to no single gateway, such as the cluster's public name.
 	Endpoints []EndpointHash `cbor:"6,keyasint,omitempty"`
@@ -220,7 +221,8 @@ func HashEndpoint(endpoint string) EndpointHash {
 // Equal reports whether c equals other, which may be nil.
 func (c Client) Equal(other *Client) bool {
 	return other != nil && c.Version == other.Version && c.OS == other.OS && c.Hostname == other.Hostname &&
-		c.Assigned == other.Assigned && c.Degraded == other.Degraded && slices.Equal(c.Backups, other.Backups) && slices.Equal(c.Endpoints, other.Endpoints)
+		c.Assigned == other.Assigned && c.Degraded == other.Degraded && c.FileKey == other.FileKey &&
+		slices.Equal(c.Backups, other.Backups) && slices.Equal(c.Endpoints, other.Endpoints)
 }
 
 // decodeClient decodes fieldClient. It returns nil if b is empty or malformed.
@@ -230,7 +232,7 @@ func decodeClient(b []byte) *Client {
 	}
 	c := new(Client)
 	if decoder.Unmarshal(b, c) != nil || len(c.Backups) > MaxBackups || len(c.Endpoints) > MaxClientEndpoints ||
-		new(Details).parseNote(c.Version+c.OS+c.Hostname+c.Assigned+c.Degraded) != nil {
+		new(Details).parseNote(c.Version+c.OS+c.Hostname+c.Assigned+c.Degraded+c.FileKey) != nil {
 		return nil
 	}
 	return c

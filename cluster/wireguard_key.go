@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 )
 
 // WireGuardKey is the kind of the key that all gateways use for handshakes with devices. Its public half is in configuration
@@ -42,6 +43,15 @@ type WireGuardKeys []KeyPair
 // (generation 0).
 func (keys WireGuardKeys) Index(public Key) int {
 	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || (public == Key{} && k.Generation == 0) })
+}
+
+// Needed returns the position of the key without which a device cannot connect, or -1 if that key is retired. That is the key in use,
+// unless the device goes back to the key of its file at each boot.
+func (keys WireGuardKeys) Needed(f *DeviceFile) int {
+	if f.Client == nil || f.Client.FileKey == "" {
+		return keys.Index(f.KeyInUse)
+	}
+	return slices.IndexFunc(keys, func(k KeyPair) bool { return strings.HasPrefix(KeyString(k.Public), f.Client.FileKey) })
 }
 
 // Rotated reports whether the cluster has ever had more than its first key.

@@ -213,3 +213,35 @@ func TestLabThinClientClock(t *testing.T) {
 		m.cutPower()
 	}
 }
+
+// TestLabThinClientFileInMemory starts a device from a file, with its state on tmpfs. The device follows a new key, but will forget it.
+func TestLabThinClientFileInMemory(t *testing.T) {
+	lab := newLab(t)
+	g, home := lab.Gateway("gw1"), lab.Home("shop", labtest.PortKept)
+	g.Start("--name", "gw1", "--public", g.Public().String())
+	g.WaitReady()
+	file, state := filepath.Join(t.TempDir(), "till.conf"), t.TempDir()
+	boot := func(conf string) *labtest.Process {
+		if err := os.WriteFile(file, []byte(conf), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return home.Start("connect", nil, "unshare", "--mount", "sh", "-ec", `mount -n -t tmpfs none "$0"; exec "$@"`, state,
+			g.Program(), "connect", "--proxy", "1080", "--state", state+"/s", file)
+	}
+	client := boot(g.CLI("device", "add", "till"))
+	lab.Eventually(recoverLimit, "the client connects", func() bool { return strings.Contains(client.Log(), "msg=connected") })
+	g.CLI("key", "rotate", "wireguard", "--yes")
+	lab.Eventually(recoverLimit, "the client follows", func() bool { return strings.Contains(client.Log(), "new key") })
+	lab.Observe(6 * time.Second) // the gateway records the key in use
+	_, err := g.TryCLI("key", "retire", "wireguard")
+	lab.Must(err != nil && strings.Contains(err.Error(), "till"), "the old key is not retired: %v", err)
+
+	client.Kill()
+	g.CLI("device", "file", "till", "--update", file)
+	renewed, err := os.ReadFile(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	boot(string(renewed))
+	lab.Eventually(recoverLimit, "the old key is retired", func() bool { _, err := g.TryCLI("key", "retire", "wireguard"); return err == nil })
+}

@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"crypto/sha256"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"net"
@@ -26,6 +27,9 @@ type File struct {
 
 	state State
 }
+
+// ClusterKey returns the cluster's public key in the file, in base64.
+func (f *File) ClusterKey() string { return base64.StdEncoding.EncodeToString(f.state.WorkingKey[:]) }
 
 // filePeer is a [Peer] section.
 type filePeer struct {

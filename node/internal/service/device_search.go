@@ -170,7 +170,7 @@ func (s *Service) stateFilter(
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
 	return func(d *cluster.DeviceRecord) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.File.KeyInUse) != 0 {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Needed(d.File) != 0 {
 			return true
 		}
 		if c := d.File.Client; c != nil && c.Degraded != "" && isConnected(d) {

@@ -145,7 +145,7 @@ func (s *Service) currentKey() (cluster.Key, error) {
 
 // addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
 func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
-	switch i := keys.Index(f.KeyInUse); {
+	switch i := keys.Needed(f); {
 	case i < 0:
 		d.Problems = append(d.Problems, api.FileRetiredKey)
 	case i > 0:
@@ -185,7 +185,7 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 // configuration file with a newer key has been written for the device, the device needs that key too, because it may still load the
 // file.
 func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
-	inUse, written := keys.Index(f.KeyInUse), keys.Index(f.ClusterKey)
+	inUse, written := keys.Needed(&f), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
 	if f.Endpoint != "" && (written < inUse || inUse < 0) {
 		needed = append(needed, written)

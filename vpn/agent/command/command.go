@@ -174,6 +174,9 @@ func connect(c *cli.Context, version string) error {
 	}
 	hostname, _ := os.Hostname() // the hostname is optional
 	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
+	if changes.File != nil && isVolatile(dir) {
+		options.Report.FileKey = changes.File.ClusterKey()
+	}
 	options.OpenLink, options.TPM, options.KillSwitch = linkOpener(c), findTPM(c.String("tpm")), c.Bool("kill-switch")
 	if runtime.GOOS == "linux" {
 		options.Machine = identity.Machine{Root: os.DirFS("/")}

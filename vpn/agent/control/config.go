@@ -189,12 +189,13 @@ func (e Encoded) decode() (Config, error) {
 // Maximum sizes of the fields of a Report, in bytes. Together they fit into a packet of the smallest MTU.
 const (
 	maxReportField = 64
-	maxDegraded    = 240
+	maxDegraded    = 230
+	maxFileKey     = 8
 )
 
-var reportLimits = []int{maxReportField, maxReportField, maxReportField, maxReportField, maxDegraded}
+var reportLimits = []int{maxReportField, maxReportField, maxReportField, maxReportField, maxDegraded, maxFileKey}
 
-// Report describes a client to the gateway. The client truncates Degraded to 240 bytes and the other fields to 64,
+// Report describes a client to the gateway. The client truncates Degraded to 230 bytes, FileKey to 8 and the other fields to 64,
 // and drops unprintable characters.
 type Report struct {
 	Version, OS, Hostname string
@@ -202,12 +203,15 @@ type Report struct {
 	Assigned string `cbor:",omitempty"`
 	// Degraded says why the device's programs cannot use the tunnel, or is "". Client.Fetch sets it.
 	Degraded string `cbor:",omitempty"`
+	// FileKey is the beginning of the cluster's key in the device's file, in base64, if the device starts from that file again at each
+	// boot. A file has no epochs, so the device needs that key, whichever it uses now.
+	FileKey string `cbor:",omitempty"`
 }
 
 // encode returns the fields, separated by line feeds.
 func (r Report) encode() []byte {
 	var b []byte
-	for i, field := range []string{r.Version, r.OS, r.Hostname, r.Assigned, r.Degraded} {
+	for i, field := range []string{r.Version, r.OS, r.Hostname, r.Assigned, r.Degraded, r.FileKey} {
 		end := len(b) + reportLimits[i]
 		for _, c := range field {
 			if unicode.IsPrint(c) && len(b)+utf8.RuneLen(c) <= end {
@@ -224,5 +228,5 @@ func parseReport(b []byte) (Report, bool) {
 	if !slices.EqualFunc(fields, reportLimits, printable) {
 		return Report{}, false
 	}
-	return Report{fields[0], fields[1], fields[2], fields[3], fields[4]}, true
+	return Report{fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]}, true
 }

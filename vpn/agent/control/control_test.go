@@ -83,7 +83,7 @@ func TestPingIsPaddedBothWays(t *testing.T) {
 func TestFetchSurvivesLossAndChange(t *testing.T) {
 	for _, source := range sources {
 		synctest.Test(t, func(t *testing.T) {
-			report := Report{"1.0", "linux\x1b\n", strings.Repeat("ä", 40), "", ""}
+			report := Report{"1.0", "linux\x1b\n", strings.Repeat("ä", 40), "", "", "0123456789"}
 			s, want := newTestServer(t, ClientConfig{Source: source, Report: report}, exampleConfig(3000)), exampleConfig(1000)
 			s.alter = func([]byte) bool {
 				if len(s.requests) == 20 {
@@ -98,7 +98,7 @@ func TestFetchSurvivesLossAndChange(t *testing.T) {
 			if s.largest > minMTU {
 				t.Errorf("a chunk has %d bytes", s.largest)
 			}
-			if got := *s.requests[0].Report; got != (Report{"1.0", "linux", strings.Repeat("ä", 32), "gw1", strings.Repeat("x", maxDegraded)}) {
+			if got := *s.requests[0].Report; got != (Report{"1.0", "linux", strings.Repeat("ä", 32), "gw1", strings.Repeat("x", maxDegraded), "01234567"}) {
 				t.Errorf("report %q", got)
 			}
 			if last := s.requests[len(s.requests)-1]; last.Has != want.Version {
@@ -185,7 +185,7 @@ func TestValidate(t *testing.T) {
 func FuzzPacket(f *testing.F) {
 	for _, source := range sources {
 		f.Add(message{kind: kindPing}.appendPacket(nil, source, serverFor(source), 100))
-		f.Add(message{kind: kindFetch, body: Report{"1", "linux", "h", "gw1", "no DNS"}.encode()}.appendPacket(nil, source, serverFor(source), 0))
+		f.Add(message{kind: kindFetch, body: Report{"1", "linux", "h", "gw1", "no DNS", ""}.encode()}.appendPacket(nil, source, serverFor(source), 0))
 		f.Add(message{kind: kindFetch, position: 1 << 31}.appendPacket(nil, source, serverFor(source), 0))
 		f.Add(Push(source, 1))
 	}

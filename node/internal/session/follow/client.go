@@ -97,7 +97,7 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
 	if r != nil && saved != nil && *r == (control.Report{
-		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned, Degraded: saved.Degraded,
+		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned, Degraded: saved.Degraded, FileKey: saved.FileKey,
 	}) {
 		r = nil
 	}
@@ -151,7 +151,10 @@ func (c *client) record() (_ *cluster.Client, unsaved bool) {
 	case c.has == 0 || c.has != c.versionToPush():
 		return nil, false
 	case c.report != nil:
-		r = cluster.Client{Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned, Degraded: c.report.Degraded}
+		r = cluster.Client{
+			Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned, Degraded: c.report.Degraded,
+			FileKey: c.report.FileKey,
+		}
 	default:
 		r = *c.file.Client
 	}
