@@ -386,13 +386,12 @@ func copyOnce(from, to string) error {
 }
 
 // moveStore moves a directory. If the destination exists, an earlier attempt has already moved the directory. In that
-// case the source holds only data created since that attempt, and moveStore deletes it.
+// case the source normally holds only data created since that attempt. It is the real data, though, if the destination was started as a
+// gateway too early, so moveStore keeps it under another name.
 func moveStore(from, to string) error {
-	if exists(to) {
-		return os.RemoveAll(from)
-	}
 	if !exists(from) {
 		return nil
 	}
+	to = filepath.Join(filepath.Dir(to), freeName(filepath.Dir(to), filepath.Base(to)))
 	return errors.Join(os.Rename(from, to), atomicfile.SyncDir(filepath.Dir(to)), atomicfile.SyncDir(filepath.Dir(from)))
 }
