@@ -182,6 +182,7 @@ func New(store *Store, o Options) (*Agent, error) {
 	if store.damaged {
 		a.log.Warn("the state is damaged; replacing it and keeping a copy of the damaged file", "copy", filepath.Join(store.dir, damagedFile))
 	}
+	a.save(func(s *State) { s.ProxyOnly = o.Interface == "" })
 	state := store.State()
 	var err error
 	if a.tunnel, err = openTunnel(state, a.tap, a.tcp, o.Mark, a.log); err != nil {

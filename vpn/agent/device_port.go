@@ -130,6 +130,9 @@ func (a *Agent) explainFailures(ctx context.Context) {
 			a.shortenOutage(result)
 		}
 		after := a.store.State().Config
+		if result == control.DeviceActive || after.ClusterKey != before.Config.ClusterKey {
+			a.forgetRemoval()
+		}
 		changed := answer.Admitted || rejection != "" || after.Version != before.Config.Version
 		if (result == control.DeviceActive && changed) || after.ClusterKey != before.Config.ClusterKey {
 			a.networkChanged.raise() // starts a new search

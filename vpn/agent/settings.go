@@ -49,6 +49,16 @@ func (a *Agent) shortenOutage(refusal control.DeviceState) {
 	}
 }
 
+// forgetRemoval takes the office's routes back after a gateway has wrongly said that the device was removed.
+func (a *Agent) forgetRemoval() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.current.outage.removed {
+		a.current.outage.removed = false
+		a.outageChanged.raise()
+	}
+}
+
 // watchOutage starts to update the host at the times of an outage. After stop has returned, it changes nothing more.
 func (a *Agent) watchOutage(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)

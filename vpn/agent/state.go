@@ -77,6 +77,9 @@ type State struct {
 	Ports      knownPorts                  `json:"ports,omitzero"`
 	Config     control.Config              `json:"config"`
 
+	// ProxyOnly says that the last run had no network interface. The cluster's kill switch would then block the client itself.
+	ProxyOnly bool `json:"proxy_only,omitempty"`
+
 	LastConnected time.Time `json:"last_connected,omitzero"` // by the device's clock; see clock.go
 
 	// newer is set only while the device from previousFile is being restored. It holds the device that stateFile contains. The
@@ -243,6 +246,9 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	default:
 		state, err = o.File.state, nil
 		state.Preferred = saved.Preferred
+		if state.PrivateKey == saved.PrivateKey { // a file lacks these, and traffic would leave unencrypted until a gateway answers
+			state.Config.KillSwitch, state.Config.Internal = saved.Config.KillSwitch, saved.Config.Internal
+		}
 	}
 	if err != nil {
 		return State{}, hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)

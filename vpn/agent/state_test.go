@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -260,5 +262,23 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 	replacement := start(OpenOptions{Key: newKey, Machine: original, Replace: true}, image, State{})
 	if start(OpenOptions{Machine: original}, image, replacement).Enrolment.Key.Secret != "old" {
 		t.Error("the key of a failed replacement is adopted")
+	}
+}
+
+func TestRenewedFileKeepsTheKillSwitch(t *testing.T) {
+	dir, office := t.TempDir(), []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+	file := File{state: State{Format: stateFormat, PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1", Config: configOf(1, key{1}, nil)}}
+	for version := range byte(2) {
+		file.state.FileHash = key{1 + version}
+		s, err := OpenStore(dir, OpenOptions{File: &file})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c := s.State().Config; version > 0 && (!c.KillSwitch || !slices.Equal(c.Internal, office)) {
+			t.Errorf("%+v", c)
+		}
+		if err := errors.Join(s.Update(func(s *State) { s.Config.KillSwitch, s.Config.Internal = true, office }), s.Close()); err != nil {
+			t.Fatal(err)
+		}
 	}
 }

@@ -95,7 +95,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinDefault(e.AllowedIPs),
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinWider(e.AllowedIPs),
 		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
@@ -125,14 +125,19 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	return config, backups
 }
 
-// withinDefault returns the prefixes of the pool and the networks that lie within a default route among the given routes. A client
-// keeps them in the tunnel when it gives the default route back to its host.
-func (r clusterRoutes) withinDefault(routes []netip.Prefix) []netip.Prefix {
-	defaults := slices.DeleteFunc(slices.Clone(routes), func(p netip.Prefix) bool { return !cluster.IsDefaultRoute(p) })
-	if len(defaults) == 0 {
-		return nil
+// withinWider returns the networks that lie within a wider route among the given routes, and the pool if that lies within a default route.
+// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
+func (r clusterRoutes) withinWider(routes []netip.Prefix) (all []netip.Prefix) {
+	const defaultBits = 3 // a client also gives the parts of a default route back, such as 128.0.0.0/1 or 2000::/3
+	for i, p := range slices.Concat(r.pool, r.networks) {
+		covers := func(route netip.Prefix) bool {
+			return route.Bits() < p.Bits() && route.Contains(p.Addr()) && (i >= len(r.pool) || route.Bits() <= defaultBits)
+		}
+		if slices.ContainsFunc(routes, covers) {
+			all = append(all, p)
+		}
 	}
-	return slices.DeleteFunc(slices.Concat(r.pool, r.networks), func(p netip.Prefix) bool { return !control.Covers(defaults, p) })
+	return all
 }
 
 // clientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it

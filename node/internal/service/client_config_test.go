@@ -3,6 +3,7 @@ package service
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -124,5 +125,25 @@ func TestNetworksOfABranchAroundAnother(t *testing.T) {
 	config, _ := configs.For(cluster.Device{Networks: own}, cluster.DeviceFile{})
 	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
 		t.Errorf("networks and claimed prefixes: %s", got)
+	}
+}
+
+func TestNetworksWithinWiderRoutes(t *testing.T) {
+	prefixes := func(text string) (all []netip.Prefix) {
+		for word := range strings.FieldsSeq(text) {
+			all = append(all, netip.MustParsePrefix(word))
+		}
+		return all
+	}
+	r := clusterRoutes{pool: prefixes("100.64.0.0/12"), networks: prefixes("10.99.0.0/24 192.168.7.0/24")}
+	for routes, want := range map[string]string{
+		"0.0.0.0/0":                  "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
+		"0.0.0.0/1 128.0.0.0/1":      "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
+		"10.0.0.0/8 100.64.0.0/10":   "10.99.0.0/24",
+		"10.99.0.0/24 100.64.0.0/12": "",
+	} {
+		if got := r.withinWider(prefixes(routes)); !slices.Equal(got, prefixes(want)) {
+			t.Errorf("%s: %v, want %s", routes, got, want)
+		}
 	}
 }

@@ -45,7 +45,7 @@ type Config struct {
 	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
 	Login      Login          `cbor:"15,keyasint,omitzero"`
 	Epochs     []byte         `cbor:"16,keyasint,omitempty"` // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
-	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"` // the pool and the networks, if a default route in Routes leads to them
+	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"` // the networks within wider Routes, and the pool within a default route
 	KillSwitch bool           `cbor:"21,keyasint,omitempty"` // traffic for Routes must never leave outside the tunnel
 }
 
