@@ -172,7 +172,8 @@ function explain(d: Device, problem: string): [string, MenuItem] {
       `Its client sends traffic to a backup peer, which drops it. Load a file for its kind of device (gatemesh device file ${d.name} --for KIND), or one without backup gateways.`,
       ["Renew its file", () => renewFile(d)],
     ]
-  if (problem == "degraded") return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => edit(d)]]
+  if (problem == "degraded")
+    return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => edit(d)]]
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
   if (problem.startsWith("expire"))
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]

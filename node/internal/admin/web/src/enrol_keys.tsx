@@ -74,7 +74,9 @@ const revoke = (k: EnrolKey) =>
 const name = (k: EnrolKey) => (
   <>
     <span class="named">{k.name}</span>
-    {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral", k.stateless && "stateless"].map(t => t && <Badge>{t}</Badge>)}
+    {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral", k.stateless && "stateless"].map(
+      t => t && <Badge>{t}</Badge>,
+    )}
   </>
 )
 
