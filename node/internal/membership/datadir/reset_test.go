@@ -63,7 +63,6 @@ func TestResetIsCutShort(t *testing.T) {
 	// gone.
 	for what, change := range map[string]map[string]string{
 		"nothing":               {},
-		"another gateway there": {"before/node.key": "other", "before/store/2": "theirs"},
 		"the key saved":         {"before/node.key": "old"},
 		"the store moved":       {"before/node.key": "old", "before/store/1": "a", "store/1": ""},
 		"a new store was open":  {"before/node.key": "old", "before/store/1": "a", "store/1": "", "store/2": "new"},
@@ -111,6 +110,23 @@ func TestResetIsCutShort(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The directory for the old data is started as a gateway before the reset has filled it.
+func TestResetDeletesNoStore(t *testing.T) {
+	dir, files := t.TempDir(), map[string]string{"node.key": "old", "store/1": "real", "before/node.key": "other", "before/store/1": "stray"}
+	lay(t, dir, files)
+	apply(t, open(t, dir), BeginReset(away))
+	if err := open(t, dir).FinishReset(); err == nil || !strings.Contains(err.Error(), "belongs to another gateway") {
+		t.Errorf("with another identity: %v", err)
+	}
+	holds(t, dir, files)
+
+	lay(t, dir, map[string]string{"before/node.key": "old"})
+	finishAll(t, dir)
+	holds(t, dir, map[string]string{"before/store-2/1": "real"})
+	finish(t, dir, back)
+	holds(t, dir, map[string]string{"before-done/store-2/1": "real"})
 }
 
 // A crash after any step of a reset, or of its way back, loses nothing; the next start finishes it.

@@ -286,7 +286,7 @@ func (d *Dir) replace(r Reset, saved string) error {
 	if _, err := parseSeed(r.Seed); err != nil {
 		return fmt.Errorf("next identity: %w", err)
 	}
-	if err := d.moveOtherGateway(r, saved); err != nil {
+	if err := d.checkSaved(r, saved); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(saved, 0o700); err != nil {
@@ -314,15 +314,15 @@ func (d *Dir) replace(r Reset, saved string) error {
 	return d.set(d.state.afterReset())
 }
 
-// moveOtherGateway renames the directory named by saved if that was started as a gateway before the reset had filled it. Its store would
-// otherwise be taken for the old store, and the old store be deleted.
-func (d *Dir) moveOtherGateway(r Reset, saved string) error {
+// checkSaved returns an error if the directory named by saved was started as a gateway before the reset had filled it. That gateway may
+// still be running, and would write into the old store.
+func (d *Dir) checkSaved(r Reset, saved string) error {
 	ours, _, err1 := readSmall(filepath.Join(d.path, IdentityFile))
 	theirs, taken, err2 := readSmall(filepath.Join(saved, IdentityFile))
 	if err := errors.Join(err1, err2); err != nil || !taken || string(ours) == string(theirs) || strings.TrimSpace(string(ours)) == r.Seed {
 		return err
 	}
-	return os.Rename(saved, filepath.Join(d.path, freeName(d.path, r.Saved+"-other")))
+	return fmt.Errorf("%s belongs to another gateway; stop that gateway, and move the directory away", saved)
 }
 
 // revert restores the gateway's data from the directory named by saved. The current data is lost.
@@ -336,8 +336,10 @@ func (d *Dir) revert(r Reset, saved string) error {
 			return err
 		}
 	}
-	if err := os.RemoveAll(done); err != nil {
-		return err
+	if !exists(filepath.Join(done, StoreDir+"-2")) { // see moveStore
+		if err := os.RemoveAll(done); err != nil {
+			return err
+		}
 	}
 	next := d.state
 	next.Reset, next.Standby, next.Reverted = nil, false, r.Reverted
