@@ -59,16 +59,20 @@ func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Gene
 
 // WireGuardKeys returns the valid keys. The result is empty before a join. It is also briefly empty after a partition in which each
 // side retired the other side's keys.
-func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
+func (s *Store) WireGuardKeys() (WireGuardKeys, error) {
 	r, err := s.Keyring()
 	if err != nil {
 		return nil, fmt.Errorf("read WireGuard keys: %w", err)
 	}
+	return r.wireGuardKeys(), nil
+}
+
+func (r *Keyring) wireGuardKeys() (keys WireGuardKeys) {
 	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses an all-zero key
 	for _, k := range all[:min(len(all), maxWireGuardKeys)] {
 		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
-	return keys, nil
+	return keys
 }
 
 // RetireWireGuardKeys permanently retires keys and deletes their secrets. It skips keys that are not valid. It may fail with
@@ -120,11 +124,20 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 // in the new file. The device is assumed to use its old file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(r ref, next Key) error {
 	e := t.Stored(r)
-	inUse := fileOf(e).KeyInUse
-	if e.Get(fieldKeyInUse) != nil || inUse == next {
+	f := fileOf(e)
+	if f.Client != nil && f.Client.FileKey != "" { // the client's record is about to be deleted
+		_, ring, err := t.keyring()
+		if err != nil {
+			return err
+		}
+		if keys := ring.wireGuardKeys(); keys.Needed(&f) >= 0 {
+			return t.Put(r, fieldKeyInUse, []byte(KeyText(keys[keys.Needed(&f)].Public)))
+		}
+	}
+	if e.Get(fieldKeyInUse) != nil || f.KeyInUse == next {
 		return nil
 	}
-	return t.Put(r, fieldKeyInUse, []byte(KeyText(inUse)))
+	return t.Put(r, fieldKeyInUse, []byte(KeyText(f.KeyInUse)))
 }
 
 // fileOf returns the file of a device, with KeyInUse and Client.
