@@ -99,11 +99,28 @@ func (l *officeLab) status() (s agent.Status) {
 	return s
 }
 
+// officeWorks reports whether the office answers by name and by address.
+func (l *officeLab) officeWorks() bool { return l.reaches(l.server.LAN) && l.resolves(officeName) }
+
+// trueStatus returns the status. It fails the test if the status says "connected" before and after each of two failed tries of the
+// office. One try may fail while the client notices or repairs a fault.
+func (l *officeLab) trueStatus() agent.Status {
+	l.t.Helper()
+	for try := 0; ; try++ {
+		s := l.status()
+		if s.State != agent.Connected || l.officeWorks() {
+			return s
+		} else if try == 2 {
+			l.t.Fatalf("the office does not answer, but the status is %+v", s)
+		}
+	}
+}
+
 // awaitState waits until the status has a state, and a reason that contains the text.
 func (l *officeLab) awaitState(state, reason string) {
 	l.t.Helper()
 	var s agent.Status
-	if !l.Within(recoverLimit, func() bool { s = l.status(); return s.State == state && strings.Contains(s.Reason, reason) }) {
+	if !l.Within(recoverLimit, func() bool { s = l.trueStatus(); return s.State == state && strings.Contains(s.Reason, reason) }) {
 		l.t.Fatalf("the status is %q (%s), want %q (%s)", s.State, s.Reason, state, reason)
 	}
 	l.t.Logf("the status is %q %s", s.State, s.Reason)
@@ -122,8 +139,7 @@ func (l *officeLab) reaches(a netip.Addr) bool {
 // awaitOffice waits until the office answers by name and by address, and the status says so.
 func (l *officeLab) awaitOffice(when string) {
 	l.t.Helper()
-	l.Eventually(recoverLimit, when+": the office answers", func() bool { return l.reaches(l.server.LAN) && l.resolves(officeName) })
-	l.awaitState(agent.Connected, "")
+	l.Eventually(recoverLimit, when+": the office answers", func() bool { return l.trueStatus().State == agent.Connected })
 }
 
 // nft runs commands of nft(8) on a node.
@@ -171,9 +187,9 @@ func TestLabThinClientDeadTunnel(t *testing.T) {
 
 	l.setPortal(true)
 	l.Must(!l.resolves(portalName), "the tunnel still has DNS")
+	l.awaitState(agent.NotConnected, "")
 	took := l.Eventually(recoverLimit, "the portal opens", func() bool { return l.resolves(portalName) && l.reaches(l.web.Addr) })
 	l.Measure(took <= 15*time.Second, "the portal opens after %v; target 15 s", labtest.Round(took))
-	l.awaitState(agent.NotConnected, "")
 	l.setPortal(false)
 	l.awaitOffice("after the portal")
 	ping.Stop()
@@ -199,9 +215,9 @@ func (l *officeLab) moveTo(router string) {
 // awaitDegraded waits until the device and the gateway give the same cause.
 func (l *officeLab) awaitDegraded(cause string) {
 	l.t.Helper()
+	l.awaitState(agent.Degraded, cause)
 	l.Eventually(recoverLimit, "the gateway shows the cause", func() bool { return strings.Contains(l.gateway.CLI("device", "show", "kiosk"), cause) })
 	l.Must(strings.Contains(l.gateway.CLI("device", "list"), "degraded"), "the list marks the device")
-	l.awaitState(agent.Degraded, cause)
 }
 
 // TestLabThinClientLocalNetworks moves a device through networks that overlap the office or the pool. The office is 198.51.100.0/24.
@@ -314,7 +330,6 @@ func TestLabThinClientResolved(t *testing.T) {
 	l.awaitOffice("with DNSOverTLS=yes")
 
 	l.names.Kill()
-	l.awaitState(agent.Degraded, "do not answer")
 	l.awaitDegraded("the tunnel's name servers [" + l.server.LAN.String() + "] do not answer")
 	startDnsmasq(l.server.Node, officeName, l.server.LAN)
 	l.Eventually(recoverLimit, "the gateway shows no fault", func() bool { return !strings.Contains(l.gateway.CLI("device", "list"), "degraded") })
@@ -372,4 +387,22 @@ func TestLabThinClientResolvedChanges(t *testing.T) {
 	l.device.Run(l.onDevice("ln", "-sf", "/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")...)
 	l.Must(!l.resolves(officeName), "programs do not find the office")
 	l.awaitDegraded("programs ask 192.168.1.1 before")
+}
+
+// TestLabThinClientUnusableDNS gives a device name servers that it cannot use.
+func TestLabThinClientUnusableDNS(t *testing.T) {
+	l := newOfficeLab(t, "cluster")
+	l.start()
+	l.awaitOffice("at the start")
+	l.gateway.CLI("cluster", "set", "device-dns="+l.web.Addr.String())
+	l.awaitDegraded("no route of the tunnel leads to its name servers")
+	l.client.Stop()
+
+	// The file cannot be changed: https://github.com/mullvad/mullvadvpn-app/issues/6043.
+	l.gateway.CLI("cluster", "set", "device-dns="+l.server.LAN.String())
+	l.client = l.device.Start("connect", nil, l.onDevice("sh", "-ec", `mount -n -o remount,bind,ro /etc; exec "$0" connect --state /run/state`, l.gateway.Program())...)
+	l.awaitDegraded("make it a link into /run")
+	l.Must(l.reaches(l.server.LAN) && l.resolves(portalName), "the office answers by address, and the host keeps its own DNS")
+	l.gateway.CLI("cluster", "set", "device-dns=none")
+	l.Eventually(recoverLimit, "without name servers the file is no fault", func() bool { return l.status().State == agent.Connected })
 }

@@ -75,12 +75,13 @@ func TestLabThinClientKillSwitch(t *testing.T) {
 	}
 	for i := range 20 {
 		events[i%len(events)]()
-		l.Eventually(recoverLimit, "the office answers again", func() bool { return l.reaches(l.server.LAN) })
+		l.awaitOffice(fmt.Sprint("after event ", i+1))
 	}
-	l.awaitOffice("in the end")
 	l.Must(inClear() == "0", "%s of %d packets have left unencrypted in 20 restarts, crashes, boots and changes of network", inClear(), 3*rounds.Load())
 
 	l.client.Stop()
+	_, err := l.device.Try("", l.onDevice("sh", "-ec", `mount -n -t tmpfs none /dev/net; exec timeout 5 "$0" connect --state /run/state`, l.gateway.Program())...)
+	l.Must(strings.Contains(fmt.Sprint(err), "kill switch"), "without TUN the client does not become a proxy, which would end the kill switch: %v", err)
 	l.device.Run(l.connect("kill-switch", "remove")...)
 	for _, family := range []string{"ipv4", "ipv6"} {
 		l.nft(l.device.Outside, "delete table inet seen")

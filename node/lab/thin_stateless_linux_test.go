@@ -5,6 +5,7 @@ package lab_test
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -62,6 +63,7 @@ func (m *diskless) boot() {
 
 func (m *diskless) start() {
 	const script = `hostname kiosk; mount -n --bind -o ro "$0" "$0"; mount -n --bind -o ro "$0/etc" /etc; mount -n -t tmpfs none /sys/class
+		mount -n -t tmpfs none /run; echo nameserver 192.168.1.1 >/run/resolv.conf
 		mkdir -p /sys/class/dmi/id; echo "$1" >/sys/class/dmi/id/product_uuid; shift; exec "$@"`
 	args := []string{m.program, "connect", "--state", m.state(), "--tpm", "none"}
 	if socket := filepath.Join(m.dir, "tpm"); m.hasTPM {
@@ -98,14 +100,16 @@ func newImage(t *testing.T, enrolKey string) string {
 	dir := t.TempDir()
 	etc := filepath.Join(dir, "etc")
 	if err := errors.Join(os.WriteFile(filepath.Join(dir, "enrol.key"), []byte(enrolKey), 0o600), os.Mkdir(etc, 0o755),
+		os.Symlink("/run/resolv.conf", filepath.Join(etc, "resolv.conf")),
 		os.WriteFile(filepath.Join(etc, "machine-id"), []byte("0123456789abcdef0123456789abcdef\n"), 0o644)); err != nil {
 		t.Fatal(err)
 	}
 	return dir
 }
 
-// bootTogether boots machines at once, and returns the status that each reaches, and the time that this has taken.
-func bootTogether(lab *labtest.Lab, machines []*diskless) (all []agent.Status, took labtest.Durations) {
+// bootTogether boots machines at once, and returns the status that each reaches, and the time that this has taken. The server must
+// answer exactly the machines that are connected.
+func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) (all []agent.Status, took labtest.Durations) {
 	for _, m := range machines {
 		m.boot()
 	}
@@ -121,7 +125,13 @@ func bootTogether(lab *labtest.Lab, machines []*diskless) (all []agent.Status, t
 		}
 		return !slices.Contains(took, 0)
 	})
-	for _, m := range machines {
+	for i, m := range machines {
+		if m.clock == "" { // the others have no interface
+			_, err := m.home.PingOnce(server.LAN, 2*time.Second)
+			if (err == nil) != (all[i].State == agent.Connected) {
+				m.t.Errorf("%s is %s, but a ping to the office gives: %v", all[i].Device, all[i].State, err)
+			}
+		}
 		m.cutPower()
 	}
 	return all, took
@@ -135,10 +145,11 @@ func TestLabThinClientBoots(t *testing.T) {
 	if labtest.Full() {
 		n, boots = 40, 10
 	}
-	testenv.NeedPrograms(t, "swtpm")
-	gws := threeGateways(t, lab)
+	testenv.NeedPrograms(t, "swtpm", "dnsmasq")
+	gws, server := threeGateways(t, lab), lab.Host("office")
+	startDnsmasq(server.Node, officeName, server.LAN)
 	admin := gws[1]
-	admin.CLI("cluster", "set", "device-allowed-ips=100.64.0.0/10", "device-dns=none")
+	admin.CLI("cluster", "set", "device-allowed-ips=100.64.0.0/10,"+netip.PrefixFrom(server.LAN, 24).Masked().String(), "device-dns="+server.LAN.String())
 	image, expiry := newImage(t, admin.CLI("enrol-key", "create", "--stateless", "--uses", strconv.Itoa(n), "--expires", "65s")), time.Now().Add(65*time.Second)
 	var machines []*diskless
 	for i := range n {
@@ -166,7 +177,7 @@ func TestLabThinClientBoots(t *testing.T) {
 	for boot := range boots {
 		var statuses []agent.Status
 		for some := range slices.Chunk(machines, together) {
-			s, took := bootTogether(lab, some)
+			s, took := bootTogether(lab, some, server)
 			statuses, times = append(statuses, s...), append(times, took...)
 		}
 		for i, s := range statuses {
@@ -238,6 +249,8 @@ func TestLabThinClientFileInMemory(t *testing.T) {
 
 	client.Kill()
 	g.CLI("device", "file", "till", "--update", file)
+	_, err = g.TryCLI("key", "retire", "wireguard")
+	lab.Must(err != nil && strings.Contains(err.Error(), "till"), "a new file alone does not free the old key: %v", err)
 	renewed, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)

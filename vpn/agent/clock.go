@@ -18,13 +18,19 @@ func (a *Agent) clockIsBehind() bool { return a.options.Now().Before(a.store.Sta
 
 // blameClock corrects the reason for a failed search round if the device's clock explains why no gateway has answered.
 func (a *Agent) blameClock(reason string) string {
-	if !a.clockIsBehind() {
+	var fault string
+	switch now := a.options.Now(); {
+	case a.clockIsBehind():
+		fault = "is before its last connection at " + a.store.State().LastConnected.Format(time.RFC3339) + ", so gateways ignore its handshakes; " +
+			"set the clock, or let the client reach a gateway's TCP port"
+	case now.Year() < 2000: // a device without state does not know when it last connected
+		fault = fmt.Sprintf("shows the year %d, so gateways may ignore its handshakes; set the clock", now.Year())
+	default:
 		return reason
 	}
 	for _, silence := range []string{reasonNoAnswer, reasonRefused} {
 		if rest, ok := strings.CutPrefix(reason, silence); ok {
-			return fmt.Sprintf("this device's clock is before its last connection at %s, so gateways ignore its handshakes; "+
-				"set the clock, or let the client reach a gateway's TCP port%s", a.store.State().LastConnected.Format(time.RFC3339), rest)
+			return "this device's clock " + fault + rest
 		}
 	}
 	return reason

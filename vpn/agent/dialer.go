@@ -139,7 +139,7 @@ const (
 	untestedGap = time.Second
 	// answerLife is how long the proxy's answer counts for other requests, too.
 	answerLife = 5 * time.Second
-	// othersFirst is how long the attempt after a pause is reserved for addresses that have not used up such an attempt without a result.
+	// othersFirst is how long the attempt after a pause is reserved for the address that has waited longest for such an attempt.
 	othersFirst = time.Minute
 )
 
@@ -152,7 +152,7 @@ type passwordGuard struct {
 	answered     time.Time  // when the password was last accepted or refused
 	refusals     int        // since the password was last accepted
 	next         time.Time  // when the password may be sent again
-	inconclusive []string   // addresses whose requests have said nothing about the password since it was refused
+	inconclusive []string   // addresses whose requests have said nothing about the password since it was refused, oldest first
 }
 
 // admit returns nil when the password may be sent once, in a request for the address. The caller must then call record.
@@ -170,10 +170,7 @@ func (g *passwordGuard) admit(ctx context.Context, address string) error {
 func (g *passwordGuard) tryAdmit(address string) (bool, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	next := g.next
-	if slices.Contains(g.inconclusive, address) {
-		next = next.Add(othersFirst)
-	}
+	next := g.next.Add(othersFirst * time.Duration(1+slices.Index(g.inconclusive, address)))
 	switch due := !time.Now().Before(next); {
 	case g.refusals == 0 && time.Since(g.answered) < answerLife:
 	case !due && g.refusals > 0:
@@ -213,8 +210,8 @@ func (g *passwordGuard) record(address string, sent bool, code int) error {
 	case !sent, code != 0: // this says nothing about the password: Squid refuses a port before it checks one
 		g.next = time.Now()
 	}
-	if sent && g.refusals > 0 && !slices.Contains(g.inconclusive, address) {
-		g.inconclusive = append(g.inconclusive, address)
+	if sent && g.refusals > 0 {
+		g.inconclusive = append(slices.DeleteFunc(g.inconclusive, func(a string) bool { return a == address }), address)
 	}
 	return nil
 }

@@ -136,9 +136,12 @@ func TestDeadGatewayDoesNotUseUpEveryAttempt(t *testing.T) {
 		const dead, alive = "192.0.2.1:443", "192.0.2.2:443"
 		n.answer = func(string) int { return http.StatusProxyAuthRequired }
 		_ = n.connect(dead)
+		n.answer = func(string) int { return http.StatusServiceUnavailable } // the second gateway restarts
+		time.Sleep(2 * time.Minute)
+		_, _ = n.connect(dead), n.connect(alive)
 		n.answer = func(address string) int { return map[string]int{alive: http.StatusOK}[address] }
 		for n.connect(dead) != nil && n.connect(alive) != nil {
-			if time.Sleep(5 * time.Second); time.Since(n.start) > 5*time.Minute {
+			if time.Sleep(5 * time.Second); time.Since(n.start) > 10*time.Minute {
 				t.Fatal("no connection through the proxy")
 			}
 		}

@@ -55,7 +55,7 @@ func RequestOpen(ctx context.Context, dir string, d time.Duration) (Status, erro
 func ApplyKillSwitch(dir string, force bool) (bool, error) {
 	state, _, err := (&Store{dir: dir}).read(stateFile)
 	switch {
-	case force || (state.Config.KillSwitch && !state.ProxyOnly): // without a state there are no routes, and everything is blocked
+	case force || state.HasKillSwitch(): // without a state there are no routes, and everything is blocked
 		return true, host.SetKillSwitch(host.Settings{Routes: state.Config.Routes, KillSwitch: true})
 	case errors.Is(err, fs.ErrNotExist):
 		return false, nil

@@ -244,11 +244,7 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	case err == nil && o.File.state.PrivateKey != saved.PrivateKey && !o.Replace:
 		err = ErrOtherDevice
 	default:
-		state, err = o.File.state, nil
-		state.Preferred = saved.Preferred
-		if state.PrivateKey == saved.PrivateKey { // a file lacks these, and traffic would leave unencrypted until a gateway answers
-			state.Config.KillSwitch, state.Config.Internal = saved.Config.KillSwitch, saved.Config.Internal
-		}
+		state, err = o.File.state.inherit(saved), nil
 	}
 	if err != nil {
 		return State{}, hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
@@ -256,6 +252,25 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	s.dropPrevious = o.Replace || state.newer != nil
 	return state, nil
 }
+
+// inherit returns the state from a new file, with those parts of the saved state that a file lacks. Without them, traffic would leave
+// unencrypted until a gateway answers, and a device whose clock has gone back would get no answer.
+func (s State) inherit(saved State) State {
+	s.Preferred, s.ProxyOnly, s.Config.KillSwitch = saved.Preferred, saved.ProxyOnly, saved.Config.KillSwitch
+	if s.PrivateKey == saved.PrivateKey || slices.Equal(s.Config.Addresses, saved.Config.Addresses) {
+		s.Config.Internal = saved.Config.Internal
+	}
+	if s.PrivateKey == saved.PrivateKey {
+		s.LastConnected = saved.LastConnected
+		if saved.Ports.Key == s.Config.ClusterKey {
+			s.Ports = saved.Ports
+		}
+	}
+	return s
+}
+
+// HasKillSwitch reports whether the cluster has set a kill switch, and the last run could enforce it.
+func (s State) HasKillSwitch() bool { return s.Config.KillSwitch && !s.ProxyOnly }
 
 var errDamaged = errors.New("is damaged")
 

@@ -268,16 +268,23 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 func TestRenewedFileKeepsTheKillSwitch(t *testing.T) {
 	dir, office := t.TempDir(), []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 	file := File{state: State{Format: stateFormat, PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1", Config: configOf(1, key{1}, nil)}}
-	for version := range byte(2) {
-		file.state.FileHash = key{1 + version}
-		s, err := OpenStore(dir, OpenOptions{File: &file})
+	ports := knownPorts{Key: key{1}, Pin: control.Pin{7}}
+	for version := range byte(3) {
+		rekeyed := version == 2
+		if file.state.FileHash = (key{1 + version}); rekeyed {
+			file.state.PrivateKey = key{8}
+		}
+		s, err := OpenStore(dir, OpenOptions{File: &file, Replace: rekeyed})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if c := s.State().Config; version > 0 && (!c.KillSwitch || !slices.Equal(c.Internal, office)) {
 			t.Errorf("%+v", c)
 		}
-		if err := errors.Join(s.Update(func(s *State) { s.Config.KillSwitch, s.Config.Internal = true, office }), s.Close()); err != nil {
+		if got := s.State().Ports.Pin; version == 1 && got != ports.Pin {
+			t.Error("the client can no longer reset its clock")
+		}
+		if err := errors.Join(s.Update(func(s *State) { s.Config.KillSwitch, s.Config.Internal, s.Ports = true, office, ports }), s.Close()); err != nil {
 			t.Fatal(err)
 		}
 	}

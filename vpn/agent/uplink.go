@@ -164,7 +164,7 @@ var (
 )
 
 // discoverNAT64 looks up the uplink's NAT64 prefix, if that is needed to reach the given address and is not known yet. Without an
-// answer it assumes the well-known prefix, because the host may use a name server without DNS64. In every second pass it assumes
+// answer it assumes the well-known prefix, because the host may use a name server without DNS64. In every third pass it assumes
 // instead that there is no NAT64, because the host may have a policy route for IPv4.
 func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	if !u.NeedsNAT64(to) {
@@ -187,7 +187,7 @@ func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	}
 	prefixes := nat64Prefixes(found)
 	if len(prefixes) == 0 {
-		prefixes = []netip.Prefix{wellKnownPrefix, {}}
+		prefixes = []netip.Prefix{wellKnownPrefix, {}, wellKnownPrefix} // an odd period, because even and odd passes differ
 	}
 	u.nat64.Store(&prefixes[u.pass%len(prefixes)])
 }

@@ -125,15 +125,11 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	return config, backups
 }
 
-// withinWider returns the networks that lie within a wider route among the given routes, and the pool if that lies within a default route.
+// withinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
 // A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
 func (r clusterRoutes) withinWider(routes []netip.Prefix) (all []netip.Prefix) {
-	const defaultBits = 3 // a client also gives the parts of a default route back, such as 128.0.0.0/1 or 2000::/3
-	for i, p := range slices.Concat(r.pool, r.networks) {
-		covers := func(route netip.Prefix) bool {
-			return route.Bits() < p.Bits() && route.Contains(p.Addr()) && (i >= len(r.pool) || route.Bits() <= defaultBits)
-		}
-		if slices.ContainsFunc(routes, covers) {
+	for _, p := range slices.Concat(r.pool, r.networks) {
+		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
 			all = append(all, p)
 		}
 	}

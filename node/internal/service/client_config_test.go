@@ -139,7 +139,7 @@ func TestNetworksWithinWiderRoutes(t *testing.T) {
 	for routes, want := range map[string]string{
 		"0.0.0.0/0":                  "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
 		"0.0.0.0/1 128.0.0.0/1":      "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
-		"10.0.0.0/8 100.64.0.0/10":   "10.99.0.0/24",
+		"10.0.0.0/8 100.64.0.0/10":   "100.64.0.0/12 10.99.0.0/24",
 		"10.99.0.0/24 100.64.0.0/12": "",
 	} {
 		if got := r.withinWider(prefixes(routes)); !slices.Equal(got, prefixes(want)) {

@@ -181,7 +181,7 @@ func connect(c *cli.Context, version string) error {
 	if runtime.GOOS == "linux" {
 		options.Machine = identity.Machine{Root: os.DirFS("/")}
 	}
-	runNetwork, err := openNetwork(c, proxyConfig, &options)
+	runNetwork, err := openNetwork(c, proxyConfig, options.KillSwitch || store.State().HasKillSwitch(), &options)
 	if err != nil {
 		return err
 	}
@@ -213,11 +213,9 @@ func findTPM(flag string) agent.Signer {
 	} else if flag != "" {
 		return identity.TPM(flag)
 	}
-	file, err := os.OpenFile(string(identity.DefaultTPM), os.O_RDWR, 0)
-	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
+	if !identity.HasDefaultTPM(os.DirFS("/")) {
 		return nil
 	}
-	_ = file.Close() // nothing was written
 	return identity.DefaultTPM
 }
 
@@ -306,9 +304,9 @@ func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
 	return config, nil
 }
 
-// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. It fills in o and
-// returns the function that runs the network.
-func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(context.Context) error, error) {
+// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. A kill switch rules out
+// that fallback. openNetwork fills in o and returns the function that runs the network.
+func openNetwork(c *cli.Context, config proxy.Config, killSwitch bool, o *agent.Options) (func(context.Context) error, error) {
 	if !wantsProxy(c) {
 		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
 		if err == nil {
@@ -317,7 +315,7 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 			o.Log.Info("created the network interface", "interface", h.Name())
 			return h.Run, nil
 		}
-		if o.KillSwitch {
+		if killSwitch {
 			return nil, fmt.Errorf("%w: %w", host.ErrNoKillSwitch, err)
 		}
 		if c.IsSet("interface") || (!errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported)) {

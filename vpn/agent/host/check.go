@@ -31,6 +31,14 @@ func checkHidden(s Settings, local []netip.Prefix) error {
 	return nil
 }
 
+// checkRouted returns an error if the settings have name servers, but the plan uses none. A branch router may have them in its own network.
+func checkRouted(s Settings, p dnsPlan) error {
+	if len(p.servers) == 0 && len(s.DNS) > 0 && !containsAddr(s.Networks, s.DNS[0]) {
+		return fmt.Errorf("no route of the tunnel leads to its name servers %v", s.DNS)
+	}
+	return nil
+}
+
 // check asks the plan's servers for a name. One answer is enough. The texts of its errors do not vary between calls.
 func (p dnsPlan) check(ctx context.Context) error {
 	if len(p.servers) == 0 {

@@ -29,7 +29,7 @@ func (h *Host) Check(ctx context.Context) error {
 	}
 	s := settings.effective(state)
 	routes := planRoutes(s, localPrefixes(s, networkOf(state.Network, h.name), h.dns.outsideServers(), strictReversePath(state.Sysctls)))
-	if err := cmp.Or(checkHidden(s, routes.local()), checkKillSwitch(s, routes, h.dns.outsideServers())); err != nil {
+	if err := cmp.Or(checkHidden(s, routes.local()), checkRouted(s, dns), checkKillSwitch(s, routes, h.dns.outsideServers())); err != nil {
 		return err
 	}
 	for _, to := range slices.Concat(hostPrefixes(dns.servers), s.Routes[:min(len(s.Routes), maxLookups)]) {

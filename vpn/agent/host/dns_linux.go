@@ -278,7 +278,10 @@ func editResolvConf(plan dnsPlan) error {
 			return err
 		}
 	}
-	return os.WriteFile(resolvConf, []byte(edited), 0o644)
+	if err = os.WriteFile(resolvConf, []byte(edited), 0o644); errors.Is(err, unix.EROFS) {
+		return fmt.Errorf("%w; make it a link into /run", err)
+	}
+	return err
 }
 
 // replaceFile replaces a file atomically, and keeps its permissions.

@@ -55,16 +55,17 @@ func (n network) uplinks() []Uplink {
 	for i := range all {
 		for _, r := range routes {
 			if u := &all[i]; i == 0 || r.link == u.Name {
-				u.add(r)
+				// The router of another uplink could answer for the proxy's name, and so get the proxy's password.
+				u.add(r, i > 0 || !slices.ContainsFunc(all, func(other Uplink) bool { return other.Name == r.link }))
 			}
 		}
 	}
 	return all
 }
 
-func (u *Uplink) add(r hostRoute) {
+func (u *Uplink) add(r hostRoute, askRouter bool) {
 	u.Routes = append(u.Routes, r.to)
-	if r.to.Bits() > 0 || !r.via.IsValid() {
+	if r.to.Bits() > 0 || !r.via.IsValid() || !askRouter {
 		return
 	}
 	if r.via.IsLinkLocalUnicast() {

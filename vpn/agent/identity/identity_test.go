@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 	"testing/fstest"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-tpm/tpm2"
@@ -164,5 +165,36 @@ func TestTPM(t *testing.T) {
 	fails(TPM(dir), "neither a device nor a socket")
 	if tpm, _ = startTPM(t, t.TempDir()); id(1) == first {
 		t.Error("two TPMs have the same identity")
+	}
+}
+
+// booting is a root directory in which the TPM's device appears at a certain time.
+type booting struct {
+	files  fstest.MapFS
+	driver time.Time
+}
+
+func (b booting) Open(name string) (fs.File, error) {
+	if !time.Now().Before(b.driver) {
+		b.files["dev/tpmrm0"] = new(fstest.MapFile)
+	}
+	return b.files.Open(name)
+}
+
+func TestLateTPMDriver(t *testing.T) {
+	for _, c := range []struct {
+		listed       bool
+		driver, wait time.Duration
+	}{{false, 0, 0}, {false, time.Second, 0}, {true, time.Second, time.Second}, {true, time.Hour, driverWait}} {
+		synctest.Test(t, func(t *testing.T) {
+			start := time.Now()
+			root := booting{fstest.MapFS{}, start.Add(c.driver)}
+			if c.listed {
+				root.files["sys/firmware/acpi/tables/TPM2"] = new(fstest.MapFile)
+			}
+			if found := HasDefaultTPM(root); found != (c.driver == c.wait) || time.Since(start) != c.wait {
+				t.Errorf("%+v: %v after %v", c, found, time.Since(start))
+			}
+		})
 	}
 }

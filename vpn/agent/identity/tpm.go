@@ -28,6 +28,27 @@ const socketTimeout = 5 * time.Second
 // TPM. The key is in the owner hierarchy, which must have no password. So clearing the TPM ends the identity. Nothing is stored in the TPM.
 type TPM string
 
+// driverWait is how long HasDefaultTPM waits for the driver of a TPM that the firmware lists.
+const driverWait = 3 * time.Second
+
+// HasDefaultTPM reports whether DefaultTPM exists below a root directory, and this process may open it. At boot the driver may still be
+// loading, so HasDefaultTPM waits up to 3 s if the firmware lists a TPM 2.0 (TCG ACPI Specification, table TPM2).
+func HasDefaultTPM(root fs.FS) bool {
+	_, unlisted := fs.Stat(root, "sys/firmware/acpi/tables/TPM2")
+	for start := time.Now(); ; time.Sleep(driverWait / 30) {
+		file, err := root.Open(string(DefaultTPM[1:]))
+		switch {
+		case err == nil:
+			_ = file.Close() // nothing was written
+			return true
+		case !errors.Is(err, fs.ErrNotExist):
+			return !errors.Is(err, fs.ErrPermission)
+		case unlisted != nil || time.Since(start) >= driverWait:
+			return false
+		}
+	}
+}
+
 // Sign returns the TPM's identity for a cluster, with a signature of the digest. The text of an error is one line.
 func (t TPM) Sign(ctx context.Context, cluster [8]byte, digest [32]byte) (*control.Identity, error) {
 	identity, err := t.sign(ctx, cluster, digest)
