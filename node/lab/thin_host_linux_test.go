@@ -384,7 +384,8 @@ func TestLabThinClientResolvedChanges(t *testing.T) {
 	l.awaitOffice("after the link has lost its settings")
 
 	// Programs bypass the daemon, and ask the uplink's server first: https://github.com/tailscale-dev/video-code-snippets/issues/7.
-	l.device.Run(l.onDevice("ln", "-sf", "/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")...)
+	// The file stands for the daemon's own list of servers, whose order is not always the same.
+	l.write("resolv.conf", "# managed by man:systemd-resolved(8).\nnameserver 192.168.1.1\nnameserver "+l.server.LAN.String()+"\n")
 	l.Must(!l.resolves(officeName), "programs do not find the office")
 	l.awaitDegraded("programs ask 192.168.1.1 before")
 }
