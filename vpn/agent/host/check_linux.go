@@ -19,8 +19,10 @@ const maxLookups = 256
 func (h *Host) Changed() <-chan struct{} { return h.changed }
 
 // Check returns nil if the host's programs can use the last settings: the kernel routes their packets into the tunnel, and their
-// queries are answered. Otherwise the error names the cause. Check takes up to 6 s if name servers are silent.
+// queries are answered. Otherwise the error names the cause. Check first repairs the DNS settings. It takes up to 6 s if name servers
+// are silent.
 func (h *Host) Check(ctx context.Context) error {
+	h.checked() // a local resolver that has lost the tunnel's servers would pass the check with the uplink's answer
 	h.mu.Lock()
 	settings, dns, fault, state := h.settings, h.dns.plan, h.fault, h.host.Result().State
 	h.mu.Unlock()
