@@ -60,7 +60,9 @@ func (n *Node) open() (err error) {
 	if err := n.store.Close(); err != nil {
 		return fmt.Errorf("close store: %w", err)
 	}
-	if err := n.dir.FinishReset(); err != nil {
+	if err := n.dir.FinishReset(); errors.Is(err, datadir.ErrOtherGateway) {
+		return api.Hintf("stop that gateway, and move its directory away", "%w", err)
+	} else if err != nil {
 		return unwritable(err)
 	}
 	return n.openStore()

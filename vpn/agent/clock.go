@@ -19,7 +19,7 @@ func (a *Agent) clockIsBehind() bool { return a.options.Now().Before(a.store.Sta
 // blameClock corrects the reason for a failed search round if the device's clock explains why no gateway has answered.
 func (a *Agent) blameClock(reason string) string {
 	var fault string
-	switch now := a.options.Now(); {
+	switch now := a.options.Now().UTC(); {
 	case a.clockIsBehind():
 		fault = "is before its last connection at " + a.store.State().LastConnected.Format(time.RFC3339) + ", so gateways ignore its handshakes; " +
 			"set the clock, or let the client reach a gateway's TCP port"

@@ -316,7 +316,8 @@ func openNetwork(c *cli.Context, config proxy.Config, killSwitch bool, o *agent.
 			return h.Run, nil
 		}
 		if killSwitch {
-			return nil, fmt.Errorf("%w: %w", host.ErrNoKillSwitch, err)
+			const hint = "restore the TUN device, or run `kill-switch remove` and start once with --proxy " + defaultProxy
+			return nil, &agent.Error{Err: fmt.Errorf("%w: %w", host.ErrNoKillSwitch, err), Hint: hint}
 		}
 		if c.IsSet("interface") || (!errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported)) {
 			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}

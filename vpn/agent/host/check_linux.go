@@ -22,7 +22,12 @@ func (h *Host) Changed() <-chan struct{} { return h.changed }
 // queries are answered. Otherwise the error names the cause. Check first repairs the DNS settings. It takes up to 6 s if name servers
 // are silent.
 func (h *Host) Check(ctx context.Context) error {
-	h.checked() // a local resolver that has lost the tunnel's servers would pass the check with the uplink's answer
+	h.mu.Lock()
+	failed := h.fault != nil // Run retries; a second attempt could take 10 s
+	h.mu.Unlock()
+	if !failed {
+		h.checked() // a local resolver that has lost the tunnel's servers would pass the check with the uplink's answer
+	}
 	h.mu.Lock()
 	settings, dns, fault, state := h.settings, h.dns.plan, h.fault, h.host.Result().State
 	h.mu.Unlock()

@@ -55,8 +55,8 @@ func (n network) uplinks() []Uplink {
 	for i := range all {
 		for _, r := range routes {
 			if u := &all[i]; i == 0 || r.link == u.Name {
-				// The router of another uplink could answer for the proxy's name, and so get the proxy's password.
-				u.add(r, i > 0 || !slices.ContainsFunc(all, func(other Uplink) bool { return other.Name == r.link }))
+				// A router that the host does not prefer could answer for the proxy's name, and so get the proxy's password.
+				u.add(r, i > 0 || !slices.ContainsFunc(defaults, func(o hostRoute) bool { return o.to == r.to && o.metric < r.metric }))
 			}
 		}
 	}

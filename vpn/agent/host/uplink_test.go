@@ -21,10 +21,10 @@ func TestUplinksOfNetwork(t *testing.T) {
 		"no network":         {nil, "[]"},
 		"one interface":      {[]hostRoute{wired, wiredIPv6}, "[192.168.1.1 fe80::1%eth0]"},
 		"two interfaces":     {[]hostRoute{wireless, wired}, "[192.168.1.1], wlan0[192.168.2.1]"},
-		"equal metrics":      {[]hostRoute{wired, route("0.0.0.0/0", "192.168.2.1", "wlan0", 100)}, "[], eth0[192.168.1.1], wlan0[192.168.2.1]"},
+		"equal metrics":      {[]hostRoute{wired, route("0.0.0.0/0", "192.168.2.1", "wlan0", 100)}, "[192.168.1.1 192.168.2.1], eth0[192.168.1.1], wlan0[192.168.2.1]"},
 		"IPv6 only":          {[]hostRoute{wiredIPv6}, "[fe80::1%eth0] NAT64"},
 		"DHCP has failed":    {[]hostRoute{wiredIPv6, route("0.0.0.0/0", "", "eth0", 0)}, "[fe80::1%eth0] NAT64"},
-		"second is IPv6":     {[]hostRoute{wired, wirelessIPv6}, "[192.168.1.1], wlan0[fe80::2%wlan0] NAT64"},
+		"second is IPv6":     {[]hostRoute{wired, wirelessIPv6}, "[192.168.1.1 fe80::2%wlan0], wlan0[fe80::2%wlan0] NAT64"},
 		"no default route":   {[]hostRoute{wired, route("10.0.0.0/8", "192.168.2.1", "wlan0", 0)}, "[192.168.1.1]"},
 		"attached IPv4 peer": {[]hostRoute{wiredIPv6, route("192.0.2.0/24", "", "eth0", 0)}, "[fe80::1%eth0]"},
 	} {

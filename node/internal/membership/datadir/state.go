@@ -322,8 +322,11 @@ func (d *Dir) checkSaved(r Reset, saved string) error {
 	if err := errors.Join(err1, err2); err != nil || !taken || string(ours) == string(theirs) || strings.TrimSpace(string(ours)) == r.Seed {
 		return err
 	}
-	return fmt.Errorf("%s belongs to another gateway; stop that gateway, and move the directory away", saved)
+	return fmt.Errorf("%s %w", saved, ErrOtherGateway)
 }
+
+// ErrOtherGateway says that a reset cannot save the old data, because another gateway was started in its place.
+var ErrOtherGateway = errors.New("belongs to another gateway")
 
 // revert restores the gateway's data from the directory named by saved. The current data is lost.
 func (d *Dir) revert(r Reset, saved string) error {
