@@ -61,6 +61,32 @@ func TestConnectionsSurviveRepeatedMoves(t *testing.T) {
 	})
 }
 
+// The successor drains for a moment. The owner offers a copy to the third gateway, which begins to drain while the copy is on its way.
+func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
+	t.Parallel()
+	for i := range 2 { // either gateway may be the successor
+		withOffice(t, fmt.Sprint("order ", i), nil, nil, func(o *office) {
+			others := slices.DeleteFunc(slices.Clone(o.gateways), func(g *nodetest.Gateway) bool { return g == o.exit })
+			first, second := others[i], others[1-i]
+			o.Net.Latency(20*time.Millisecond, 0)
+			succeeds(first.Drain(o.t.Context(), api.Drain{}))
+			for n := 0; n < 100 && !role(o.t, o.exit, first.Name).Draining; n++ {
+				time.Sleep(10 * time.Millisecond)
+			}
+			succeeds(second.Drain(o.t.Context(), api.Drain{}))
+			time.Sleep(300 * time.Millisecond)
+			for _, g := range others {
+				succeeds(g.Drain(o.t.Context(), api.Drain{Undo: true}))
+			}
+			time.Sleep(200 * time.Millisecond)
+			o.conn = o.open()
+			time.Sleep(300 * time.Millisecond)
+			o.exit.Disconnect()
+			o.wantReset(3*time.Second, 4500*time.Millisecond)
+		})
+	}
+}
+
 func TestConnectionOfAnAbsentDeviceEnds(t *testing.T) {
 	t.Parallel()
 	withOffice(t, "when the device is back", nil, nil, func(o *office) {

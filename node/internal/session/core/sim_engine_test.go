@@ -94,6 +94,7 @@ type session struct {
 	established, ended          bool
 	paused, transferred         bool
 	reportFrom                  time.Time // when to report HeardWhilePaused; zero: never
+	successor                   uint64    // the incarnation that gets the changes of the flows and counters
 }
 
 // engineDevice is all that an engine has of one device.
@@ -560,6 +561,7 @@ func (g *simGateway) export(d *simDevice, to uint64, final bool) *export {
 		s.pause(200 * time.Millisecond)
 		s.transferred = true
 	}
+	s.successor = to
 	return e
 }
 

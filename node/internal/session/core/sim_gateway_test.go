@@ -362,6 +362,9 @@ func (g *simGateway) applyToMesh(e MeshEffect) []Input {
 	case Copy:
 		g.notifyEngine(func() { g.copySessions(e) })
 	case CopyFlows:
+		for _, k := range e.Devices {
+			g.onSession(k, func(s *session) { s.successor = e.To.Incarnation })
+		}
 		g.later(g.jitter(5*time.Millisecond), func() { g.step(FlowsCopied(e.To.Node)) })
 	case Transfer:
 		return []Input{g.transfer(e)}

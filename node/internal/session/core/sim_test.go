@@ -157,10 +157,27 @@ func (s *sim) afterStep(g *simGateway, in Input, effects []Effect) {
 		if row, _ := g.table.Latest(d.key); record.phase.sends() && len(g.merged) == 0 && row.Owner != g.id && !row.Released {
 			s.failf("%s sends to %s, although %s has a higher row", g.name, d.name, s.gateway(row.Owner).name)
 		}
+		if g.updatesWrongSuccessor(d) {
+			s.failf("%s relies on the copy of %s at %s, but sends the flows elsewhere", g.name, d.name, s.nameOf(record.standby.holder))
+		}
 	}
 	if s.tracing {
 		s.traceEffects(g, in, effects)
 	}
+}
+
+// updatesWrongSuccessor reports whether the core is content with a standby copy that the engine does not keep up to date.
+func (g *simGateway) updatesWrongSuccessor(d *simDevice) bool {
+	record, session := g.core.peek(d.key), g.devices[d.n].session
+	if session == nil || !record.phase.sends() || record.standby.holder.IsZero() || record.standby.incarnation == session.successor {
+		return false
+	}
+	for _, p := range g.core.gateways {
+		if p.copying || p.transfer != nil {
+			return false
+		}
+	}
+	return true
 }
 
 func isAction(e Effect) bool {

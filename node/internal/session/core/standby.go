@@ -30,6 +30,17 @@ type standbyCopy struct {
 	tries       uint8      // failed attempts in a row
 }
 
+// redirect records that the session, or its flows, may have been exported to a gateway. Even if that export never arrives, the engine
+// sends later changes of the flows and counters only there. A copy at any other gateway therefore goes stale, and no longer counts.
+func (s *standbyCopy) redirect(to gateway.ID) {
+	if s.holder != to {
+		s.holder = gateway.ID{}
+	}
+	if s.sentTo != to {
+		s.sentTo = gateway.ID{}
+	}
+}
+
 // reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer.
 func (c *Core) reviewCopy(d *device) {
 	if len(c.reviewed.successors) == 0 || d.timers.running(timerCopy) { // all devices are reviewed when a successor appears
@@ -37,6 +48,14 @@ func (c *Core) reviewCopy(d *device) {
 	}
 	c.copies.queue.add(d)
 	c.setTimerOnce(timerCopies, max(c.copies.paced.Sub(c.now)-copyBurst*copyPace, 0))
+}
+
+// endCopyBackoff forgets the failed attempts to copy a session, because the device may have another successor now.
+func (c *Core) endCopyBackoff(d *device) {
+	if d.standby.tries > 0 {
+		d.standby.tries = 0
+		c.stop(&d.timers, timerCopy)
+	}
 }
 
 // sendCopies copies the sessions in the queue whose successors lack them.
@@ -56,6 +75,7 @@ func (c *Core) sendCopies() {
 			continue
 		}
 		i := slices.Index(candidates, to)
+		d.standby.redirect(to.Node)
 		d.standby.sentTo, batches[i] = to.Node, append(batches[i], d.key)
 	}
 	for i, keys := range batches {
@@ -75,12 +95,16 @@ func (c *Core) onCopied(in Copied) {
 	for _, k := range in.Taken {
 		if d := c.devices[k]; d != nil && d.standby.sentTo == in.To.Node { // otherwise the device has newer keys by now
 			d.standby = standbyCopy{holder: in.To.Node, incarnation: in.To.Incarnation}
-			c.reviewCopy(d) // a NAT mapping may have opened meanwhile
 		}
 	}
 	for _, k := range in.Devices {
 		d := c.devices[k]
-		if d == nil || d.standby.sentTo != in.To.Node {
+		if d == nil {
+			continue
+		}
+		if d.standby.sentTo != in.To.Node {
+			d.standby.redirect(in.To.Node) // this Copy may have made its export after a later Copy
+			c.reviewCopy(d)                // also, a NAT mapping may have opened meanwhile
 			continue
 		}
 		d.standby.sentTo, d.standby.tries = gateway.ID{}, (d.standby.tries+1)%copyTries

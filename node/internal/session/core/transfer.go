@@ -83,6 +83,7 @@ func (c *Core) transferBatch(p *peer) {
 	t := p.transfer
 	e := Transfer{To: t.to, Spread: !c.world.Own.Evacuating && !c.moves.demoted}
 	for _, d := range t.batch {
+		d.standby.redirect(p.id)
 		if !d.phase.sends() {
 			continue
 		}
