@@ -94,6 +94,15 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	}
 }
 
+func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
+	o, successor := newFlowOwner(t), idle(t)
+	o.ping(0, 1)
+	o.device.current.Load().created -= RejectAfterTime
+	if _, err := o.Export(o.device.key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) || !o.FlowsDue(successor.Incarnation()) {
+		t.Errorf("export: %v; the flows are due: %t", err, o.FlowsDue(successor.Incarnation()))
+	}
+}
+
 func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
 	o := newFlowOwner(t)
 	o.receive(vpntest.Packet(flowDevice, flowServer, filter.TCP, make([]byte, 20))) // the connection that is quoted

@@ -71,6 +71,9 @@ func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
 		if errors.Is(err, ErrNoCounterRange) {
 			g.requestHandshake(p, now)
 		}
+		if !final && !p.paused.Load() { // the connections of a sleeping device outlast its keys
+			g.dueFlows.direct(p, to, false)
+		}
 		return nil, err
 	}
 	for _, b := range staged {

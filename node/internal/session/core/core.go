@@ -181,7 +181,6 @@ func (c *Core) review() {
 	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow || !slices.Equal(c.reviewed.successors, was.successors) {
 		c.emit(SuccessorsChanged{})
 		for d := range c.sending() {
-			c.endCopyBackoff(d)
 			c.reviewCopy(d)
 		}
 	}

@@ -27,35 +27,33 @@ type standbyCopy struct {
 	holder      gateway.ID // zero: no successor has the keys
 	incarnation uint64
 	sentTo      gateway.ID // the receiver of the last Copy that is in flight; zero: none
+	failedAt    gateway.ID // the receiver of the last failed attempt
 	tries       uint8      // failed attempts in a row
 }
 
 // redirect records that the session, or its flows, may have been exported to a gateway. Even if that export never arrives, the engine
 // sends later changes of the flows and counters only there. A copy at any other gateway therefore goes stale, and no longer counts.
-func (s *standbyCopy) redirect(to gateway.ID) {
-	if s.holder != to {
+func (s *standbyCopy) redirect(to Successor) {
+	if s.holder != to.Node || s.incarnation != to.Incarnation {
 		s.holder = gateway.ID{}
 	}
-	if s.sentTo != to {
+	if s.sentTo != to.Node {
 		s.sentTo = gateway.ID{}
 	}
 }
 
-// reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer.
+// reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer, unless the timer is the
+// backoff for a former successor.
 func (c *Core) reviewCopy(d *device) {
+	if d.standby.tries > 0 && c.firstOf(c.own(d), c.reviewed.successors).Node != d.standby.failedAt {
+		d.standby.tries = 0
+		c.stop(&d.timers, timerCopy)
+	}
 	if len(c.reviewed.successors) == 0 || d.timers.running(timerCopy) { // all devices are reviewed when a successor appears
 		return
 	}
 	c.copies.queue.add(d)
 	c.setTimerOnce(timerCopies, max(c.copies.paced.Sub(c.now)-copyBurst*copyPace, 0))
-}
-
-// endCopyBackoff forgets the failed attempts to copy a session, because the device may have another successor now.
-func (c *Core) endCopyBackoff(d *device) {
-	if d.standby.tries > 0 {
-		d.standby.tries = 0
-		c.stop(&d.timers, timerCopy)
-	}
 }
 
 // sendCopies copies the sessions in the queue whose successors lack them.
@@ -75,7 +73,7 @@ func (c *Core) sendCopies() {
 			continue
 		}
 		i := slices.Index(candidates, to)
-		d.standby.redirect(to.Node)
+		d.standby.redirect(to)
 		d.standby.sentTo, batches[i] = to.Node, append(batches[i], d.key)
 	}
 	for i, keys := range batches {
@@ -103,13 +101,14 @@ func (c *Core) onCopied(in Copied) {
 			continue
 		}
 		if d.standby.sentTo != in.To.Node {
-			d.standby.redirect(in.To.Node) // this Copy may have made its export after a later Copy
-			c.reviewCopy(d)                // also, a NAT mapping may have opened meanwhile
+			d.standby.redirect(in.To) // this Copy may have made its export after a later Copy
+			c.reviewCopy(d)           // also, a NAT mapping may have opened meanwhile
 			continue
 		}
-		d.standby.sentTo, d.standby.tries = gateway.ID{}, (d.standby.tries+1)%copyTries
+		d.standby.sentTo, d.standby.failedAt, d.standby.tries = gateway.ID{}, in.To.Node, (d.standby.tries+1)%copyTries
 		if d.standby.tries > 0 {
 			c.setDeviceTimer(d, timerCopy, copyRetry*time.Duration(1<<(d.standby.tries-1)))
+			c.reviewCopy(d) // the successor may have changed meanwhile
 		}
 	}
 	p := c.peer(in.To.Node)

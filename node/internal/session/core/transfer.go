@@ -83,7 +83,7 @@ func (c *Core) transferBatch(p *peer) {
 	t := p.transfer
 	e := Transfer{To: t.to, Spread: !c.world.Own.Evacuating && !c.moves.demoted}
 	for _, d := range t.batch {
-		d.standby.redirect(p.id)
+		d.standby.redirect(t.to)
 		if !d.phase.sends() {
 			continue
 		}
@@ -127,7 +127,8 @@ func (c *Core) onTransferEnded(in TransferEnded) {
 			c.emit(Unpause(d.key))
 			c.enter(d.device, d.sendingPhase(), TransferRefused, p.id)
 			c.applyRow(d.device)
-			c.reviewCopy(d.device) // the successors may have changed during the transfer
+			d.standby.holder = gateway.ID{} // the last flows were in the transfer, which may not have arrived
+			c.reviewCopy(d.device)
 		}
 	}
 	if in.Failed {
