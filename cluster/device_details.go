@@ -23,6 +23,9 @@ const (
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 	DetailTags      = "tags"
+
+	DetailDownloadLimit = "download-limit" // see ParseSpeed
+	DetailUploadLimit   = "upload-limit"
 )
 
 // MaxNote is the maximum length of a note in bytes.
@@ -37,6 +40,8 @@ type Details struct {
 	Keepalive      uint16    // idle seconds after which the gateway sends the device a keepalive; 0 means never
 	Owner, OwnerID string    // name and ID (32 hex digits) of the person who may remove the device
 	Tags           Tags      // used by rules and policies to select the device
+
+	DownloadLimit, UploadLimit Speed // the device's own limits; see Store.SpeedLimits
 }
 
 // ExpiredAt reports whether the device has expired at now.
@@ -57,6 +62,9 @@ var details = map[string]detail{
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
 	DetailTags:      {func(d Details) string { return string(d.Tags) }, (*Details).parseTags},
+
+	DetailDownloadLimit: speedDetail(func(d *Details) *Speed { return &d.DownloadLimit }),
+	DetailUploadLimit:   speedDetail(func(d *Details) *Speed { return &d.UploadLimit }),
 }
 
 var detailNames = slices.Sorted(maps.Keys(details))

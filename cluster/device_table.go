@@ -52,6 +52,8 @@ type deviceTable struct {
 	defaultMTU int              // SettingDeviceMTU; 0: not set
 	changed    map[Key]bool     // devices changed since the sorted slice was built; nil forces a full rebuild
 
+	downloadLimits, uploadLimits TagLimits // the settings; guarded by mu
+
 	sorting sync.Mutex      // guards sorted; taken before mu
 	sorted  []*DeviceRecord // never modified, only replaced
 }
@@ -67,6 +69,12 @@ func (s *Store) loadDevices(txn snapshot) error {
 	})
 	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
+	down, downErr := crdt.ReadEntity(txn, settingRef(SettingDownloadLimits))
+	up, upErr := crdt.ReadEntity(txn, settingRef(SettingUploadLimits))
+	if err := cmp.Or(downErr, upErr); err != nil {
+		return err
+	}
+	x.downloadLimits, x.uploadLimits = tagLimitsOf(SettingDownloadLimits, down), tagLimitsOf(SettingUploadLimits, up)
 
 	it := txn.NewIterator(crdt.Prefixed([]byte{atTimestamp}))
 	defer it.Close()
@@ -81,16 +89,22 @@ func (s *Store) loadDevices(txn snapshot) error {
 func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []Key) {
 	x := &s.devices
 	records, mtu := map[DeviceID]*DeviceRecord{}, x.defaultMTU
+	down, up := x.downloadLimits, x.uploadLimits
 	for _, c := range changes {
-		if isDevice(c.Ref) {
+		switch {
+		case isDevice(c.Ref):
 			records[DeviceID(c.Ref.ID())] = s.newRecord(c.Ref, c.Entity)
-		} else if c.Ref == settingRef(SettingDeviceMTU) {
+		case c.Ref == settingRef(SettingDeviceMTU):
 			mtu, _ = strconv.Atoi(string(c.Entity.Value(fieldValue)))
+		case c.Ref == settingRef(SettingDownloadLimits):
+			down = tagLimitsOf(SettingDownloadLimits, c.Entity)
+		case c.Ref == settingRef(SettingUploadLimits):
+			up = tagLimitsOf(SettingUploadLimits, c.Entity)
 		}
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.defaultMTU = mtu
+	x.defaultMTU, x.downloadLimits, x.uploadLimits = mtu, down, up
 	for id, d := range records {
 		keys = x.replace(keys, id, d)
 	}
@@ -305,6 +319,8 @@ type Access struct {
 	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
 	Enabled      bool
 	HasClient    bool // see DeviceFile.Client
+
+	Download, Upload SpeedLimit
 }
 
 // Access returns the device data that a handshake needs, or an error that wraps ErrNotFound. It does not read the database. A
@@ -322,6 +338,7 @@ func (s *Store) Access(key Key) (Access, error) {
 		PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled, HasClient: d.File.Client != nil,
 		Received: received.Max(Received{Reset: d.clockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
 	}
+	a.Download, a.Upload = s.SpeedLimits(&d.Details)
 	for i, addr := range d.Addresses {
 		a.Addresses[i] = netip.PrefixFrom(addr, addr.BitLen())
 	}

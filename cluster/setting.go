@@ -168,6 +168,7 @@ var AdminSettings = []AdminSetting{
 	{SettingDNSDomain, DefaultDNSDomain, "", "DNS domain for the names of devices and gateways", parses(parseOwnDomain)},
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
 	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
+	{SettingDownloadLimits, "", "none", "speed limit towards each device with a tag, in bits per second: TAG=20M, …", atMost(maxTagLimits, tagLimitEntries)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
 	{SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent", orNone(oneOf(NATOneToOne, NATAbsent))},
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
@@ -200,6 +201,7 @@ var AdminSettings = []AdminSetting{
 	},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", atMost(maxTagRoles, tagRoleEntries)},
 	{SettingTOTPRoles, "", "none", "roles whose people must use one-time codes, such as admin,operator", checkRoles},
+	{SettingUploadLimits, "", "none", "speed limit from each device with a tag, in bits per second: TAG=2M, …", atMost(maxTagLimits, tagLimitEntries)},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.

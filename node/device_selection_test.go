@@ -63,11 +63,9 @@ func TestDeviceSelection(t *testing.T) {
 		for range 20 {
 			f.repliesWithin(time.Second, f.devices[0])
 		}
-		time.Sleep(3 * time.Second)
-		f.search(g, *all) // starts the second measurement
-		time.Sleep(time.Second)
+		time.Sleep(2 * time.Second)
 		busiest, _, err := g.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
-		if f.ok(err); busiest[0].Rate == nil || *busiest[0].Rate <= 0 || busiest[1].Rate != nil {
+		if f.ok(err); busiest[0].Rate == nil || busiest[0].Rate.Rx == 0 || busiest[1].Rate != nil {
 			f.t.Errorf("by rate: %+v", busiest)
 		}
 		succeeds(g.SetDetails(ctx, api.DetailChange{Filter: all, Except: []string{"tag:shop"}, Enabled: new(false)}))

@@ -35,8 +35,9 @@ type reconciler struct {
 	events     *service.Events
 	log        *slog.Logger
 
-	devices   *loop.Pending[cluster.Key] // changed devices; devices.C is also signalled when the instances flag is set
+	devices   *loop.Pending[cluster.Key] // changed devices; devices.C is also signalled when a flag is set
 	instances atomic.Bool                // members, their states or settings have changed
+	tagLimits atomic.Bool                // the speed limits of tags have changed
 }
 
 func newReconciler(n *Node, engine *vpn.Gateway, links *mesh.Mesh) *reconciler {
@@ -52,6 +53,10 @@ func (r *reconciler) onChange(refs []cluster.Ref) {
 	r.events.PublishChanges(refs)
 	r.membership.OnChange(refs)
 	r.devices.Add(cluster.DeviceKeys(refs)...)
+	if slices.ContainsFunc(refs, cluster.ChangesTagLimits) {
+		r.tagLimits.Store(true)
+		loop.Wake(r.devices.C)
+	}
 	if slices.ContainsFunc(refs, cluster.OfKind("admission", "setting")) {
 		r.onMembers()
 	}
@@ -75,6 +80,9 @@ func (r *reconciler) run(ctx context.Context) error {
 			if devices := r.devices.Take(); len(devices) > 0 {
 				r.engine.Refresh(devices...)
 				r.sessions.DevicesChanged(devices)
+			}
+			if r.tagLimits.Swap(false) {
+				r.engine.Refresh()
 			}
 			if r.instances.Swap(false) {
 				r.countInstances()

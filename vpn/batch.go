@@ -49,6 +49,7 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 	if len(queues) == 0 {
 		group.Go(func() error { return g.transmit(ctx) })
 	}
+	group.Go(func() error { return g.runShapers(ctx, writerOf(queues, 0, mergesUDP)) })
 	g.startStreams(queues, mergesUDP)
 	var sockets []udp.Socket
 	families := 1

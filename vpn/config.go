@@ -79,6 +79,9 @@ type Device struct {
 	ClockReset   uint64         // increases with each clock reset, which voids earlier received timestamps; 0: never reset
 	Keepalive    time.Duration  // silence after which the device is sent a persistent keepalive; 0: never
 	MTU          int            // MTU of the device's interface, in bytes; 0 means Config.MTU
+
+	// UploadLimit and DownloadLimit limit the messages from and to the device, in bits per second; 0: no limit.
+	UploadLimit, DownloadLimit uint64
 }
 
 // Mapping translates between the LAN addresses behind a device and the addresses that the cluster sees.

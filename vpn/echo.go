@@ -75,7 +75,7 @@ func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) b
 	return false
 }
 
-// takeEcho reports whether a packet from the TUN is a response to EchoHost, and delivers it if so.
+// takeEcho reports whether a packet is a response to EchoHost or EchoDevice, and delivers it if so.
 func (g *Gateway) takeEcho(pkt []byte) bool {
 	id, mtu, ok := packet.EchoResponse(pkt)
 	return ok && g.echoes.respond(id, mtu)

@@ -113,6 +113,11 @@ func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	}
 }
 
+// isOnTrial reports whether handshakes with p try a direct route first. Called with p.mu held.
+func (p *peer) isOnTrial() bool {
+	return slices.ContainsFunc(p.destinations(), func(e *endpoint) bool { return e.direct != nil })
+}
+
 // Reroute switches a device to another route, sends a keepalive on it, and reports Roamed.
 func (g *Gateway) Reroute(k Key, r Route) {
 	to, err := g.endpointOf(k, r)
@@ -138,6 +143,9 @@ func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
 	}
 	old := p.endpoint.Load()
 	g.setEndpoint(p, to)
+	if old != nil && old.route().Proxy != to.route().Proxy {
+		p.quality.ignored = moveSettles
+	}
 	if old != nil && old.route() != to.route() && p.roamedEvent == nil {
 		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, g.cfg.Now()), roamer: p}
 		g.events.put(p.roamedEvent)

@@ -196,6 +196,9 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		packet.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
 	}
 	if last.peer != from || last.packet != p {
+		if from.quality.echoes.Load() > 0 && g.takeEcho(m[headerSize:][:n]) {
+			return
+		}
 		last.peer, last.trunk, last.packet = from, nil, p
 		last.hop = g.fromDevice(from, &last.packet, now)
 	}

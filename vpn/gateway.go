@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/maphash"
 	"log/slog"
 	"net/netip"
 	"runtime"
@@ -54,6 +55,7 @@ type Gateway struct {
 	importedFlows      importedFlows
 	dueFlows           dueFlows
 	tickles            tickles
+	shapers            shapers
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
 	identities         clusterIdentities
@@ -137,6 +139,7 @@ func New(cfg Config) (*Gateway, error) {
 	}
 	g.routes.init()
 	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
+	g.shapers.wake, g.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
 	g.dev.Store(&cfg.TUN)
 	g.cfg.TUN = nil
 	g.renewIncarnation()

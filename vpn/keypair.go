@@ -19,6 +19,7 @@ type keypair struct {
 	identity     *clusterIdentity // our key in the handshake
 	local        uint32           // receiver index in messages to us
 	created      time.Duration    // on the engine's clock; for imported keys, derived from their age at export
+	responded    time.Duration    // when our response with these keys was made; 0 for other keys
 	initiator    bool
 	foreignIndex bool                      // the local index was chosen by another gateway
 	confirmed    atomic.Bool               // the device has proven to this gateway that it has the keys
@@ -196,6 +197,7 @@ type opener struct {
 	minCounter uint64      // lower counters are refused
 	top        uint64      // one above the greatest accepted counter
 	window     window
+	gaps       gaps
 }
 
 // openResult is the outcome of decrypting a transport message.
@@ -252,6 +254,9 @@ func (o *opener) accept(m []byte) openResult {
 func (o *opener) fresh(counter uint64) bool {
 	if counter < o.minCounter || !o.window.ValidateCounter(counter, RejectAfterMessages) {
 		return false
+	}
+	if counter != o.top {
+		o.gaps.note(counter, o.top)
 	}
 	o.top = max(o.top, counter+1)
 	return true

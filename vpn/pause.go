@@ -84,6 +84,7 @@ func (g *Gateway) unpausePeer(p *peer) {
 			kp.sealer.setStopped(false)
 		}
 	}
+	p.quality.ignored = moveSettles
 	p.reportHeardFrom.Store(0)
 	p.transferred.Store(false)
 	p.paused.Store(false)

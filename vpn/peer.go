@@ -23,6 +23,8 @@ type peer struct {
 	endpoint atomic.Pointer[endpoint]        // confirmed address; nil: none yet
 	current  atomic.Pointer[keypair]         // nil: none, packets are staged
 	mappings atomic.Pointer[packet.Mappings] // nil: none
+	upload   atomic.Pointer[shaper]          // nil: no speed limit
+	download atomic.Pointer[shaper]          // likewise
 	dead     atomic.Bool                     // the session has ended: nothing may be sent or accepted any more
 
 	paused          atomic.Bool  // nothing is sealed
@@ -39,6 +41,8 @@ type peer struct {
 	txBytes   atomic.Uint64
 	takenRx   atomic.Uint64 // value of rxBytes at the last TakeUsage; written under mu
 	takenTx   atomic.Uint64
+	quality   lineQuality
+	rate      meter // of rxBytes and txBytes
 
 	sentHandshake  atomic.Int64 // when the last initiation or response was sent, on the engine's clock; 0: never
 	rekeyRequested atomic.Bool  // a handshake was requested because the current keypair reached the age rekeyOnReceive

@@ -188,7 +188,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	r.data = true
 	if t := kp.peer.trunk; t != nil {
 		r.fromTrunk(t, m, now)
-	} else {
+	} else if s := kp.peer.upload.Load(); s == nil || g.withinLimit(s, m[headerSize:len(m)-tagSize], now) {
 		r.fromPeer(kp.peer, m, now)
 	}
 }
@@ -232,11 +232,15 @@ func (r *receiver) heardDevice(now time.Duration) {
 	g, kp, p := r.g, r.run, r.run.peer
 	g.count.rxPackets.Add(r.count)
 	g.count.rxBytes.Add(r.bytes)
+	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.rxBytes.Add(r.bytes)
 	if at := p.endpoint.Load(); at == nil || !at.answers(r.from, now) {
 		g.endpointChanged(kp, newEndpoint(unmapEndpoint(r.from)), r.injected)
 	}
 	p.heard.Store(int64(now))
+	if int64(now) >= p.quality.due.Load() {
+		p.settleGaps(now)
+	}
 	g.reportHeard(p, now)
 	g.imports.noteAccepted(kp)
 	g.dueFlows.note(p)

@@ -219,6 +219,7 @@ func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from 
 		return errDead
 	}
 	g.putMACs(p, m)
+	kp.responded = kp.created
 	retired := p.install(kp)
 	p.nextTimestamp, p.response = in.verified, &unconfirmedResponse{initiation: in}
 	g.eraseAlternates(p)
@@ -258,6 +259,9 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	}
 	if p.current.Load() == nil {
 		g.confirmed.Add(1)
+	}
+	if kp.responded != 0 && kp.opener.minForSuccessor() == 1 { // the first message follows the response at once; a later one may not
+		p.quality.noteRoundTrip(g.now() - kp.responded)
 	}
 	g.eraseKeypairs(p.promote(kp))
 	p.confirmTimestamp(p.nextTimestamp)
@@ -516,6 +520,7 @@ func (g *Gateway) makeAlternate(p *peer) []byte {
 		return nil
 	}
 	alternate := newKeypair(p, p.next.identity, &k, p.next.created, false)
+	alternate.responded = g.now()
 	p.alternates = append(p.alternates, alternate)
 	g.indices.put(alternate)
 	g.putMACs(p, m[:])

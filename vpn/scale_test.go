@@ -141,7 +141,7 @@ func TestScale(t *testing.T) {
 
 	c.AdvanceClock(RejectAfterTime)
 	c.sweepAll()
-	bar("keys expired, address known", each(), 1400)
+	bar("keys expired, address known", each(), 1550)
 	if c.Count() != 0 || len(c.Sessions()) != connectedDevices {
 		t.Errorf("%d confirmed, %d sessions", c.Count(), len(c.Sessions()))
 	}

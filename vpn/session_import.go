@@ -546,7 +546,7 @@ func (m *importedSessions) clear() {
 	m.sessionExpiry, m.unreported = nil, nil
 }
 
-// deadline is the expiry time and heap position of an entry in importedSessions.
+// deadline is the expiry time and heap position of an entry in a priorityQueue.
 type deadline struct {
 	at    time.Duration // on the engine's clock
 	index int

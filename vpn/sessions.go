@@ -16,6 +16,12 @@ type Session struct {
 	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Confirmed        bool           // there are usable keys
 	Initiator        bool           // the gateway started the handshake of the current keys
+
+	RxRate, TxRate       uint64        // bytes per second, in the last 2 to 4 s
+	UntakenRx, UntakenTx uint64        // the part of RxBytes and TxBytes that TakeUsage has not returned yet
+	LastMessage          time.Duration // the time since the device's last message; Never if this gateway has received none
+	Quality              Quality       // the loss of the last 30 to 60 s, and the latest round trip
+	MTU                  int           // the device's MTU, or the gateway's if that is less
 }
 
 // Sessions returns all sessions in no particular order, including unconfirmed ones and those whose keys have expired.
@@ -24,7 +30,7 @@ func (g *Gateway) Sessions() []Session {
 	live := g.allPeers()
 	sessions := make([]Session, 0, len(live))
 	for _, p := range live {
-		sessions = append(sessions, p.session(now))
+		sessions = append(sessions, g.sessionOf(p, now))
 	}
 	return sessions
 }
@@ -32,7 +38,7 @@ func (g *Gateway) Sessions() []Session {
 // Session returns the session of one device; the zero value if it has none.
 func (g *Gateway) Session(k Key) Session {
 	if p := g.peer(k); p != nil {
-		return p.session(g.now())
+		return g.sessionOf(p, g.now())
 	}
 	return Session{}
 }
@@ -71,18 +77,24 @@ func (g *Gateway) Activity(k Key) Activity {
 	return a
 }
 
-func (p *peer) session(now time.Duration) Session {
+func (g *Gateway) sessionOf(p *peer, now time.Duration) Session {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := Session{
 		Device: p.key, Handshake: p.handshake, Since: p.since,
-		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(),
+		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(), Quality: p.quality.current(now), MTU: g.mtuOf(p),
 	}
+	s.UntakenRx, s.UntakenTx, s.LastMessage = s.RxBytes-p.takenRx.Load(), s.TxBytes-p.takenTx.Load(), Never
+	rx, tx, during := p.rate.read(now, ratePeriod, &p.rxBytes, &p.txBytes)
+	s.RxRate, s.TxRate = uint64(float64(rx)/during.Seconds()), uint64(float64(tx)/during.Seconds())
 	if ep := p.endpoint.Load(); ep != nil {
 		s.Endpoint = ep.addr
 	}
 	if kp := p.current.Load(); kp != nil {
 		s.Confirmed, s.Initiator = !kp.expired(now), kp.initiator
+		if heard := p.heard.Load(); heard != 0 && kp.confirmed.Load() { // a takeover sets p.heard, too
+			s.LastMessage = max(now-time.Duration(heard), 0)
+		}
 	}
 	return s
 }
@@ -156,6 +168,8 @@ func (p *peer) setDevice(d Device) {
 	p.sent = later(p.sent, d.Sent)
 	p.addresses = canonical(d.Addresses)
 	p.setMappings(d.Mappings)
+	p.setLimit(&p.upload, d.UploadLimit)
+	p.setLimit(&p.download, d.DownloadLimit)
 }
 
 // applyDevice is setDevice for a published peer: it also updates the allowed IPs. Called with p.mu held.
@@ -200,7 +214,7 @@ func (g *Gateway) route(p *peer) {
 }
 
 // Refresh applies changes in the store. It looks up the given devices again, or all known devices if none is given. It ends the
-// sessions of removed or disabled devices. Address changes apply at once, preshared key changes with the next handshake. A
+// sessions of removed or disabled devices. Addresses and speed limits apply at once, preshared key changes with the next handshake. A
 // worker whose handshake used an outdated Lookup result repeats the lookup.
 func (g *Gateway) Refresh(keys ...Key) {
 	g.generation.Add(1) // first, so that a worker that adds a device from now on notices it

@@ -52,6 +52,7 @@ type Stats struct {
 	Unreachable         uint64 // ICMP errors sent about NoSession packets
 	Overflow            uint64 // packets dropped while they waited for keys
 	Throttled           uint64 // packets of the busiest devices that were dropped under overload
+	Limited             uint64 // packets dropped because their device exceeded its speed limit
 	Fenced              uint64 // messages not sent because of the send deadline
 	SendErrors          uint64
 	ReceiveErrors       uint64 // errors from reading the socket
@@ -87,7 +88,7 @@ type counters struct {
 	exports, imports, importsRefused, takenOver                                            atomic.Uint64
 	forwarded, paused, transportInjected, unknownIndexDropped                              atomic.Uint64
 	sendErrors, receiveErrors, readErrors, writeErrors                                     atomic.Uint64
-	helped, lockWaits, throttled                                                           atomic.Uint64
+	helped, lockWaits, throttled, limited                                                  atomic.Uint64
 }
 
 // Stats returns the counters. It may be called at any time.
@@ -111,7 +112,7 @@ func (g *Gateway) Stats() Stats {
 		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
 		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
 		ReadErrors: c.readErrors.Load(), WriteErrors: c.writeErrors.Load(), RequestsDropped: c.requestsDropped.Load(),
-		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Throttled: c.throttled.Load(),
+		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Throttled: c.throttled.Load(), Limited: c.limited.Load(),
 	}
 }
 
@@ -121,6 +122,9 @@ type Usage struct {
 	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Endpoint         netip.AddrPort // invalid: none was confirmed
 	Since, Heard     time.Time      // wall clock times of the first confirmation and the last message; zero if the session was never confirmed
+	Quality          Quality        // with the longest round trip
+	MTU              int            // as in Session
+	Proxied          bool           // the last message came through a proxy
 }
 
 // endedUsage holds the unreported traffic of ended sessions.
@@ -166,8 +170,9 @@ func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
 func (g *Gateway) usageOf(p *peer) Usage {
 	rx, tx := p.rxBytes.Load(), p.txBytes.Load()
 	u := Usage{Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since, Heard: p.handshake}
+	u.Quality, u.MTU = p.quality.take(), g.mtuOf(p)
 	if ep := p.endpoint.Load(); ep != nil {
-		u.Endpoint = ep.addr
+		u.Endpoint, u.Proxied = ep.addr, ep.via != nil
 	}
 	if heard := p.heard.Load(); heard != 0 && !p.since.IsZero() {
 		u.Heard = g.cfg.Now().Add(time.Duration(heard) - g.now())

@@ -99,6 +99,9 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}
+		if s := h.peer.download.Load(); s != nil {
+			t.g.limitRun(s, buffers, sizes, now)
+		}
 		t.sendRun(h.peer, buffers, sizes, now)
 	case toTrunk:
 		t.sendTrunk(h.trunk, buffers, sizes, now)
@@ -186,6 +189,7 @@ func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, d
 func (g *Gateway) noteSent(p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
 	g.count.txPackets.Add(uint64(n))
 	g.count.txBytes.Add(uint64(bytes))
+	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.txBytes.Add(uint64(bytes))
 	g.dueFlows.note(p)
 	p.timers.anySent()

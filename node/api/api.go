@@ -64,7 +64,7 @@ type DeviceQuery struct {
 var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
-var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "rate", "expires"}
+var DeviceSorts = []string{"name", "address", "gateway", "last_seen", "last_handshake", "traffic", "rate", "loss", "round_trip", "expires"}
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
@@ -236,17 +236,19 @@ type Device struct {
 	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
 	Endpoint      string          `json:"endpoint"`           // HOST:PORT, or HOST:PORT/tcp for a WebSocket connection; "" if not connected
 	LastHandshake *time.Time      `json:"last_handshake"`     // nil: none is known
+	LastSeen      *time.Time      `json:"last_seen"`          // its last message while it has a session, and else LastHandshake
 	Since         *time.Time      `json:"since"`              // when its gateway began serving it; nil: not connected, or unknown
-	RxBytes       uint64          `json:"rx_bytes"`           // received from the device
-	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device
+	RxBytes       uint64          `json:"rx_bytes"`           // received from the device in the last 24 hours, at all gateways; see History
+	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device, likewise
 	Enabled       bool            `json:"enabled"`
-	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, NetworkUnrouted and FileProblems
+	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted and FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
-	// Rate is the traffic in both directions in bytes per second. The gateway measures it between lists that have a query and are
-	// requested 2 to 10 s apart. It is nil otherwise, and for a device that is not connected.
-	Rate *float64 `json:"rate,omitempty"`
+	Rate    *Rate    `json:"rate,omitempty"`    // nil: not connected, or its gateway has not answered
+	Quality *Quality `json:"quality,omitempty"` // nil like Rate
+
+	Limits *SpeedLimits `json:"speed_limits,omitempty"` // nil: none applies
 
 	// Silent means that the device has a session, but its gateway has received nothing from it for longer than the 25 s
 	// keepalive interval.
@@ -272,12 +274,19 @@ type Device struct {
 	Transitions *Transitions `json:"transitions,omitempty"` // nil unless DeviceExtras asks for them
 }
 
+// Rate is a device's traffic in the last 2 to 4 s, in bytes per second.
+type Rate struct {
+	Rx uint64 `json:"rx"` // from the device
+	Tx uint64 `json:"tx"` // to the device
+}
+
 // Problems of a device.
 const (
 	ClockWentBack = "clock went back" // its handshakes are refused as replays
 	UsedTwice     = "used twice"      // two machines have its key
 	FileMisread   = "file misread"    // its client sends traffic to a backup peer, where it is dropped
 	ExpiresSoon   = "expires soon"    // within ExpiryWarning
+	PacketLoss    = "packet loss"     // see Line.IsLossy
 
 	NetworkUnrouted = "network not routed" // see Device.Unrouted
 )

@@ -66,7 +66,7 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 		ownerID, owner, _ := strings.Cut(details["owner"], " ")
 		row := []string{
 			d.Name, strings.Join(d.Addresses, " "), strings.Join(d.Tags, " "), details["note"], timeText(d.Expires), strconv.FormatBool(d.Enabled),
-			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner, ownerID, d.ID, d.Gateway, timeText(d.LastHandshake),
+			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner, ownerID, d.ID, d.Gateway, timeText(d.LastSeen),
 		}
 		for i, cell := range row {
 			row[i] = formula.ReplaceAllString(cell, "$1'$2")

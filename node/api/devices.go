@@ -25,6 +25,21 @@ type Details struct {
 	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"idle time after which the gateway sends the device a keepalive; 0: never"`
 	Owner     *string  `json:"owner,omitzero" toml:"owner,omitzero" help:"the ID of the person who owns the device, a space, and their name; '': nobody"`
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
+
+	DownloadLimit *string `json:"download_limit,omitzero" toml:"download-limit,omitzero" command:"add" value:"SPEED" help:"speed limit towards the device in bits per second, such as 20M, or none"`
+	UploadLimit   *string `json:"upload_limit,omitzero" toml:"upload-limit,omitzero" command:"add" value:"SPEED" help:"speed limit from the device in bits per second, such as 2M, or none"`
+}
+
+// SpeedLimits are the limits that apply to a device: in each direction the lowest of its own limit and those of its tags.
+type SpeedLimits struct {
+	Download SpeedLimit `json:"download"`
+	Upload   SpeedLimit `json:"upload"`
+}
+
+// SpeedLimit limits the WireGuard messages in one direction.
+type SpeedLimit struct {
+	Bits uint64 `json:"bits_per_second"` // 0: no limit
+	Tag  string `json:"tag,omitempty"`   // the tag that sets the limit; "": the device's own limit
 }
 
 // DetailFields maps the name of each detail, which is its key in a configuration file, to its field of [Details]. Callers

@@ -196,6 +196,18 @@ type HistoryQuery struct {
 	Since time.Time `query:"since"` // zero: a day before Until
 	Until time.Time `query:"until"` // zero: now
 	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300. The default is 300 for a period of up to two days, and 3600 otherwise.
+	Top   int       `query:"top"`   // the length of History.Busiest, up to MaxBusiest
+}
+
+// MaxBusiest is the greatest HistoryQuery.Top.
+const MaxBusiest = 100
+
+// DeviceTraffic is the traffic of one device in a period.
+type DeviceTraffic struct {
+	Name string `json:"name"` // "": the device was removed, or has got a new key after the period
+	ID   string `json:"id"`
+	Rx   uint64 `json:"rx"` // bytes from the device
+	Tx   uint64 `json:"tx"` // bytes to the device
 }
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
@@ -212,6 +224,8 @@ type History struct {
 	Rx       uint64            `json:"rx"`       // sum of Traffic
 	Tx       uint64            `json:"tx"`
 	Warning  string            `json:"warning,omitempty"` // why something may be missing
+
+	Busiest []DeviceTraffic `json:"busiest,omitempty"` // the devices with the most traffic, the busiest first; not in a device's history
 }
 
 // HistoryEvent is an event, merged from the records of all gateways.
@@ -233,6 +247,8 @@ type SessionRecord struct {
 	Until    *time.Time `json:"until"`    // time of the device's last packet or of its transfer; nil if the device is still served
 	Endpoint string     `json:"endpoint"` // the device's last endpoint
 	Cause    string     `json:"cause"`    // cause of the Move that brought the device to this gateway; "" if the device connected by itself
+	Proxied  bool       `json:"proxied"`  // at the end, another gateway forwarded the device's packets
+	MTU      int        `json:"mtu"`      // as in Quality, at the end
 }
 
 // TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as `wg show`
@@ -242,6 +258,10 @@ type TrafficInterval struct {
 	Rx      uint64    `json:"rx"`      // bytes from devices
 	Tx      uint64    `json:"tx"`      // bytes to devices
 	Devices float64   `json:"devices"` // average number of connected devices, or the current number if the interval is not over; 0 in a device's history
+
+	// Line has the loss and the longest round trip of the interval. It is set only in a device's history, for the days of the setting
+	// history-detail-days, and if anything was measured.
+	Line *Line `json:"line,omitempty"`
 
 	// ByGateway has the gateways whose records cover the interval. In a device's history it has only the gateways that carried
 	// the device's traffic. If the interval is not over, its Devices are the averages so far; in its first minute, the current numbers.

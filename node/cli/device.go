@@ -30,7 +30,9 @@ func deviceCommand() *cli.Command {
 			derive(api.ListDevices, cli.Command{
 				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
 				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key.\n" +
-					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.",
+					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.\n" +
+					"RECEIVED and SENT cover the last 24 hours, at all gateways. RATE is the traffic of the last seconds, in both directions.\n" +
+					"LOSS is that of the upload in the last minute, and RTT is the round trip of the last handshake.",
 				Flags: slices.Concat(filterFlags, []cli.Flag{
 					&cli.StringFlag{Name: "sort", Usage: "`FIELD` sort by this field, or -FIELD for descending order: " + strings.Join(api.DeviceSorts, ", ")},
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
@@ -40,6 +42,7 @@ func deviceCommand() *cli.Command {
 				Name: "show", Usage: "show devices, how they are reached, and how a gateway failure would affect them",
 				Flags: []cli.Flag{transitionsFlag, jsonFlag},
 			}, deviceShow),
+			devicePingCommand(),
 			deviceExportCommand(),
 			deviceSetCommand(),
 			deviceFileCommand(),
@@ -156,7 +159,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		}
 		return append(r, id)
 	}
-	header := table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
+	header := table.Row{"name", "address", "gateway", "endpoint", "seen", "rate", "loss", "rtt", "received", "sent"}
 	header = endRow(header, "tags", "networks", "expires", "note", "id")
 	rows := make([]table.Row, 0, len(devices))
 	for _, d := range devices {
@@ -168,9 +171,13 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		} else if d.Expired {
 			state = "expired"
 		}
+		rate, line := "-", valueOf(d.Quality).Line
+		if d.Rate != nil {
+			rate = rateText(d.Rate.Rx + d.Rate.Tx)
+		}
 		row := table.Row{
-			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
-			bytesText(d.RxBytes), bytesText(d.TxBytes),
+			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastSeen, now),
+			rate, lossText(line), roundTripText(line.RoundTrip), bytesText(d.RxBytes), bytesText(d.TxBytes),
 		}
 		rows = append(rows, endRow(row, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
 			expiryText(d), dash(text.Snip(valueOf(d.Note), maxNote, "…")), d.ID))
@@ -237,6 +244,9 @@ func deviceText(d api.Device, now time.Time) string {
 	if valueOf(d.Keepalive) > 0 {
 		row("keepalive", fmt.Sprintf("%d s", *d.Keepalive))
 	}
+	if l := d.Limits; l != nil {
+		row("limit", "download "+limitText(l.Download)+", upload "+limitText(l.Upload))
+	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
 	if p := d.Preference; p != nil {
 		row("prefers", preferenceText(*p, d.Gateway))
@@ -246,8 +256,15 @@ func deviceText(d api.Device, now time.Time) string {
 	}
 	row("endpoint", dash(d.Endpoint))
 	row("handshake", ago(d.LastHandshake, now))
-	row("received", bytesText(d.RxBytes))
-	row("sent", bytesText(d.TxBytes))
+	row("seen", ago(d.LastSeen, now))
+	if r := d.Rate; r != nil {
+		row("rate", "download "+rateText(r.Tx)+", upload "+rateText(r.Rx))
+	}
+	if d.Quality != nil {
+		qualityRows(row, d.Name, *d.Quality)
+	}
+	row("received", bytesText(d.RxBytes)+" in 24 h")
+	row("sent", bytesText(d.TxBytes)+" in 24 h")
 	if len(d.Conflicts) > 0 {
 		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
 	}
@@ -305,6 +322,19 @@ func transitionsText(all api.Transitions, zone *time.Location) string {
 	}
 	return out
 }
+
+func limitText(l api.SpeedLimit) string {
+	switch {
+	case l.Bits == 0:
+		return "unlimited"
+	case l.Tag != "":
+		return rateText(l.Bits/8) + " (tag " + l.Tag + ")"
+	}
+	return rateText(l.Bits / 8)
+}
+
+// rateText formats bytes per second as bits per second.
+func rateText(bytes uint64) string { return strings.TrimSuffix(bytesText(bytes*8), "B") + "b/s" }
 
 // valueOf returns what p points to, or the zero value if p is nil.
 func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
@@ -393,7 +423,7 @@ var (
 
 func deviceSetCommand() *cli.Command {
 	return selecting(cli.Command{
-		Name: "set", Usage: "change the tags, expiry, note or other details of devices",
+		Name: "set", Usage: "change the tags, expiry, speed limits or other details of devices",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
 		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"),

@@ -32,13 +32,14 @@ func historyCommand() *cli.Command {
 			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats (default: now)"},
 			&cli.StringFlag{Name: "step", Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)"},
+			&cli.IntFlag{Name: "top", Usage: "`N` list the N devices with the most traffic", Value: 5},
 		},
 	}, readHistoryQuery, toStdout(printHistory))
 }
 
 func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 	now := time.Now()
-	q.Of = c.Args().First()
+	q.Of, q.Top = c.Args().First(), c.Int("top")
 	if q.Until, err = timeFlag(c, "until", now, now); err != nil {
 		return err
 	}
@@ -104,16 +105,27 @@ func printHistory(w io.Writer, h api.History) error {
 	var b bytes.Buffer // no width limit: the last column matters most
 	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, localTime(h.Since), localTime(h.Until), h.Until.Local().Format("MST"))
 	_ = printTraffic(&b, h) // writing to a buffer cannot fail
-	var stays, events []table.Row
+	var busiest, stays, events []table.Row
+	for _, d := range h.Busiest {
+		busiest = append(busiest, table.Row{cmp.Or(d.Name, "(removed, or has a new key)"), bytesText(d.Rx), bytesText(d.Tx)})
+	}
+	if len(busiest) > 0 {
+		_ = printTable(&b, table.Row{"busiest devices", "upload", "download"}, busiest)
+		b.WriteString("\n")
+	}
 	for _, s := range h.Sessions {
 		until := "now"
 		if s.Until != nil {
 			until = localTime(*s.Until)
 		}
-		stays = append(stays, table.Row{localTime(s.From), until, s.Gateway, dash(s.Endpoint), cmp.Or(s.Cause, "connecting")})
+		path := "direct"
+		if s.Proxied {
+			path = "proxy"
+		}
+		stays = append(stays, table.Row{localTime(s.From), until, s.Gateway, dash(s.Endpoint), path, s.MTU, cmp.Or(s.Cause, "connecting")})
 	}
 	if len(stays) > 0 {
-		_ = printTable(&b, table.Row{"from", "until", "gateway", "endpoint", "came by"}, stays)
+		_ = printTable(&b, table.Row{"from", "until", "gateway", "endpoint", "path", "mtu", "came by"}, stays)
 		b.WriteString("\n")
 	} else if h.Device != "" {
 		b.WriteString("It was not connected.\n\n")
@@ -154,17 +166,19 @@ func printTraffic(w io.Writer, h api.History) error {
 	}
 	row := func(cells ...any) table.Row {
 		if h.Device != "" {
-			return slices.Delete(cells, 1, 2)
+			return slices.Delete(cells, 1, 2) // the devices
 		}
-		return cells
+		return slices.Delete(cells, 4, 6) // the line
 	}
 	var rows []table.Row
 	for _, s := range h.Traffic[first:] {
 		bar := strings.Repeat("#", int(float64(s.Rx+s.Tx)/float64(most)*barWidth+0.5))
-		rows = append(rows, row(s.Time.Local().Format("2006-01-02 15:04"), strconv.FormatFloat(s.Devices, 'f', -1, 64), bytesText(s.Rx), bytesText(s.Tx), bar))
+		line := valueOf(s.Line)
+		rows = append(rows, row(s.Time.Local().Format("2006-01-02 15:04"), strconv.FormatFloat(s.Devices, 'f', -1, 64), bytesText(s.Rx), bytesText(s.Tx),
+			lossText(line), roundTripText(line.RoundTrip), bar))
 	}
-	rows = append(rows, row("total", "", bytesText(h.Rx), bytesText(h.Tx), ""))
-	if err := printTable(w, row("traffic from", "mean devices", "upload", "download", ""), rows); err != nil {
+	rows = append(rows, row("total", "", bytesText(h.Rx), bytesText(h.Tx), "", "", ""))
+	if err := printTable(w, row("traffic from", "mean devices", "upload", "download", "loss", "round trip", ""), rows); err != nil {
 		return err
 	}
 	_, err := fmt.Fprintln(w)

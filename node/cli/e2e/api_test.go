@@ -454,6 +454,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"PATCH /v1/devices/{ref}":            {me + "-kept", `{"enabled":false}`, 200},
 		"DELETE /v1/devices/{ref}":           {me + "-gone", "", 200},
 		"POST /v1/devices/{ref}/file":        {me + "-kept", "{}", 200},
+		"POST /v1/devices/{ref}/ping":        {me + "-kept", "", 400}, // it is not connected
 		"POST /v1/devices/{ref}/rekey":       {me + "-kept", `{"public_key":"` + randomKey() + `"}`, 200},
 		"POST /v1/devices/{ref}/restore":     {me + "-gone", "", 200},
 		"POST /v1/directory/test":            {"", `{"directory":{"ldap":{"url":"ldaps://127.0.0.1:1","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}}}`, 200},

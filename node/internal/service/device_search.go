@@ -20,14 +20,14 @@ const (
 	minKeyWord     = 4 // minimum length for matching a key prefix; shorter words match too often by chance
 )
 
-// SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
+// SearchDevices implements [api.ListDevices]. Rates, LastSeen and Since may be some seconds old.
 func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
 	found, v, err := s.findDevices(ctx, q)
 	if err != nil {
 		return nil, 0, err
 	}
 	from, to := q.Bounds(len(found))
-	return s.devices(found[from:to], v), len(found), nil
+	return s.devices(ctx, found[from:to], v), len(found), nil
 }
 
 // findDevices returns the devices that match q on all pages, in the order of q.
@@ -37,11 +37,10 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if err := checkQuery(q, words, order); err != nil {
 		return nil, v, err
 	}
-	stats := s.stats.start(ctx, func(ctx context.Context) sessionstats.Stats {
-		stats := s.cfg.SessionStats.Stats(ctx)
-		stats.MeasureRates(s.stats.last())
-		return stats
-	})
+	stats := s.stats.start(ctx, func(ctx context.Context) sessionstats.Stats { return s.cfg.SessionStats.Stats(ctx) })
+	if order == "rate" || order == "loss" || order == "round_trip" { // an old or missing reply would give a wrong order
+		s.stats.await(ctx)
+	}
 	conflicts, err := s.indexConflicts(ctx)
 	if err != nil {
 		return nil, v, err
@@ -65,8 +64,7 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 			found = append(found, d)
 		}
 	}
-	s.sortDevices(found, order, descending, v, connected)
-	return found, v, nil
+	return found, v, s.sortDevices(ctx, found, order, descending, v, connected)
 }
 
 // gatewayFilter returns a predicate for the fields Gateway and Site of q.
@@ -173,7 +171,7 @@ func (s *Service) stateFilter(
 		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Needed(d.File) != 0 {
 			return true
 		}
-		if c := d.File.Client; c != nil && c.Degraded != "" && isConnected(d) {
+		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {
 			return true
 		}
 		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
@@ -183,8 +181,8 @@ func (s *Service) stateFilter(
 // sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
 // Devices that have no value for the sort field come last in both directions.
 func (s *Service) sortDevices(
-	devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session,
-) {
+	ctx context.Context, devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session,
+) error {
 	switch order {
 	case "address":
 		sortBy(devices, descending, netip.Addr.Compare, func(d *cluster.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
@@ -192,10 +190,20 @@ func (s *Service) sortDevices(
 		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
 	case "last_handshake":
 		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0) })
+	case "last_seen":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastSeen(d.Key, v.stats).Unix(), 0) })
 	case "traffic":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Traffic(d.Key) })
+		traffic, err := s.trafficOfAll(ctx, v.stats)
+		if err != nil {
+			return err
+		}
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return traffic[d.Key] })
 	case "rate":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { rate, _ := v.stats.Rate(d.Key); return rate })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Rate(d.Key) })
+	case "loss":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { return v.stats.Quality(d.Key).Loss })
+	case "round_trip":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { return v.stats.Quality(d.Key).RoundTrip })
 	case "expires":
 		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
 	default:
@@ -203,6 +211,7 @@ func (s *Service) sortDevices(
 			slices.Reverse(devices)
 		}
 	}
+	return nil
 }
 
 // sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result come last.

@@ -188,7 +188,7 @@ func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([
 			records = append(records, r)
 		}
 	}
-	return s.devices(records, v), nil
+	return s.devices(ctx, records, v), nil
 }
 
 // ExportDevices implements [api.ExportDevices].

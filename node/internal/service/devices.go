@@ -26,7 +26,7 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.devices(s.store.Devices(), v), nil
+	return s.devices(ctx, s.store.Devices(), v), nil
 }
 
 // ShowDevice returns a device without its extras.
@@ -44,7 +44,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 		return api.Device{}, err
 	}
 	record := &cluster.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
-	out := s.devices([]*cluster.DeviceRecord{record}, v)[0]
+	out := s.devices(ctx, []*cluster.DeviceRecord{record}, v)[0]
 	out.Preference, err = s.preferenceOf(ctx, record)
 	return out, err
 }
@@ -71,7 +71,7 @@ func (s *Service) deviceView(stats sessionstats.Stats, conflicts conflictIndex) 
 }
 
 // devices returns the full API form of each device.
-func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Device {
+func (s *Service) devices(ctx context.Context, some []*cluster.DeviceRecord, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
 	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
 	for i, d := range some {
@@ -90,6 +90,7 @@ func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Devi
 		addBranch(o, s.store.Branch(d.Key))
 		o.Conflicts = v.conflicts[d.Key]
 	}
+	s.addTotals(ctx, out, v.stats)
 	return out
 }
 
@@ -216,7 +217,7 @@ func (own ownKeys) check(key cluster.Key) error {
 	return nil
 }
 
-// device returns the API form of a stored device, including its session.
+// device returns the API form of a stored device, including its session, but without its totals; see addTotals.
 func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats sessionstats.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
@@ -230,12 +231,16 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats se
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)
 	}
-	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
 	out.Details, out.Login = apiDetails(d.AllTexts()), s.latestLogin(d.Key)
 	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.cfg.Expiry.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
+	}
+	if down, up := s.store.SpeedLimits(&d.Details); down.Speed+up.Speed > 0 {
+		out.Limits = &api.SpeedLimits{
+			Download: api.SpeedLimit{Bits: uint64(down.Speed), Tag: down.Tag}, Upload: api.SpeedLimit{Bits: uint64(up.Speed), Tag: up.Tag},
+		}
 	}
 	if e := d.Enrolment; e != (cluster.Enrolment{}) {
 		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity}
@@ -243,8 +248,14 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats se
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)
 	}
-	if rate, ok := stats.Rate(d.Key); ok && v.Connected {
-		out.Rate = &rate
+	if v.Measured {
+		out.Rate = &api.Rate{Rx: v.RxRate, Tx: v.TxRate}
+		if out.Quality = new(stats.Quality(d.Key)); out.Quality.IsLossy() {
+			out.Problems = append(out.Problems, api.PacketLoss)
+		}
+	}
+	if seen := s.cfg.SessionStats.LastSeen(d.Key, stats); !seen.IsZero() {
+		out.LastSeen = new(seen.UTC().Truncate(time.Second))
 	}
 	if v.Handshake.IsZero() {
 		v.Handshake = s.cfg.SessionStats.LastHandshake(d.Key)

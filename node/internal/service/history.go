@@ -25,7 +25,7 @@ const (
 )
 
 // History implements [api.ShowHistory].
-func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History, error) {
+func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.History, error) {
 	now := s.cfg.Now()
 	q, err := historyTime(want, now)
 	if err != nil {
@@ -43,6 +43,11 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 		out.Gateway = names[q.Gateway]
 	}
 	a, err := s.cfg.History.Read(q)
+	if want.Top > 0 && q.Device == nil {
+		var unread error
+		out.Busiest, unread = s.busiestDevices(ctx, want, q)
+		err = cmp.Or(err, unread)
+	}
 	if err != nil {
 		out.Warning = "part of the history cannot be read at this gateway; try another gateway: " + err.Error()
 	} else if problems := s.cfg.History.Check(); len(problems) > 0 {
@@ -118,6 +123,8 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 		return q, api.Errorf(api.Invalid, "use a later start time", "no history goes back to %s", q.Since.Format(time.DateOnly))
 	case want.Step < 0 || want.Step > int(365*day/time.Second) || q.Step%history.FineInterval != 0:
 		return q, api.Errorf(api.Invalid, "use a multiple of 5 minutes, up to a year", "a step of %d s is not valid", want.Step)
+	case want.Top < 0 || want.Top > api.MaxBusiest:
+		return q, api.Errorf(api.Invalid, fmt.Sprintf("ask for at most %d devices", api.MaxBusiest), "cannot list the %d busiest devices", want.Top)
 	case span/q.Step > maxHistorySteps:
 		return q, api.Errorf(api.Invalid, "use a longer step or a shorter time range", "that would be more than %d steps", maxHistorySteps)
 	}
@@ -216,7 +223,7 @@ func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, n
 	out = []api.SessionRecord{}
 	owner, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
 	for i, st := range all {
-		told := api.SessionRecord{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause}
+		told := api.SessionRecord{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause, MTU: st.MTU, Proxied: st.Proxied}
 		if st.Endpoint.IsValid() {
 			told.Endpoint = vpn.AddrText(st.Endpoint)
 		}

@@ -163,6 +163,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 		shown.Note = new("") // notes are for the help desk only
 		list.Devices = append(list.Devices, shown)
 	}
+	s.addTotals(ctx, list.Devices, stats)
 	return list, err
 }
 

@@ -125,6 +125,7 @@ func (s *Service) describeDevices(ctx context.Context, keys []cluster.Key) ([]ap
 			return nil, err
 		}
 	}
+	s.addTotals(ctx, all, stats)
 	return all, nil
 }
 

@@ -23,6 +23,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 	api.ShowDevice.Serve(r, s.ShowDeviceWith)
 	api.AddDevice.Serve(r, byInput(s.AddDevice))
 	api.ServeEdit(r, api.ChangeDevice, s.ChangeDevice, s.ShowDevice)
+	api.PingDevice.Serve(r, byRef(s.PingDevice))
 	api.RekeyDevice.Serve(r, s.RekeyDevice)
 	api.RenewDeviceFile.Serve(r, s.RenewDeviceFile)
 	api.RemoveDevice.Serve(r, actionByRef(s.RemoveDevice))

@@ -124,6 +124,7 @@ type Service struct {
 	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
 	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
 	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
+	pinging       chan struct{}             // semaphore: one element for each device that is being pinged
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
 	removed       removedDevices
 	logins        loginCounts
@@ -140,6 +141,8 @@ type Service struct {
 	metrics           cached[[]byte]
 	conflicts         cached[conflictIndex]
 	reportedConflicts cached[conflictIndex]
+	traffic           cached[map[cluster.Key]uint64]
+	busiest           cached[[]api.DeviceTraffic]
 	stats             polled[sessionstats.Stats]
 	progress          sync.Map // api.Caller.Login to *progress
 	links             sync.Map // gateway.ID to *polled[linkReport]
@@ -152,11 +155,12 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
-		listingAccess: make(chan struct{}, 1),
-		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
+		listingAccess: make(chan struct{}, 1), pinging: make(chan struct{}, maxPinged),
+		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
 	s.exposure.expensive, s.metrics.expensive, s.reportedConflicts.expensive = true, true, true
+	s.traffic.expensive, s.busiest.expensive = true, true
 	cfg.Store.SetAuthors(s.authorOf)
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
@@ -172,6 +176,7 @@ func (s *Service) Start(r Running) {
 	kindPool.Handle(r.Mesh, s.onPool)
 	kindDrain.Handle(r.Mesh, s.onDrain)
 	kindConnections.Handle(r.Mesh, s.onConnections)
+	kindPing.Handle(r.Mesh, s.onPing)
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 
@@ -295,6 +300,14 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 		}
 		return p.last()
 	}
+}
+
+// await returns when the refresh that start has begun is over, or ctx ends. That takes at most pollTimeout.
+func (p *polled[T]) await(ctx context.Context) {
+	p.mu.Lock()
+	done := p.done
+	p.mu.Unlock()
+	loop.Wait(ctx, done, nil)
 }
 
 // last returns the cached reply, or the zero value if there is none.

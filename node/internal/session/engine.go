@@ -39,6 +39,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second, MTU: int(a.MTU),
 		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
 		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
+		DownloadLimit: uint64(a.Download.Speed), UploadLimit: uint64(a.Upload.Speed),
 	}, true
 }
 

@@ -1,6 +1,7 @@
 package history
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -293,24 +294,10 @@ type dayRow struct {
 // returns the first error.
 func (a *archive) read(s series, gateway gateway.ID, first, last day) (rows []dayRow, err error) {
 	a.mu.RLock()
-	defer a.mu.RUnlock()
-	for _, id := range a.within(gateway, first, last) {
-		r := dayRow{id, fineIntervals, a.head[id][s]}
-		if _, ok := a.dayFiles[id]; ok {
-			e := a.withDayFile(id, func(b *dayFile) error {
-				stored, err := b.row(s)
-				r.intervals = b.Intervals
-				if b.Intervals == coarseIntervals {
-					r.row = r.coarse()
-				}
-				r.row = r.merge(stored)
-				return err
-			})
-			if err == nil {
-				err = e
-			}
-		}
-		rows = append(rows, r)
+	ids := a.within(gateway, first, last)
+	a.mu.RUnlock()
+	for _, id := range ids {
+		err = cmp.Or(err, a.scanDay(id, []series{s}, func(_ series, r dayRow) { rows = append(rows, r) }))
 	}
 	return rows, err
 }
@@ -331,8 +318,8 @@ func (a *archive) ownInterval(d day, interval int) map[series]total {
 	defer a.mu.RUnlock()
 	id, all := dayFileID{Day: d, Gateway: a.self}, map[series]total{}
 	note := func(s series, r row) {
-		if rx, tx := r.point(interval); rx+tx > 0 {
-			all[s] = total{max(rx, all[s].rx), max(tx, all[s].tx)}
+		if rx, tx := r.point(interval); rx+tx > all[s].rx+all[s].tx { // of two records of an interval, the later has more
+			all[s] = total{rx, tx, r.quality(interval)}
 		}
 	}
 	for s, r := range a.head[id] {

@@ -35,6 +35,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 				r.Points = binary.BigEndian.AppendUint16(r.Points, uint16(amountOf(rand.Uint64N(1e9))))
 			}
 			if begin := d.start().UnixMilli(); s > connectedSeries {
+				r.Line = make([]byte, (to-from)*lineSize)
 				r.Sessions = []storedSession{{
 					From: begin + int64(from)*300_000, Until: begin + int64(to)*300_000,
 					Endpoint: netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(s)}), uint16(s>>8)),
@@ -78,6 +79,22 @@ func BenchmarkNinetyDays(b *testing.B) {
 				}
 			}
 			b.ReportMetric(float64(g.Size())/1e6, "MB-on-disk")
+		})
+	}
+	for name, some := range map[string][]cluster.Key{"totals/page": keys[:min(50, len(keys))], "totals/all": keys} {
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				g.Totals(b.Context(), some, time.Now().Add(-dayLength))
+			}
+		})
+	}
+	for name, span := range map[string]time.Duration{"busiest/1d": dayLength, "busiest/90d": 90 * dayLength} {
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				if top, err := g.Busiest(b.Context(), Query{Since: time.Now().Add(-span), Until: time.Now()}, keys, 10); err != nil || len(top) == 0 {
+					b.Fatal("no traffic: ", err)
+				}
+			}
 		})
 	}
 	b.Run("fold", func(b *testing.B) { // of a whole day of one gateway

@@ -19,6 +19,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
 )
 
 // A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the index:
@@ -30,7 +31,7 @@ import (
 const (
 	entrySize     = 12
 	trailerSize   = 12
-	dayFileFormat = 1
+	dayFileFormat = 2
 	maxDayFile    = 256 << 20 // in bytes; enough for 200,000 devices
 	maxRow        = 8 << 20   // bytes
 )
@@ -255,17 +256,24 @@ type row struct {
 	_        struct{}        `cbor:",toarray"`
 	First    int             // the interval of the first point
 	Points   []byte          // two amounts per interval: from and to the device
+	Line     []byte          // three amounts per interval from First, for at most the intervals of Points; see rowOf
 	Sessions []storedSession // sorted by From
 	Events   []Event         // sorted by compareEvents
 }
 
-const pointSize = 4
+const (
+	pointSize     = 4
+	lineSize      = 6
+	roundTripUnit = 100 * time.Microsecond
+)
 
 // storedSession is a session as one gateway recorded it. Times are Unix milliseconds.
 type storedSession struct {
 	_           struct{} `cbor:",toarray"`
 	From, Until int64
 	Endpoint    netip.AddrPort
+	MTU         uint16
+	Proxied     bool
 }
 
 // Event is something that a gateway did or saw.
@@ -305,6 +313,28 @@ func pointRow(interval int, rx, tx uint64) row {
 	return row{First: interval, Points: binary.BigEndian.AppendUint16(b, uint16(amountOf(tx)))}
 }
 
+// rowOf returns the row of one interval. Its Line has the expected messages, the lost messages and the longest round trip.
+func rowOf(interval int, t total) row {
+	r := pointRow(interval, t.rx, t.tx)
+	if q := t.quality; q != (vpn.Quality{}) {
+		for _, n := range [...]uint64{q.Expected, q.Lost, uint64((q.RoundTrip + roundTripUnit - 1) / roundTripUnit)} {
+			r.Line = binary.BigEndian.AppendUint16(r.Line, uint16(amountOf(n)))
+		}
+	}
+	return r
+}
+
+// quality returns what rowOf has stored for an interval.
+func (r row) quality(interval int) vpn.Quality {
+	if interval < r.First || interval >= r.First+len(r.Line)/lineSize {
+		return vpn.Quality{}
+	}
+	at := func(i int) uint64 {
+		return amount(binary.BigEndian.Uint16(r.Line[(interval-r.First)*lineSize+2*i:])).value()
+	}
+	return vpn.Quality{Expected: at(0), Lost: at(1), RoundTrip: time.Duration(min(at(2), uint64(time.Hour/roundTripUnit))) * roundTripUnit}
+}
+
 // end returns the interval after the last point.
 func (r row) end() int { return r.First + len(r.Points)/pointSize }
 
@@ -322,7 +352,7 @@ func (r row) merge(o row) row {
 		Sessions: union(r.Sessions, o.Sessions, maxSessions,
 			func(a, b storedSession) int { return cmp.Compare(a.From, b.From) },
 			func(a, b storedSession) int {
-				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint))
+				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint), cmp.Compare(a.MTU, b.MTU), compareBools(a.Proxied, b.Proxied))
 			}),
 		Events: union(r.Events, o.Events, maxEvents, compareEvents, func(a, b Event) int {
 			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap),
@@ -334,16 +364,29 @@ func (r row) merge(o row) row {
 	}
 	if len(o.Points) == 0 {
 		if len(r.Points) > 0 {
-			out.First, out.Points = r.First, r.Points
+			out.First, out.Points, out.Line = r.First, r.Points, r.Line
 		}
 		return out
 	}
 	out.First = min(r.First, o.First)
-	out.Points = make([]byte, (max(r.end(), o.end())-out.First)*pointSize)
-	copy(out.Points[(r.First-out.First)*pointSize:], r.Points)
-	to := out.Points[(o.First-out.First)*pointSize:]
-	for i := 0; i < len(o.Points); i += 2 {
-		binary.BigEndian.PutUint16(to[i:], max(binary.BigEndian.Uint16(to[i:]), binary.BigEndian.Uint16(o.Points[i:])))
+	out.Points = maxAmounts(r.Points, (r.First-out.First)*pointSize, o.Points, (o.First-out.First)*pointSize)
+	out.Line = maxAmounts(r.Line, (r.First-out.First)*lineSize, o.Line, (o.First-out.First)*lineSize)
+	return out
+}
+
+// maxAmounts returns the greater amount at each position of two lists, which begin at the given offsets in bytes.
+func maxAmounts(a []byte, atA int, b []byte, atB int) []byte {
+	if len(a) == 0 {
+		atA = 0
+	}
+	if len(b) == 0 {
+		atB = 0
+	}
+	out := make([]byte, max(atA+len(a), atB+len(b)))
+	copy(out[atA:], a)
+	to := out[atB:]
+	for i := 0; i < len(b); i += 2 {
+		binary.BigEndian.PutUint16(to[i:], max(binary.BigEndian.Uint16(to[i:]), binary.BigEndian.Uint16(b[i:])))
 	}
 	return out
 }
@@ -368,7 +411,7 @@ func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 	return all[max(0, len(all)-limit):]
 }
 
-// coarse downsamples a row from fine to coarse intervals.
+// coarse downsamples a row from fine to coarse intervals, and drops its Line.
 func (r row) coarse() row {
 	const n = fineIntervals / coarseIntervals
 	out := row{First: r.First / n, Sessions: r.Sessions, Events: r.Events}
@@ -389,6 +432,7 @@ var errMalformed = errors.New("malformed record")
 func (r row) check(intervals int) error {
 	isTime := func(ms int64) bool { return ms >= 0 && ms < lastMillisecond }
 	ok := r.First >= 0 && r.First < intervals && r.end() <= intervals && len(r.Points)%pointSize == 0 &&
+		len(r.Line)%lineSize == 0 && len(r.Line)/lineSize <= len(r.Points)/pointSize &&
 		len(r.Sessions) <= maxSessions && len(r.Events) <= maxEvents
 	for _, s := range r.Sessions {
 		ok = ok && isTime(s.From) && isTime(s.Until) && s.Endpoint.Addr().Zone() == ""

@@ -353,8 +353,16 @@ type Engine interface {
 	Count() int
 }
 
-// total is the bytes from and to devices.
-type total struct{ rx, tx uint64 }
+// total is the bytes from and to devices, and for one device the quality of its line.
+type total struct {
+	rx, tx  uint64
+	quality vpn.Quality
+}
+
+func (t total) plus(o total) total {
+	a, b := t.quality, o.quality
+	return total{t.rx + o.rx, t.tx + o.tx, vpn.Quality{Expected: a.Expected + b.Expected, Lost: a.Lost + b.Lost, RoundTrip: max(a.RoundTrip, b.RoundTrip)}}
+}
 
 // recorder turns the engine's counters into records. Each record holds the running total of its interval, so it replaces the
 // earlier records for that interval.
@@ -390,12 +398,12 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 
 	var sum total
 	for _, u := range r.engine.TakeUsage(least) {
-		rec := r.add(seriesOf(u.Device), total{u.RxBytes, u.TxBytes})
+		rec := r.add(seriesOf(u.Device), total{u.RxBytes, u.TxBytes, u.Quality})
 		if !u.Since.IsZero() {
 			from, at := max(u.Since.UnixMilli(), 0), netip.AddrPortFrom(u.Endpoint.Addr().WithZone(""), u.Endpoint.Port())
-			rec.Row.Sessions = []storedSession{{From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at}}
+			rec.Row.Sessions = []storedSession{{From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at, MTU: uint16(u.MTU), Proxied: u.Proxied}}
 		}
-		records, sum = append(records, rec), total{sum.rx + u.RxBytes, sum.tx + u.TxBytes}
+		records, sum = append(records, rec), sum.plus(total{rx: u.RxBytes, tx: u.TxBytes})
 	}
 	if busy = len(records) > 0; busy {
 		records = append(records, r.add(gatewaySeries, sum))
@@ -429,8 +437,8 @@ func (r *recorder) position() (d day, interval int) {
 }
 
 func (r *recorder) add(s series, more total) record {
-	t := total{r.totals[s].rx + more.rx, r.totals[s].tx + more.tx}
+	t := r.totals[s].plus(more)
 	r.totals[s] = t
 	d, interval := r.position()
-	return record{Day: d, Series: s, Row: pointRow(interval, t.rx, t.tx)}
+	return record{Day: d, Series: s, Row: rowOf(interval, t)}
 }

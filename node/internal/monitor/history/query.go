@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/vpn"
 )
 
 // maxKeys bounds how many keys of one device, current and former, a query reads.
@@ -104,24 +105,29 @@ func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, 
 	for i := range intervals {
 		intervals[i].Time, shares[i] = begin.Add(time.Duration(i)*q.Step), NewShares()
 	}
-	each := func(rows []dayRow, add func(i int, gateway gateway.ID, rx, tx uint64)) {
+	each := func(rows []dayRow, add func(i int, gateway gateway.ID, t total)) {
 		for _, r := range rows {
 			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.intervals)
 			for interval := r.First; interval < r.end(); interval++ {
 				rx, tx := r.point(interval) // both are zero where the gateway has recorded nothing
 				if at := offset + time.Duration(interval)*length; rx+tx > 0 && at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
-					add(int(at/q.Step), r.Gateway, rx, tx)
+					add(int(at/q.Step), r.Gateway, total{rx, tx, r.quality(interval)})
 				}
 			}
 		}
 	}
-	each(traffic, func(i int, gateway gateway.ID, rx, tx uint64) {
-		intervals[i].Rx += rx
-		intervals[i].Tx += tx
-		shares[i].Traffic[gateway] += float64(rx + tx)
+	sums := make([]total, len(intervals))
+	each(traffic, func(i int, gateway gateway.ID, t total) {
+		sums[i] = sums[i].plus(t)
+		shares[i].Traffic[gateway] += float64(t.rx + t.tx)
 	})
-	each(connected, func(i int, gateway gateway.ID, seconds, _ uint64) {
-		devices := float64(seconds) / q.Step.Seconds()
+	for i, t := range sums {
+		if intervals[i].Rx, intervals[i].Tx = t.rx, t.tx; t.quality != (vpn.Quality{}) {
+			intervals[i].Line = new(api.LineOf(t.quality.Expected, t.quality.Lost, t.quality.RoundTrip))
+		}
+	}
+	each(connected, func(i int, gateway gateway.ID, t total) {
+		devices := float64(t.rx) / q.Step.Seconds()
 		intervals[i].Devices += devices
 		shares[i].Devices[gateway] += devices
 		shares[i].Traffic[gateway] += 0 // the gateway ran, so its traffic is known even if it had none
@@ -222,6 +228,8 @@ type SessionRecord struct {
 	From, Until time.Time      // Until is the time of the device's last packet, or of its migration
 	Endpoint    netip.AddrPort // the last endpoint
 	Cause       string         // cause of the migration to this gateway; "" if the device connected by itself
+	MTU         int            // the last MTU
+	Proxied     bool           // the last path had a proxy
 }
 
 // joinSessions returns the session records in a device's rows, sorted by From. It takes the causes of migrations from events.
@@ -229,7 +237,10 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 	var all []SessionRecord
 	for _, r := range rows {
 		for _, s := range r.Sessions {
-			all = append(all, SessionRecord{Gateway: r.Gateway, From: time.UnixMilli(s.From).UTC(), Until: time.UnixMilli(s.Until).UTC(), Endpoint: s.Endpoint})
+			all = append(all, SessionRecord{
+				Gateway: r.Gateway, From: time.UnixMilli(s.From).UTC(), Until: time.UnixMilli(s.Until).UTC(),
+				Endpoint: s.Endpoint, MTU: int(s.MTU), Proxied: s.Proxied,
+			})
 		}
 	}
 	slices.SortFunc(all, func(a, b SessionRecord) int {

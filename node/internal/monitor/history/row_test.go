@@ -5,10 +5,12 @@ import (
 	"math"
 	"net/netip"
 	"testing"
+	"time"
 
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
 )
 
 func TestAmounts(t *testing.T) {
@@ -34,7 +36,9 @@ var anyRow = rapid.Custom(func(t *rapid.T) (r row) {
 		r = r.merge(rapid.SampledFrom([]row{
 			pointRow(rapid.IntRange(0, fineIntervals-1).Draw(t, "step")%rapid.SampledFrom([]int{2, fineIntervals}).Draw(t, "within"),
 				rapid.Uint64().Draw(t, "rx"), rapid.Uint64().Draw(t, "tx")),
+			rowOf(int(small.Draw(t, "interval")), total{rx: 1, quality: vpn.Quality{Expected: rapid.Uint64().Draw(t, "expected"), Lost: uint64(small.Draw(t, "lost"))}}),
 			{Sessions: []storedSession{{
+				MTU: uint16(small.Draw(t, "mtu")), Proxied: rapid.Bool().Draw(t, "proxied"),
 				From: small.Draw(t, "from"), Until: small.Draw(t, "until"),
 				Endpoint: netip.AddrPortFrom(netip.IPv6Loopback(), uint16(small.Draw(t, "port"))),
 			}}},
@@ -66,7 +70,7 @@ func TestRowsAreACRDT(t *testing.T) {
 }
 
 func FuzzRecords(f *testing.F) {
-	r := pointRow(287, 1, 1<<40).merge(row{Sessions: []storedSession{{From: 1, Until: 2}}, Events: []Event{{Kind: "failover", Devices: 1}}})
+	r := rowOf(287, total{1, 1 << 40, vpn.Quality{Expected: 9, Lost: 1, RoundTrip: 1e6}}).merge(row{Sessions: []storedSession{{From: 1, Until: 2}}, Events: []Event{{Kind: "failover", Devices: 1}}})
 	f.Add(encode(record{Day: 20_000, Row: r}))
 	f.Add(encode(record{Row: row{First: math.MaxInt, Points: make([]byte, 8)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -79,6 +83,7 @@ func FuzzRecords(f *testing.F) {
 			t.Errorf("records merge to a row that cannot be read again: %+v", merged)
 		}
 		rows := []dayRow{{dayFileID{Gateway: gateway.ID{1}}, fineIntervals, merged}}
+		sumIntervals(Query{Since: time.Unix(0, 0), Until: time.Unix(86400, 0), Step: 6 * CoarseInterval}, rows, nil)
 		events := joinEvents(rows)
 		concerning(events, joinSessions(rows, events))
 	})

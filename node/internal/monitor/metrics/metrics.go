@@ -284,6 +284,7 @@ func (out sink) packets(s vpn.Stats) {
 			"malformed": s.Malformed, "unknown_session": s.UnknownIndex, "proxied_in_vain": s.PassedInVain, "expired_keys": s.Expired,
 			"forged": s.Forged, "replayed": s.Replayed, "not_ip": s.BadPacket, "wrong_source": s.BadSource, "denied": s.Denied,
 			"no_session": s.NoSession, "waiting_for_keys": s.Overflow, "fenced": s.Fenced, "other_owner": s.Paused, "overload": s.Throttled,
+			"speed_limit": s.Limited,
 		})
 	out.count("forwarded_packets_total", "Packets forwarded to a device's new gateway just after a transfer.", s.Forwarded)
 	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)

@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
@@ -74,14 +75,19 @@ type sessionStats struct {
 	Device    [32]byte       `cbor:"1,keyasint"`
 	Endpoint  netip.AddrPort `cbor:"2,keyasint"`
 	Handshake time.Time      `cbor:"3,keyasint"`
-	Rx        uint64         `cbor:"4,keyasint"`
+	Rx        uint64         `cbor:"4,keyasint"` // see Stats.Unrecorded
 	Tx        uint64         `cbor:"5,keyasint"`
 	Since     int64          `cbor:"6,keyasint,omitempty"` // seconds since 1970; 0: unknown
 	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for core.SilentAfter
+	RxRate    uint64         `cbor:"8,keyasint,omitempty"` // bytes per second
+	TxRate    uint64         `cbor:"9,keyasint,omitempty"`
+	Heard     int64          `cbor:"10,keyasint,omitempty"` // time of the last message, in seconds since 1970; 0: unknown
+	Expected  uint64         `cbor:"11,keyasint,omitempty"` // see vpn.Quality
+	Lost      uint64         `cbor:"12,keyasint,omitempty"`
+	RoundTrip time.Duration  `cbor:"13,keyasint,omitempty"`
+	MTU       uint16         `cbor:"14,keyasint,omitempty"`
 
 	gateway gateway.ID // the gateway that reported it
-	rate    float64    // see Stats.Rate
-	hasRate bool
 }
 
 // Stats is a snapshot of the sessions that the gateways reported. The zero value is empty.
@@ -90,27 +96,19 @@ type Stats struct {
 	answered map[gateway.ID]bool
 	problems map[cluster.Key][]string
 	reused   bool // see Reuse
-	taken    time.Time
 }
 
-// MeasureRates computes the devices' rates from an earlier snapshot. It modifies s, which must not be shared yet.
-func (s Stats) MeasureRates(earlier Stats) {
-	seconds := s.taken.Sub(earlier.taken).Seconds()
-	for k, is := range s.sessions {
-		was, known := earlier.sessions[k]
-		if !known || seconds <= 0 || is.gateway != was.gateway || is.Rx < was.Rx || is.Tx < was.Tx { // the counters may have restarted
-			continue
-		}
-		is.rate, is.hasRate = float64(is.Rx-was.Rx+is.Tx-was.Tx)/seconds, true
-		s.sessions[k] = is
-	}
+// Rate returns the bytes per second from and to a device.
+func (s Stats) Rate(k cluster.Key) uint64 { return s.sessions[k].RxRate + s.sessions[k].TxRate }
+
+// Quality returns the loss of a device's last 30 to 60 s and its latest round trip; the zero value if they are unknown.
+func (s Stats) Quality(k cluster.Key) api.Quality {
+	is := s.sessions[k]
+	return api.Quality{Line: api.LineOf(is.Expected, is.Lost, is.RoundTrip), MTU: int(is.MTU)}
 }
 
-// Rate returns the bytes per second from and to a device, and whether MeasureRates has measured them.
-func (s Stats) Rate(k cluster.Key) (float64, bool) { return s.sessions[k].rate, s.sessions[k].hasRate }
-
-// Traffic returns the bytes from and to a device.
-func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessions[k].Tx }
+// Unrecorded returns the bytes from and to a device that its gateway has not yet passed to the history.
+func (s Stats) Unrecorded(k cluster.Key) (rx, tx uint64) { return s.sessions[k].Rx, s.sessions[k].Tx }
 
 // Silent reports whether a device's gateway has answered, and whether that gateway has not heard the device for [core.SilentAfter].
 func (s Stats) Silent(k cluster.Key) (silent, known bool) {
@@ -161,6 +159,15 @@ func (c *Collector) LastHandshake(k cluster.Key) time.Time {
 	return c.cfg.Store.LastSeen(k)
 }
 
+// LastSeen returns the time of a device's last message if stats has the device's session, and otherwise its LastHandshake.
+func (c *Collector) LastSeen(k cluster.Key, stats Stats) time.Time {
+	last := c.LastHandshake(k)
+	if heard := stats.sessions[k].Heard; heard > max(last.Unix(), 0) && heard < year10000/1000 {
+		return time.Unix(heard, 0)
+	}
+	return last
+}
+
 // IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that works.
 func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
 	return HasKeys(row, now) && c.routeLives(row)
@@ -181,22 +188,23 @@ func (c *Collector) routeLives(row placement.Session) bool {
 
 // Device is the session of one device.
 type Device struct {
-	Connected        bool
-	CutOff           bool           // a gateway has the device's keys, but the device's entry gateway is dead
-	Silent           bool           // Connected, but not heard for core.SilentAfter
-	Gateway          gateway.ID     // valid if Connected
-	Endpoint         netip.AddrPort // valid if Connected
-	Handshake        time.Time      // time of the last handshake; zero if none is known
-	Since            time.Time      // when Gateway began to serve the device; zero if unknown
-	RxBytes, TxBytes uint64         // since the last handshake or takeover; 0 if its gateway did not answer
-	Problems         []string       // the Problem of each of the device's alarms
+	Connected      bool
+	CutOff         bool           // a gateway has the device's keys, but the device's entry gateway is dead
+	Silent         bool           // Connected, but not heard for core.SilentAfter
+	Gateway        gateway.ID     // valid if Connected
+	Endpoint       netip.AddrPort // valid if Connected
+	Handshake      time.Time      // time of the last handshake; zero if none is known
+	Since          time.Time      // when Gateway began to serve the device; zero if unknown
+	Measured       bool           // Connected, and Gateway has answered with the rates and Stats.Quality
+	RxRate, TxRate uint64         // bytes per second
+	Problems       []string       // the Problem of each of the device's alarms
 }
 
 // Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
 func (c *Collector) Device(k cluster.Key, stats Stats) Device {
 	owner, owned := c.table.Owner(k)
 	s, connected := stats.sessions[k]
-	d := Device{Handshake: owner.Handshake, RxBytes: s.Rx, TxBytes: s.Tx, Problems: stats.problems[k]}
+	d := Device{Handshake: owner.Handshake, Problems: stats.problems[k]}
 	if s.Handshake.After(d.Handshake) {
 		d.Handshake = s.Handshake
 	}
@@ -209,7 +217,10 @@ func (c *Collector) Device(k cluster.Key, stats Stats) Device {
 	if connected && owned && !d.CutOff {
 		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
 		d.Silent = s.Silent && s.gateway == owner.Owner
-		if s.gateway == owner.Owner && s.Since > 0 {
+		if d.Measured = s.gateway == owner.Owner; d.Measured {
+			d.RxRate, d.TxRate = s.RxRate, s.TxRate
+		}
+		if d.Measured && s.Since > 0 {
 			d.Since = time.Unix(s.Since, 0).UTC()
 		}
 	}
@@ -227,7 +238,7 @@ func (c *Collector) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 		return c.requestStats(ctx, id, devices)
 	})
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[gateway.ID]bool{c.cfg.Self: true}}
-	stats.problems, stats.taken = c.problems(), time.Now()
+	stats.problems = c.problems()
 	for _, s := range c.ownSessionStats(devices) {
 		stats.sessions[s.Device] = s
 	}
@@ -315,14 +326,20 @@ func (c *Collector) ownSessionStats(devices []cluster.Key) []sessionStats {
 	for _, k := range devices {
 		sessions = append(sessions, c.engine.Session(k))
 	}
-	out := make([]sessionStats, 0, len(sessions))
+	out, now := make([]sessionStats, 0, len(sessions)), c.cfg.Now()
 	for _, s := range sessions {
-		if s.Confirmed {
-			out = append(out, sessionStats{
-				Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.RxBytes, Tx: s.TxBytes,
-				Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter, gateway: c.cfg.Self,
-			})
+		if !s.Confirmed {
+			continue
 		}
+		stats := sessionStats{
+			Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.UntakenRx, Tx: s.UntakenTx, RxRate: s.RxRate, TxRate: s.TxRate,
+			Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter, gateway: c.cfg.Self,
+			Expected: s.Quality.Expected, Lost: s.Quality.Lost, RoundTrip: s.Quality.RoundTrip, MTU: uint16(s.MTU),
+		}
+		if s.LastMessage != vpn.Never {
+			stats.Heard = now.Add(-s.LastMessage).Unix()
+		}
+		out = append(out, stats)
 	}
 	return out
 }

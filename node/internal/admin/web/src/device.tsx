@@ -7,11 +7,13 @@ import { lastList } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More } from "./form"
-import { bytes, capital, endOfDay, lastDay, moment, names } from "./format"
+import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from "./format"
 import { kindOf } from "./kinds"
 import { useRead } from "./live"
 import { changeOwner, OwnerLink } from "./owner"
+import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
+import { limitText, SpeedLimitFields } from "./speed_limit"
 import type { Device, Failure } from "./types"
 import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
 
@@ -35,6 +37,7 @@ export const Marks = ({ device: d }: { device: Device }) => (
       <Badge>{t}</Badge>
     ))}
     {isLocked(d) && <Badge>locked</Badge>}
+    {d.speed_limits && <Badge>limited</Badge>}
     {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
@@ -51,6 +54,7 @@ const edit = (d: Device) =>
       <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
       <DetailFields of={d} />
       <Field label="Tags" name="tags" defaultValue={d.tags?.join(", ")} hint="Separated by commas. Rules can refer to tags." />
+      <SpeedLimitFields of={d} />
       <More>
         {may.administer() && (
           <Field
@@ -87,6 +91,8 @@ const edit = (d: Device) =>
           expires: lastDay(d.expires),
           keepalive: String(d.keepalive),
           call_at: d.call_at,
+          download_limit: d.download_limit,
+          upload_limit: d.upload_limit,
           tags: d.tags?.join(", ") ?? "",
           networks: d.networks?.join(", ") ?? "",
         }
@@ -171,6 +177,11 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return [
       `Its client sends traffic to a backup peer, which drops it. Load a file for its kind of device (gatemesh device file ${d.name} --for KIND), or one without backup gateways.`,
       ["Renew its file", () => renewFile(d)],
+    ]
+  if (problem == "packet loss")
+    return [
+      `${percent(d.quality?.loss_percent ?? 0)} of its packets do not reach the gateway. Check its Wi-Fi and its line.`,
+      ["See since when", () => go(historyLink({ of: "device/" + d.name }))],
     ]
   if (problem == "degraded")
     return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => edit(d)]]
@@ -259,7 +270,9 @@ function Details({ device: d }: { device: Device }) {
                 "Load balancer": d.reach?.balancer,
                 "NAT mappings for": names(d.reach?.nat_mappings),
                 "Last handshake": <When time={d.last_handshake} none="none known" />,
-                Traffic: `${bytes(d.rx_bytes)} from the device, ${bytes(d.tx_bytes)} to it`,
+                "Last seen": d.last_seen && <When time={d.last_seen} />,
+                Rate: d.rate && `${rate(d.rate.tx)} download, ${rate(d.rate.rx)} upload`,
+                "Last 24 hours": `${bytes(d.tx_bytes)} download, ${bytes(d.rx_bytes)} upload`,
               }}
             />
           </Card>
@@ -277,6 +290,8 @@ function Details({ device: d }: { device: Device }) {
                 ),
                 Owner: d.owner_id && <OwnerLink device={d} />,
                 Expires: d.expires ? moment(d.expires) : "never",
+                "Download limit": limitText(d.speed_limits?.download),
+                "Upload limit": limitText(d.speed_limits?.upload),
                 Login: loginText(d),
                 Client: d.client && `version ${d.client.version} on ${d.client.os}, host ${d.client.hostname}`,
                 "Kind of device": !d.client && d.file && kindOf(d.file.for).title,
@@ -288,6 +303,7 @@ function Details({ device: d }: { device: Device }) {
             />
           </Card>
         </div>
+        <LineQuality key={d.id} device={d} />
         {!!d.reach?.failures?.length && (
           <Card title="If a gateway fails">
             <Checks checks={d.reach.failures.map(f => outcome(f, d))} />

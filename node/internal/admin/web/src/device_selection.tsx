@@ -2,6 +2,7 @@
 import { signal } from "@preact/signals"
 import { useLayoutEffect, useState } from "preact/hooks"
 import { call, may, Refusal } from "./api"
+import { SpeedLimitFields } from "./speed_limit"
 import type { Filter } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { TagsField } from "./enrol"
@@ -106,6 +107,24 @@ const tag = (selection: DeviceSelection, what: string) =>
       async run(v, s) {
         if (!v.tag && !v.untag) throw new Refusal("no tag is given", "enter a tag to add or to remove")
         return change(selection, "Changed the tags of", { tag: listOf(v.tag), untag: listOf(v.untag) }, s)
+      },
+    },
+  )
+
+const limitSpeed = (selection: DeviceSelection, what: string) =>
+  confirm(
+    `Limit the speed of ${what}`,
+    <>
+      <p>Each device gets the whole limit. An empty field changes nothing, and "none" removes the limit.</p>
+      <SpeedLimitFields />
+      <ProgressBar />
+    </>,
+    {
+      submit: "Save limits",
+      async run(v, s) {
+        if (!v.download_limit && !v.upload_limit) throw new Refusal("no limit is given", "enter a limit such as 20M, or none")
+        const limits = { download_limit: v.download_limit || undefined, upload_limit: v.upload_limit || undefined }
+        return change(selection, "Changed the limits of", limits, s)
       },
     },
   )
@@ -232,6 +251,7 @@ export function SelectionBar({ filter, total }: { filter: Filter; total: number 
   const actions: MenuItem[] = may.operate()
     ? [
         ["Tag", opening(tag)],
+        ["Limit speed", opening(limitSpeed)],
         ["Disable", opening((s, what) => setEnabled(s, what, false))],
         ["Enable", opening((s, what) => setEnabled(s, what, true))],
         ["Approve", opening(approve)],

@@ -80,11 +80,11 @@ const columns = (): (Column<Device> | false)[] => [
       </span>
     ),
   },
-  { head: "Last seen", sort: "-last_handshake", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
+  { head: "Last seen", sort: "-last_seen", class: "md", cell: d => <When time={d.last_seen} none="–" /> },
   { head: "Expires", sort: "expires", class: "lg", cell: d => <When time={d.expires} /> },
-  { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate == null ? dash : rate(d.rate)) },
+  { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate ? rate(d.rate.rx + d.rate.tx) : dash) },
   {
-    head: "Traffic",
+    head: "Last 24 h",
     sort: "-traffic",
     class: "lg end",
     cell: d => (d.rx_bytes + d.tx_bytes ? bytes(d.rx_bytes + d.tx_bytes) : dash),

@@ -28,6 +28,8 @@ function scaled(n: number, unit: string) {
 export const bytes = (n: number) => scaled(n, "B")
 export const rate = (bytesPerSecond: number) => scaled(bytesPerSecond * 8, "b/s")
 
+export const percent = (n: number) => `${+n.toPrecision(n < 1 ? 2 : 3)} %`
+
 export function duration(ms: number) {
   const s = ms / 1000
   if (s < 1) return `${ms < 10 ? +ms.toFixed(1) : Math.round(ms)} ms`

@@ -167,6 +167,7 @@ function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) 
         </div>
       </div>
       {samples.length > 0 && <HistoryPlots h={h} samples={samples} changes={changes} since={from} until={to} />}
+      {!h.device && <Busiest h={h} until={until} />}
       {h.device && <Sessions key={h.device + h.since} sessions={h.sessions ?? []} />}
       {audit.error?.code != "unreachable" && <Trouble error={audit.error} />}
       <Events h={h} changes={changes} />
@@ -196,14 +197,16 @@ function HistoryPlots({
         : s.to - s.from < h.step * 1000
           ? "on average so far"
           : `on average over ${duration(h.step * 1000)}`,
-    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in total`
+    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in total`,
+    loss = (s: Sample) => `${number(s.line!.lost)} of ${count(s.line!.packets, "packet")}`,
+    roundTrip = () => "the slowest handshake"
   return (
     <Plots
       {...plot}
       bands={bands}
       marks={useMemo(() => marksOf(h.events), [h])}
       changes={changes.map(r => Date.parse(r.time))}
-      details={h.device ? { traffic } : { devices, traffic }}
+      details={h.device ? { traffic, loss, roundTrip } : { devices, traffic }}
       onZoom={zoom}
     />
   )
@@ -216,6 +219,31 @@ const Moment = ({ time }: { time: string }) => (
     <small>{date(time)}</small>
   </a>
 )
+
+/** Lists the devices with the most traffic. The gateway reads the records of all devices for that, so the list is renewed seldom. */
+function Busiest({ h, until }: { h: History; until: string }) {
+  const query = { of: params.value.of ?? "", since: h.since, until, top: 10 }
+  const read = useRead(urlOf("showHistory", query), { on: [], every: until ? Infinity : 60_000 })
+  const rows = read.data?.busiest ?? []
+  return rows.length ? (
+    <Card title="Busiest devices">
+      <Table
+        rows={rows}
+        id={d => d.id || `${d.rx} ${d.tx}`}
+        empty={null}
+        columns={[
+          {
+            head: "Device",
+            class: "name",
+            cell: d => (d.name ? <a href={linkWith({ of: "device/" + d.name })}>{d.name}</a> : "Removed, or has a new key"),
+          },
+          { head: "Download", class: "end", cell: d => bytes(d.tx) },
+          { head: "Upload", class: "end", cell: d => bytes(d.rx) },
+        ]}
+      />
+    </Card>
+  ) : null
+}
 
 function Sessions({ sessions }: { sessions: SessionRecord[] }) {
   const [offset, setOffset] = useState(0)
@@ -240,6 +268,7 @@ function Sessions({ sessions }: { sessions: SessionRecord[] }) {
             ),
           },
           { head: "Connected from", class: "md", cell: s => s.endpoint || "–" },
+          { head: "Path", class: "md", cell: s => `${s.proxied ? "relayed" : "direct"}, MTU ${s.mtu}` },
         ]}
       />
       <Pager offset={offset} total={sessions.length} onMove={setOffset} />

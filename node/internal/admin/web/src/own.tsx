@@ -116,7 +116,7 @@ export function OwnDevices() {
                 },
                 { head: "Gateway", class: loginColumn(list) ? "md" : undefined, cell: d => <DeviceState device={d} /> },
                 loginColumn(list),
-                { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
+                { head: "Last seen", class: "md", cell: d => <When time={d.last_seen} none="–" /> },
                 { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
                 { head: "Actions", class: "act", cell: d => <OwnAction d={d} /> },
               ]}

@@ -115,7 +115,7 @@ const Devices = ({ person: p }: { person: PersonDetails }) => (
         },
         { head: "State", cell: d => <DeviceState device={d} /> },
         { head: "Address", class: "md", cell: d => d.addresses?.[0] },
-        { head: "Last handshake", class: "md", cell: d => <When time={d.last_handshake} none="none known" /> },
+        { head: "Last seen", class: "md", cell: d => <When time={d.last_seen} none="none known" /> },
         { head: "Actions", class: "act", cell: d => <Menu label={"Actions for " + d.name} items={deviceActions(d)} /> },
       ]}
     />

@@ -1,7 +1,7 @@
 // Plots of devices and traffic, stacked by gateway, with their events and values.
 import { useLayoutEffect, useRef, useState } from "preact/hooks"
 import { Canvas, margin } from "./canvas"
-import { clock, dayOfYear, names, number, rate, seconds } from "./format"
+import { clock, dayOfYear, duration, names, number, percent, rate, seconds } from "./format"
 import { around, historyLink, params } from "./route"
 import { type Band, isMissing, type Mark, type Measure, type Sample, total } from "./series"
 import type { Children } from "./ui"
@@ -36,10 +36,12 @@ interface PlotProps extends PlotsProps {
   onPoint: (time?: number) => void
 }
 
-const titles = { devices: "Connected devices", traffic: "Traffic" }
+const titles = { devices: "Connected devices", traffic: "Traffic", loss: "Upload loss", roundTrip: "Round trip" }
 const formats = {
   devices: (n: number) => number(n < 10 ? +n.toFixed(1) : Math.round(n)),
   traffic: (bits: number) => rate(bits / 8),
+  loss: percent,
+  roundTrip: duration,
 }
 
 const middle = (s: Sample) => s.at ?? (s.from + s.to) / 2

@@ -1,6 +1,6 @@
 // The data of the plots: samples by gateway, the gateways' colours, and the events to mark.
 import { gateways } from "./live"
-import type { History, HistoryEvent, LoadSample, Shares } from "./types"
+import type { History, HistoryEvent, Line, LoadSample, Shares } from "./types"
 
 /** The load in an interval. Times are in milliseconds. */
 export interface Sample {
@@ -11,14 +11,31 @@ export interface Sample {
   traffic: Map<string, number> // likewise, in bits per second
   rx: number // bytes per second
   tx: number
+  loss: Map<string, number> // of one device, in percent; under the gateway that carried most of its traffic
+  roundTrip: Map<string, number> // likewise, in milliseconds
+  line?: Line | null
 }
 
-export type Measure = "devices" | "traffic"
+export type Measure = "devices" | "traffic" | "loss" | "roundTrip"
 
-function sampleOf(from: number, to: number, s: { rx: number; tx: number; by_gateway: Shares }, seconds: number): Sample {
+type Load = { rx: number; tx: number; by_gateway: Shares; line?: Line | null }
+
+function sampleOf(from: number, to: number, s: Load, seconds: number): Sample {
   const scaled = (shares: Shares["devices"], by: number) => new Map(Object.entries(shares ?? {}).map(([g, v]) => [g, v * by]))
   const { devices, traffic } = s.by_gateway
-  return { from, to, devices: scaled(devices, 1), traffic: scaled(traffic, 8 / seconds), rx: s.rx / seconds, tx: s.tx / seconds }
+  const busiest = Object.entries(traffic ?? {}).sort((a, b) => b[1] - a[1])[0]?.[0]
+  const only = (known?: number, value = 0) => new Map(known && busiest ? [[busiest, value]] : [])
+  return {
+    from,
+    to,
+    devices: scaled(devices, 1),
+    traffic: scaled(traffic, 8 / seconds),
+    rx: s.rx / seconds,
+    tx: s.tx / seconds,
+    loss: only(s.line?.packets, s.line?.loss_percent),
+    roundTrip: only(s.line?.round_trip_ms, s.line?.round_trip_ms),
+    line: s.line,
+  }
 }
 
 /** Returns a sample for each interval. `now` is the gateway's time, at which the last interval may be incomplete. */
@@ -46,7 +63,7 @@ function measuredSamples(load: LoadSample[]) {
 const withGaps = (samples: Sample[]) =>
   samples.flatMap((s, i): Sample[] =>
     i && samples[i - 1].to < s.from
-      ? [{ from: samples[i - 1].to, to: s.from, devices: new Map(), traffic: new Map(), rx: 0, tx: 0 }, s]
+      ? [sampleOf(samples[i - 1].to, s.from, { rx: 0, tx: 0, by_gateway: { devices: {}, traffic: {} } }, 1), s]
       : [s],
   )
 

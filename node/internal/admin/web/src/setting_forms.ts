@@ -58,6 +58,20 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       empty: "No tags listed",
     },
   },
+  "Speed limits": {
+    "download-limits": {
+      label: "Download limit by tag",
+      help: "Bits per second towards each device with the tag. The lowest of a device's limits applies.",
+      input: { lines: "guest=20M\ntill=2M" },
+      empty: "None",
+    },
+    "upload-limits": {
+      label: "Upload limit by tag",
+      help: "Bits per second from each device with the tag. The lowest of a device's limits applies.",
+      input: { lines: "guest=5M\ntill=500k" },
+      empty: "None",
+    },
+  },
   "Distribution of devices": {
     policy: {
       label: "Balancing policy",

@@ -180,6 +180,8 @@ export interface BatchDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   networks?: Array<string> | null
   disabled?: boolean
 }
@@ -295,6 +297,8 @@ export interface ConfigDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
 }
 
 export interface ConfigEnrolKey {
@@ -397,6 +401,8 @@ export interface DetailChange {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   tag?: Array<string> | null
   untag?: Array<string> | null
   enabled?: boolean | null
@@ -418,18 +424,23 @@ export interface Device {
   gateway: string
   endpoint: string
   last_handshake: string | null
+  last_seen: string | null
   since: string | null
   rx_bytes: number
   tx_bytes: number
   enabled: boolean
   problems: Array<string> | null
   conflicts?: Array<string> | null
-  rate?: number | null
+  rate?: Rate | null
+  quality?: Quality | null
+  speed_limits?: SpeedLimits | null
   silent?: boolean
   note?: string | null
   call_at?: string | null
   keepalive?: number | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   owner: string
   owner_id: string
   expires: string | null
@@ -451,6 +462,8 @@ export interface DeviceBatch {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   file?: FileOptions
   texts?: boolean
   no_preshared_keys?: boolean
@@ -466,6 +479,8 @@ export interface DeviceChange {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   networks?: Array<string> | null
   reset_clock?: boolean
 }
@@ -543,6 +558,13 @@ export interface DeviceSelection {
   devices?: Array<string> | null
   filter?: DeviceQuery | null
   except?: Array<string> | null
+}
+
+export interface DeviceTraffic {
+  name: string
+  id: string
+  rx: number
+  tx: number
 }
 
 export interface DevicesToShow {
@@ -840,6 +862,7 @@ export interface History {
   rx: number
   tx: number
   warning?: string
+  busiest?: Array<DeviceTraffic> | null
 }
 
 export interface HistoryEvent {
@@ -957,6 +980,13 @@ export interface LeftBehind {
   unnamed?: number
   reason: string
   hint: string
+}
+
+export interface Line {
+  packets: number
+  lost: number
+  loss_percent: number
+  round_trip_ms?: number
 }
 
 export interface Link {
@@ -1115,6 +1145,8 @@ export interface NewDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   networks?: Array<string> | null
   file?: FileOptions
   no_preshared_key?: boolean
@@ -1140,6 +1172,8 @@ export interface NewInvitation {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  download_limit?: string | null
+  upload_limit?: string | null
   ttl: number
 }
 
@@ -1306,6 +1340,7 @@ export interface Operations {
   monitor: { args: []; out: Event }
   newTOTP: { args: []; out: TOTPSecret }
   parseDevices: { args: [body: Input<CSVFile>]; out: Array<BatchDevice> }
+  pingDevice: { args: [ref: string]; out: Ping }
   planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
   prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
   printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
@@ -1355,7 +1390,7 @@ export interface Operations {
   showDevice: { args: [ref: string, query?: { transitions?: boolean }]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }
-  showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
+  showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number; top?: number }]; out: History }
   showKeyRing: { args: []; out: KeyRing }
   showLoginMethods: { args: []; out: LoginMethods }
   showLoginPolicy: { args: []; out: LoginPolicy }
@@ -1437,6 +1472,17 @@ export interface PersonDetails {
   rules: Array<Rule> | null
 }
 
+export interface Ping {
+  device: string
+  gateway: string
+  sent: number
+  round_trips_ms: Array<number> | null
+  mtu: number
+  largest: number
+  finding: string
+  hint: string
+}
+
 export interface Policy {
   policy: string
   preferences: Array<Preference> | null
@@ -1476,6 +1522,19 @@ export interface Problem {
 export interface Progress {
   done: number
   total: number
+}
+
+export interface Quality {
+  packets: number
+  lost: number
+  loss_percent: number
+  round_trip_ms?: number
+  mtu: number
+}
+
+export interface Rate {
+  rx: number
+  tx: number
 }
 
 export interface Reach {
@@ -1637,6 +1696,8 @@ export interface SessionRecord {
   until: string | null
   endpoint: string
   cause: string
+  proxied: boolean
+  mtu: number
 }
 
 export interface Setting {
@@ -1677,6 +1738,16 @@ export interface Silence {
 export interface Site {
   name: string
   gateways: Array<string> | null
+}
+
+export interface SpeedLimit {
+  bits_per_second: number
+  tag?: string
+}
+
+export interface SpeedLimits {
+  download: SpeedLimit
+  upload: SpeedLimit
 }
 
 export interface StaleField {
@@ -1776,6 +1847,7 @@ export interface TrafficInterval {
   rx: number
   tx: number
   devices: number
+  line?: Line | null
   by_gateway: Shares
 }
 

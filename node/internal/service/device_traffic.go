@@ -1,0 +1,68 @@
+package service
+
+import (
+	"context"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/sessionstats"
+)
+
+// totalsPeriod is the period of api.Device.RxBytes and TxBytes.
+const totalsPeriod = 24 * time.Hour
+
+// addTotals sets the RxBytes and TxBytes of devices.
+func (s *Service) addTotals(ctx context.Context, devices []api.Device, stats sessionstats.Stats) {
+	keys := make([]cluster.Key, len(devices))
+	for i, d := range devices {
+		keys[i], _ = cluster.ParseKey(d.ID) // the ID was made from a key
+	}
+	for i, t := range s.totals(ctx, keys, stats) {
+		devices[i].RxBytes, devices[i].TxBytes = t.Rx, t.Tx
+	}
+}
+
+// totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes, so they are
+// taken from stats. It gets larger amounts within seconds, and may have them already.
+func (s *Service) totals(ctx context.Context, devices []cluster.Key, stats sessionstats.Stats) []history.Total {
+	all := s.cfg.History.Totals(ctx, devices, s.cfg.Now().Add(-totalsPeriod))
+	for i, t := range all {
+		rx, tx := stats.Unrecorded(t.Device)
+		all[i].Rx, all[i].Tx = t.Rx+min(rx, history.MaxUnrecorded), t.Tx+min(tx, history.MaxUnrecorded)
+	}
+	return all
+}
+
+// trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds old. The map
+// is shared.
+func (s *Service) trafficOfAll(ctx context.Context, stats sessionstats.Stats) (map[cluster.Key]uint64, error) {
+	return s.traffic.get(ctx, nil, 0, func() (map[cluster.Key]uint64, error) {
+		all := map[cluster.Key]uint64{}
+		for _, t := range s.totals(ctx, s.deviceKeys(), stats) {
+			all[t.Device] = t.Rx + t.Tx
+		}
+		return all, context.Cause(ctx)
+	})
+}
+
+func (s *Service) deviceKeys() []cluster.Key {
+	return s.store.DevicesWhere(func(*cluster.DeviceRecord) bool { return true })
+}
+
+// busiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time. On error it
+// also returns what it could read.
+func (s *Service) busiestDevices(ctx context.Context, want api.HistoryQuery, q history.Query) ([]api.DeviceTraffic, error) {
+	return s.busiest.get(ctx, want, 0, func() (all []api.DeviceTraffic, err error) {
+		totals, err := s.cfg.History.Busiest(ctx, q, s.deviceKeys(), want.Top)
+		for _, t := range totals {
+			row := api.DeviceTraffic{Rx: t.Rx, Tx: t.Tx}
+			if d, err := s.store.DeviceRecord(t.Device); err == nil {
+				row.Name, row.ID = d.Name, cluster.KeyString(d.Key)
+			}
+			all = append(all, row)
+		}
+		return all, err
+	})
+}
