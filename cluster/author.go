@@ -14,8 +14,8 @@ import (
 type Author struct {
 	NameSource NameSource // recorded for each name that the author gives to a device
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
-	// only disabled or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but must not
-	// block. If it is nil, everything is allowed.
+	// only disabled, slowed down or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but
+	// must not block. If it is nil, everything is allowed.
 	MayWrite func(was, is Device) error
 }
 
@@ -100,9 +100,28 @@ func (a Author) check(r ref, was, is *entity) error {
 		return a.MayWrite(Device{}, claimedDevice(r, is))
 	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }):
 		return nil
+	case onlyLowersLimits(was, is):
+		return nil
 	default:
 		return a.MayWrite(claimedDevice(r, was), claimedDevice(r, is))
 	}
+}
+
+// onlyLowersLimits reports whether a transaction has written nothing but speed limits that are no higher than before.
+func onlyLowersLimits(was, is *entity) bool {
+	lowered := false
+	for _, c := range is.Cells {
+		if !wrote(was, is, c.Field) {
+			continue
+		}
+		before, _ := ParseSpeed(string(was.Value(c.Field)))
+		after, _ := ParseSpeed(string(is.Value(c.Field)))
+		isLimit := c.Field == DetailDownloadLimit || c.Field == DetailUploadLimit
+		if lowered = isLimit && after != 0 && (before == 0 || after <= before); !lowered {
+			return false
+		}
+	}
+	return lowered
 }
 
 // disables reports whether a cell of device e disables the device, or removes an addition that a new addition has replaced.

@@ -172,18 +172,19 @@ func (t *tx) followOwner(key Key) error {
 }
 
 // RemoveOwnDevice removes a device on behalf of its owner. If the device is disabled or has expired, it returns ErrRestricted. If
-// the device has an expiry in the future, it disables the device instead of removing it. Without these exceptions, the owner could
-// escape a restriction by removing the device and adding the same key again.
+// the device has an expiry in the future or a speed limit, it disables the device instead of removing it. Without these exceptions,
+// the owner could escape a restriction by removing the device and adding the same key again.
 func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
 		r, e, err := deviceWithKey(t, key)
 		if err != nil {
 			return err
 		}
-		switch d := detailsOf(e); {
+		d := detailsOf(e)
+		switch down, up := s.SpeedLimits(&d); {
 		case !enabled(e) || d.ExpiredAt(now) || t.checkKeyUnshared(key) != nil:
 			return ErrRestricted
-		case !d.Expires.IsZero():
+		case !d.Expires.IsZero() || down.Speed+up.Speed > 0:
 			return t.disable(r)
 		}
 		return t.removeDevice(key)

@@ -25,8 +25,8 @@ var listSettings = map[string]listSetting{
 	SettingRequireLogin:    {split: selectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
 	SettingTagRoles:        {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
 	SettingTOTPRoles:       {split: splitList, separator: ",", key: strings.Clone, unordered: true},
-	SettingDownloadLimits:  {split: splitList, separator: ",", key: tagOfEntry, unordered: true},
-	SettingUploadLimits:    {split: splitList, separator: ",", key: tagOfEntry, unordered: true},
+	SettingDownloadLimits:  {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
+	SettingUploadLimits:    {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
 	settingDefaultDevices:  defaultVerdict,
 	settingDefaultNetworks: defaultVerdict,
 }

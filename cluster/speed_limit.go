@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -89,6 +90,16 @@ func ParseTagLimits(s string) (all TagLimits, err error) {
 func tagLimitEntries(s string) ([]string, error) {
 	_, err := ParseTagLimits(s)
 	return splitList(s), err
+}
+
+// compareTagLimits orders two entries for one tag, the lower speed first and an invalid speed last.
+func compareTagLimits(a, b string) int {
+	speed := func(entry string) Speed {
+		_, text, _ := strings.Cut(entry, "=")
+		s, _ := ParseSpeed(text)
+		return cmp.Or(s, math.MaxUint64)
+	}
+	return cmp.Or(cmp.Compare(speed(a), speed(b)), strings.Compare(a, b))
 }
 
 // tagLimitsOf returns the valid entries of a setting. Cells are replicated unchecked.

@@ -275,12 +275,13 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 		}
 		for name, change := range map[string]api.DeviceChange{
 			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
+			"limited": {Details: api.Details{UploadLimit: new("1M")}},
 		} {
 			_, e := addOwnDevice(t, a, l, name)
 			_, err := a.ChangeDevice(t.Context(), e.Device.ID, change)
 			noError(t, err)
 			time.Sleep(2 * time.Second)
-			if err := a.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring") {
+			if err := a.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
 				t.Errorf("remove %s: %v", name, err)
 			}
 			again, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})

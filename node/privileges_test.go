@@ -210,7 +210,12 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 		succeeds(g.AddDevice(admin, api.NewDevice{Name: "boss", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"admins"}}}))
 		succeeds(g.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
 		addOwnDevice(t, g, anna, "laptop")
+		limit := func(name string, d api.Details) error {
+			return errorOf(g.ChangeDevice(operator, name, api.DeviceChange{Details: d}))
+		}
 		for _, name := range []string{"plain", "boss", "anna.laptop"} {
+			noError(t, limit(name, api.Details{UploadLimit: new("5M")}))
+			succeeds(g.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{UploadLimit: new("2M")}}))
 			for what, err := range map[string]error{
 				"resolver":  errorOf(g.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
 				"routes":    errorOf(g.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
@@ -219,6 +224,9 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 				"call-at":   errorOf(g.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
 				"clock":     errorOf(g.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
 				"name":      errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
+				"faster":    limit(name, api.Details{UploadLimit: new("3M")}),
+				"unlimited": limit(name, api.Details{UploadLimit: new("none")}),
+				"with more": limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
 			} {
 				if (name == "plain" && err != nil) || (name != "plain" && !refused(err, "may not change "+name)) {
 					t.Errorf("%s of %s: %v", what, name, err)

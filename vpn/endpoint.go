@@ -113,9 +113,10 @@ func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	}
 }
 
-// isOnTrial reports whether handshakes with p try a direct route first. Called with p.mu held.
-func (p *peer) isOnTrial() bool {
-	return slices.ContainsFunc(p.destinations(), func(e *endpoint) bool { return e.direct != nil })
+// mayHaveHeldBack reports whether our part of a handshake that was answered on the given route may have been delayed by headStart.
+// Called with p.mu held.
+func (p *peer) mayHaveHeldBack(from *endpoint) bool {
+	return from.via != nil && slices.ContainsFunc(p.destinations(), func(e *endpoint) bool { return e.direct != nil })
 }
 
 // Reroute switches a device to another route, sends a keepalive on it, and reports Roamed.
@@ -143,9 +144,6 @@ func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
 	}
 	old := p.endpoint.Load()
 	g.setEndpoint(p, to)
-	if old != nil && old.route().Proxy != to.route().Proxy {
-		p.quality.ignored = moveSettles
-	}
 	if old != nil && old.route() != to.route() && p.roamedEvent == nil {
 		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, g.cfg.Now()), roamer: p}
 		g.events.put(p.roamedEvent)

@@ -554,4 +554,10 @@ func (s *knownSources) move(from, to *endpoint) {
 
 // setEndpoint sets a device's confirmed address and updates knownSources. Code that replaces the endpoint without changing its
 // address may write p.endpoint directly. Called with p.mu held.
-func (g *Gateway) setEndpoint(p *peer, at *endpoint) { g.knownSources.move(p.endpoint.Swap(at), at) }
+func (g *Gateway) setEndpoint(p *peer, at *endpoint) {
+	old := p.endpoint.Swap(at)
+	g.knownSources.move(old, at)
+	if old != nil && at != nil && old.route().Proxy != at.route().Proxy {
+		p.quality.ignored = moveSettles
+	}
+}

@@ -528,7 +528,7 @@ func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) 
 		kp.erase() // do not release kp's index, which the outgoing handshake owns
 		return
 	}
-	if !p.isOnTrial() || from.via == nil { // else the initiation may have been held back; see headStart
+	if !p.mayHaveHeldBack(from) {
 		p.quality.noteRoundTrip(kp.created - out.created)
 	}
 	g.pending.remove(out.local)

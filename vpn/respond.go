@@ -260,7 +260,8 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	if p.current.Load() == nil {
 		g.confirmed.Add(1)
 	}
-	if kp.responded != 0 && kp.opener.minForSuccessor() == 1 { // the first message follows the response at once; a later one may not
+	isFirst := kp.opener.minForSuccessor() == 1 // the first message follows the response at once; a later message may not
+	if kp.responded != 0 && isFirst && !p.mayHaveHeldBack(from) {
 		p.quality.noteRoundTrip(g.now() - kp.responded)
 	}
 	g.eraseKeypairs(p.promote(kp))

@@ -3,6 +3,7 @@ package vpn
 import (
 	"context"
 	"hash/maphash"
+	"math"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -48,11 +49,13 @@ type shaper struct {
 
 func (s *shaper) before(other *shaper) bool { return s.at < other.at }
 
-// setLimit sets the limit of one direction in bits per second; 0: none. A shaper that is removed still releases its packets. Called
-// with p.mu held, or before p is published.
+// setLimit sets the limit of one direction in bits per second; 0: none. A shaper that is removed releases its packets at once.
+// Called with p.mu held, or before p is published.
 func (p *peer) setLimit(direction *atomic.Pointer[shaper], rate uint64) {
 	switch s := direction.Load(); {
+	case rate == 0 && s == nil:
 	case rate == 0:
+		s.rate.Store(math.MaxUint64)
 		direction.Store(nil)
 	case s == nil:
 		s = &shaper{peer: p, upload: direction == &p.upload}
@@ -109,6 +112,10 @@ func (all *shapers) pop(now time.Duration) (s *shaper, next time.Duration) {
 func (all *shapers) bucketOf(pkt []byte) uint16 {
 	var p filter.Packet
 	p.Parse(pkt) // malformed packets share a queue
+	if p.IsFragment() {
+		// Only the first fragment has the ports, and the filter must see it before the others.
+		p.SrcPort, p.DstPort, p.Protocol = 0, 0, 0
+	}
 	type flow struct {
 		src, dst netip.AddrPort
 		protocol uint8
@@ -202,12 +209,12 @@ func (r *releaser) release(s *shaper, now time.Duration) {
 	}
 }
 
-// takeDue moves the packets that are due to r.buffers; all packets if the session has ended.
+// takeDue moves the packets that are due to r.buffers; all packets if the session has ended or is paused.
 func (r *releaser) takeDue(s *shaper, now time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	had := s.queues.bytes
-	for s.queues.bytes > 0 && (s.free <= now || s.peer.dead.Load()) {
+	for s.queues.bytes > 0 && (s.free <= now || s.peer.dead.Load() || s.peer.paused.Load()) {
 		b := s.queues.pop()
 		n := len(b) - headerSize - paddingMultiple - tagSize
 		s.charge(n, now)

@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"context"
+	"hash/maphash"
 	"net/netip"
 	"slices"
 	"sync"
@@ -128,6 +129,31 @@ func TestSpeedLimitKeepsTheOrderOfAFlow(t *testing.T) {
 			t.Errorf("packets %v", l.order)
 		}
 	})
+}
+
+func TestRemovedSpeedLimitReleasesItsPackets(t *testing.T) {
+	withLimitedLink(t, func(t *testing.T, l *limitedLink) {
+		for range 16 {
+			l.send(1, 1420)
+		}
+		l.peer.setLimit(&l.peer.upload, 0)
+		l.peer.setLimit(&l.peer.download, 0)
+		if l.sleep(10 * time.Millisecond); len(l.order) != 16 {
+			t.Errorf("%d of 16 packets have passed", len(l.order))
+		}
+	})
+}
+
+func TestFragmentsShareAQueue(t *testing.T) {
+	all := shapers{seed: maphash.MakeSeed()}
+	for port := range byte(4) {
+		first, later := udpPacket("10.0.0.9", "192.168.0.1", port, 7, 64), udpPacket("10.0.0.9", "192.168.0.1", port, 7, 64)
+		be.PutUint16(first[6:], 1<<13) // more fragments
+		be.PutUint16(later[6:], 9)     // at 72 bytes
+		if all.bucketOf(first) != all.bucketOf(later) {
+			t.Errorf("port %d: a later fragment can overtake the first", port)
+		}
+	}
 }
 
 func TestWaitingPacketsEndWithTheSession(t *testing.T) {

@@ -99,7 +99,7 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}
-		if s := h.peer.download.Load(); s != nil {
+		if s := h.peer.download.Load(); s != nil && !h.peer.paused.Load() {
 			t.g.limitRun(s, buffers, sizes, now)
 		}
 		t.sendRun(h.peer, buffers, sizes, now)

@@ -46,7 +46,7 @@ func lossText(l api.Line) string {
 // qualityRows adds the rows of `device show` that describe a device's line.
 func qualityRows(row func(name, text string), name string, q api.Quality) {
 	if q.Packets == 0 {
-		row("loss", "unknown: the device has sent too little in the last minute")
+		row("loss", "unknown: the device has just moved, or has sent too little in the last minute")
 	} else {
 		row("loss", fmt.Sprintf("%s of the upload: %d of %d packets in the last 30 to 60 s", lossText(q.Line), q.Lost, q.Packets))
 	}

@@ -32,7 +32,7 @@ func historyCommand() *cli.Command {
 			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats (default: now)"},
 			&cli.StringFlag{Name: "step", Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)"},
-			&cli.IntFlag{Name: "top", Usage: "`N` list the N devices with the most traffic", Value: 5},
+			&cli.IntFlag{Name: "top", Usage: "`N` list the N devices with the most traffic (default: 5 for a period of up to two days)"},
 		},
 	}, readHistoryQuery, toStdout(printHistory))
 }
@@ -47,6 +47,10 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 	if q.Since, err = timeFlag(c, "since", now, end); err != nil {
 		return err
 	}
+	span := end.Sub(cmp.Or(q.Since, end.Add(-24*time.Hour)))
+	if !c.IsSet("top") && span <= 48*time.Hour { // the list reads every device's traffic of every day
+		q.Top = 5
+	}
 	if text := c.String("step"); text != "" {
 		step, ok := api.ParseSpan(text)
 		if !ok || step == 0 || step%(5*time.Minute) != 0 || step > 365*24*time.Hour {
@@ -54,7 +58,7 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 		}
 		q.Step = int(step.Seconds())
 	} else if !c.Bool("json") {
-		q.Step = int(fittingStep(end.Sub(cmp.Or(q.Since, end.Add(-24*time.Hour)))).Seconds())
+		q.Step = int(fittingStep(span).Seconds())
 	}
 	return nil
 }

@@ -255,6 +255,9 @@ func (p *Packet) Starts() bool {
 // Closes reports whether a packet is a TCP segment with FIN or RST.
 func (p *Packet) Closes() bool { return p.flags&closing != 0 }
 
+// IsFragment reports whether the packet is any fragment of a datagram, the first included.
+func (p *Packet) IsFragment() bool { return p.kind == fragment || p.flags&firstFragment != 0 }
+
 // quoted returns the packet that an ICMP error quotes.
 func (p *Packet) quoted() Packet {
 	dst, _ := p.About()

@@ -3,6 +3,7 @@ package history
 import (
 	"bytes"
 	"cmp"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -219,7 +220,7 @@ const (
 	lastMillisecond = 253_402_214_400_000 // in the year 9999; later times cannot be encoded as JSON
 )
 
-// series identifies a row: a device by the first 8 bytes of its key, or one of the constants below.
+// series identifies a row: a device by a hash of its key, or one of the constants below.
 type series uint64
 
 const (
@@ -228,7 +229,8 @@ const (
 )
 
 func seriesOf(k cluster.Key) series {
-	return max(series(binary.BigEndian.Uint64(k[:])), connectedSeries+1)
+	sum := sha256.Sum256(k[:]) // a person can choose a key that begins like another device's key
+	return max(series(binary.BigEndian.Uint64(sum[:])), connectedSeries+1)
 }
 
 // amount is an order-preserving 16-bit float: exact below 2,048, and within 0.05 % above.

@@ -15,6 +15,7 @@ func TestTotalsCoverTheirPeriod(t *testing.T) {
 		for i := range keys {
 			keys[i] = deviceKey(i)
 		}
+		time.Sleep(time.Minute) // traffic at the very start of an interval may count for the interval before
 		a.carry(3)
 		early := time.Now()
 		time.Sleep(FineInterval)

@@ -38,7 +38,7 @@ export function LineQuality({ device: d }: { device: Device }) {
         of={{
           "Upload loss": q.packets
             ? `${percent(q.loss_percent)}: ${number(q.lost)} of ${count(q.packets, "packet")} in the last 30 to 60 s`
-            : "unknown: the device has sent too little in the last minute",
+            : "unknown: the device has just moved, or has sent too little in the last minute",
           "Round trip": q.round_trip_ms
             ? `${duration(q.round_trip_ms)} at the last handshake`
             : "unknown until the next handshake",
