@@ -23,6 +23,7 @@ const (
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 	DetailTags      = "tags"
+	DetailAlwaysOn  = "always-on"
 
 	DetailDownloadLimit = "download-limit" // see ParseSpeed
 	DetailUploadLimit   = "upload-limit"
@@ -40,8 +41,14 @@ type Details struct {
 	Keepalive      uint16    // idle seconds after which the gateway sends the device a keepalive; 0 means never
 	Owner, OwnerID string    // name and ID (32 hex digits) of the person who may remove the device
 	Tags           Tags      // used by rules and policies to select the device
+	AlwaysOn       string    // "yes", "no", or "" for the default; see Device.IsAlwaysOn
 
 	DownloadLimit, UploadLimit Speed // the device's own limits; see Store.SpeedLimits
+}
+
+// IsAlwaysOn reports whether the device is expected to be connected at all times. By default only a branch is.
+func (d *Device) IsAlwaysOn() bool {
+	return d.AlwaysOn == "yes" || (d.AlwaysOn == "" && len(d.Networks) > 0)
 }
 
 // ExpiredAt reports whether the device has expired at now.
@@ -62,6 +69,7 @@ var details = map[string]detail{
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
 	DetailTags:      {func(d Details) string { return string(d.Tags) }, (*Details).parseTags},
+	DetailAlwaysOn:  {func(d Details) string { return d.AlwaysOn }, (*Details).parseAlwaysOn},
 
 	DetailDownloadLimit: speedDetail(func(d *Details) *Speed { return &d.DownloadLimit }),
 	DetailUploadLimit:   speedDetail(func(d *Details) *Speed { return &d.UploadLimit }),
@@ -121,6 +129,14 @@ func (d *Details) parseKeepalive(s string) error {
 		return errors.New("want a number of seconds, 65535 at most")
 	}
 	d.Keepalive = uint16(n)
+	return nil
+}
+
+func (d *Details) parseAlwaysOn(s string) error {
+	if s != "yes" && s != "no" {
+		return errors.New("want yes or no")
+	}
+	d.AlwaysOn = s
 	return nil
 }
 

@@ -54,6 +54,7 @@ import (
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/silence"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -84,6 +85,7 @@ type Node struct {
 	expiry     *expiry.Tracker
 	alarms     *alarm.Monitor
 	stats      *sessionstats.Collector
+	silence    *silence.Monitor
 	assessor   *assessment.Assessor
 	access     *access.Manager
 	service    *service.Service
@@ -169,7 +171,7 @@ func New(cfg Config) (*Node, error) {
 	n.openProblems()
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
-		SessionStats: n.stats, Assessor: n.assessor, Expiry: n.expiry, ReportTwin: n.alarms.ReportTwin,
+		SessionStats: n.stats, Silence: n.silence, Assessor: n.assessor, Expiry: n.expiry, ReportTwin: n.alarms.ReportTwin,
 		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
@@ -426,6 +428,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.expiry.Run(ctx, engine.Refresh) })
 	g.Go(func() error { return n.alarms.Run(ctx) })
 	g.Go(func() error { return n.stats.Run(ctx) })
+	g.Go(func() error { return n.silence.Run(ctx, engine) })
 	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return n.access.Run(ctx) })
@@ -572,6 +575,10 @@ func (n *Node) newSessions() {
 	n.stats = sessionstats.New(sessionstats.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Sessions: n.sessions, Alarms: n.alarms.Alarms, Migrated: n.history.onArrival,
 		Now: cfg.Now, Log: n.log,
+	})
+	n.silence = silence.New(silence.Config{
+		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired,
+		Least: func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
 	})
 	n.assessor = assessment.New(n.self, n.store, n.sessions, n.stats)
 }

@@ -99,6 +99,19 @@ func (g *Gateway) sessionOf(p *peer, now time.Duration) Session {
 	return s
 }
 
+// Silences returns Activity.Silence for each device that was heard here, but not within the given time. The caller owns the map.
+func (g *Gateway) Silences(least time.Duration) map[Key]time.Duration {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	silences, now := map[Key]time.Duration{}, g.now()
+	for k, p := range g.peers {
+		if heard := time.Duration(p.heard.Load()); heard != 0 && now-heard >= least {
+			silences[k] = now - heard
+		}
+	}
+	return silences
+}
+
 // Count is the number of devices with usable keys.
 func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
 

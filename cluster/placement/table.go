@@ -31,6 +31,7 @@ type Session struct {
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like the Handshake field
 	Handshake time.Time // time of the last handshake; determines when the row expires
+	Silent    time.Time // time of the last message from a device that has fallen silent; zero: it has not. See Table.SetSilent
 	Received  [12]byte  // greatest TAI64N timestamp from the device, as far as the owner knows
 	Reset     uint64    // grows when an administrator resets the device's timestamp; see cluster.Received
 	Sent      [12]byte  // greatest TAI64N sent to the device
@@ -130,22 +131,60 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 	return t
 }
 
-// Put writes a row of this gateway; it sets Owner.
+// Put writes a row of this gateway. It sets Owner, and keeps Silent.
 func (t *Table) Put(s Session) {
 	t.mu.Lock()
+	if r := t.writers[t.self].rows[s.Device]; r != nil {
+		s.Silent = r.Silent
+	}
 	t.put(s)
 	t.mu.Unlock()
 	loop.Wake(t.changed)
 }
 
 // Confirm writes a row that makes this gateway the device's owner. The row's Epoch is the given stamp, raised if necessary above the
-// epochs of all known rows of the device. So the new row wins even if this gateway's clock is behind.
+// epochs of all known rows of the device. So the new row wins even if this gateway's clock is behind. Confirm clears Silent.
 func (t *Table) Confirm(s Session, stamp uint64) {
 	t.mu.Lock()
-	s.Claimed, s.Epoch = false, t.nextEpoch(s.Device, stamp)
+	s.Claimed, s.Silent, s.Epoch = false, time.Time{}, t.nextEpoch(s.Device, stamp)
 	t.put(s)
 	t.mu.Unlock()
 	loop.Wake(t.changed)
+}
+
+// SetSilent records when a device that has fallen silent was last heard, or with the zero time that the device is heard again. It
+// does nothing unless this gateway owns the device. It does not replace one time by another.
+func (t *Table) SetSilent(k cluster.Key, since time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r := t.owner(k); r != nil && r.Owner == t.self.node && r.Silent.IsZero() != since.IsZero() {
+		s := r.Session
+		s.Silent = toMillisecond(since)
+		t.put(s)
+		loop.Wake(t.changed)
+	}
+}
+
+// LastHeard returns the row of the gateway that heard a device last, and false if there is none. Unlike Latest it includes the
+// earlier runs of gateways, whose rows it returns as released.
+func (t *Table) LastHeard(k cluster.Key) (Session, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	best := t.owner(k)
+	if best != nil {
+		return best.Session, true
+	}
+	for _, r := range t.devices[k] {
+		if r.Endpoint.IsValid() && (best == nil || r.outranks(best)) {
+			best = r
+		}
+	}
+	if best == nil {
+		return Session{}, false
+	}
+	s := best.Session
+	s.Released = true
+	return s, true
 }
 
 // put writes a row of this gateway. t.mu is held.

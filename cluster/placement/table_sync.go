@@ -73,6 +73,7 @@ type wireRow struct {
 	Local     []byte  `cbor:"15,keyasint,omitempty"`
 	Roaming   Roaming `cbor:"16,keyasint,omitempty"`
 	Home      []byte  `cbor:"17,keyasint,omitempty"`
+	Silent    int64   `cbor:"18,keyasint,omitempty"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -197,7 +198,7 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 func wireOf(r *row) wireRow {
 	w := wireRow{
 		Seq: r.seq, Device: r.Device[:], Epoch: r.Epoch, Released: r.Released,
-		Since: millis(r.Since), Handshake: millis(r.Handshake),
+		Since: millis(r.Since), Handshake: millis(r.Handshake), Silent: millis(r.Silent),
 		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous, Reset: r.Reset,
 		Local: r.Local.AsSlice(), Roaming: r.Roaming,
 	}
@@ -238,7 +239,7 @@ func fromMillis(ms int64) time.Time {
 func (w wireRow) session(owner gateway.ID) (Session, error) {
 	s := Session{
 		Owner: owner, Epoch: w.Epoch, Released: w.Released,
-		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake),
+		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake), Silent: fromMillis(w.Silent),
 		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset, Roaming: w.Roaming,
 	}
 	s.Local, _ = netip.AddrFromSlice(w.Local)

@@ -42,8 +42,8 @@ var (
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 10 * time.Minute
 
-// DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags, addresses and a
-// key prefix; a word such as tag:branch matches exactly that tag, and a pattern such as till-* matches whole names. Page.Sort is
+// DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags, addresses, an
+// address behind a branch and a key prefix; a word such as tag:branch matches exactly that tag, and a pattern such as till-* matches whole names. Page.Sort is
 // one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
@@ -60,8 +60,11 @@ type DeviceQuery struct {
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
 // devices await approval. "dependent" devices would or might be cut off if one gateway failed (see [Loss]). "stranded" devices
-// have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts.
-var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
+// have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
+// devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
+var DeviceStates = []string{
+	"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems", "silent", "branch", "always-on",
+}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
 var DeviceSorts = []string{"name", "address", "gateway", "last_seen", "last_handshake", "traffic", "rate", "loss", "round_trip", "expires"}
@@ -241,7 +244,7 @@ type Device struct {
 	RxBytes       uint64          `json:"rx_bytes"`           // received from the device in the last 24 hours, at all gateways; see History
 	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device, likewise
 	Enabled       bool            `json:"enabled"`
-	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted and FileProblems
+	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted, DeviceOffline, FellSilent and FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
@@ -253,6 +256,11 @@ type Device struct {
 	// Silent means that the device has a session, but its gateway has received nothing from it for longer than the 25 s
 	// keepalive interval.
 	Silent bool `json:"silent,omitempty"`
+
+	// Watched means that the device is expected to be connected at all times; see Details.AlwaysOn.
+	Watched bool `json:"watched,omitempty"`
+	// SilentSince is when a device with the problem DeviceOffline or FellSilent was last heard, and otherwise nil.
+	SilentSince *time.Time `json:"silent_since,omitempty"`
 
 	// All fields of the embedded Details are non-nil, except possibly Tags. Details.Owner and Details.Expires are shadowed by
 	// the fields below.
@@ -289,6 +297,9 @@ const (
 	PacketLoss    = "packet loss"     // see Line.IsLossy
 
 	NetworkUnrouted = "network not routed" // see Device.Unrouted
+
+	DeviceOffline = "offline"     // it is Watched and has connected before, but has not been heard for about a minute
+	FellSilent    = "fell silent" // together with many other devices; see the problem devices-silent
 )
 
 // ExpiryWarning is how long before a device's expiry the gateways start to warn.

@@ -25,6 +25,7 @@ type Details struct {
 	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"idle time after which the gateway sends the device a keepalive; 0: never"`
 	Owner     *string  `json:"owner,omitzero" toml:"owner,omitzero" help:"the ID of the person who owns the device, a space, and their name; '': nobody"`
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
+	AlwaysOn  *string  `json:"always_on,omitzero" toml:"always-on,omitzero" command:"add" value:"yes|no" help:"raise an alert while the device is offline; '': only if it is a branch"`
 
 	DownloadLimit *string `json:"download_limit,omitzero" toml:"download-limit,omitzero" command:"add" value:"SPEED" help:"speed limit towards the device in bits per second, such as 20M, or none"`
 	UploadLimit   *string `json:"upload_limit,omitzero" toml:"upload-limit,omitzero" command:"add" value:"SPEED" help:"speed limit from the device in bits per second, such as 2M, or none"`

@@ -35,8 +35,18 @@ type Overview struct {
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
 	Conflicts int              `json:"conflicts"`
+	Alerts    int              `json:"alerts"` // the number of alerts that fire, including silenced alerts
+	Branches  Presence         `json:"branches"`
+	AlwaysOn  Presence         `json:"always_on"` // the watched devices that are not branches
 	Now       LoadSample       `json:"now"`
 	Traffic   []Traffic        `json:"traffic"` // each live gateway's share of Now
+}
+
+// Presence counts devices that are neither disabled nor expired.
+type Presence struct {
+	Total     int `json:"total"`
+	Connected int `json:"connected"`
+	Offline   int `json:"offline"` // with the problem DeviceOffline; the rest have never connected, have only just left, or are not watched
 }
 
 // ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices always do.

@@ -29,7 +29,8 @@ func deviceCommand() *cli.Command {
 			deviceAddCommand(),
 			derive(api.ListDevices, cli.Command{
 				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
-				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key.\n" +
+				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key,\n" +
+					"or an address behind it.\n" +
 					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.\n" +
 					"RECEIVED and SENT cover the last 24 hours, at all gateways. RATE is the traffic of the last seconds, in both directions.\n" +
 					"LOSS is that of the upload in the last minute, and RTT is the round trip of the last handshake.",
@@ -238,6 +239,9 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
 		row("", renewalHint(d.Name))
 	}
+	if d.Watched {
+		row("always on", "yes")
+	}
 	if valueOf(d.CallAt) != "" {
 		row("call at", *d.CallAt)
 	}
@@ -383,7 +387,7 @@ func failureText(f api.Failure, d api.Device) string {
 // deviceMarks returns the device's problems in parentheses, to be appended to its gateway's name.
 func deviceMarks(d api.Device) string {
 	var marks []string
-	if d.Silent {
+	if d.Silent && d.SilentSince == nil {
 		marks = append(marks, "silent")
 	}
 	if r := d.Reach; r != nil && r.Dependent {

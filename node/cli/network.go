@@ -2,9 +2,11 @@ package cli
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net/netip"
 	"strings"
+	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
@@ -25,7 +27,7 @@ func networkCommand() *cli.Command {
 				Description: "Example: gatemesh network add servers 10.99.0.0/24,fd99::/64 --via gwa,gwb --probe 10.99.0.5",
 				Flags:       []cli.Flag{masquerade},
 			}, readNewNetwork, printChangedNetwork("added")),
-			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list networks"}, nil, printNetworks),
+			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list the networks behind gateways and branches"}, nil, printNetworks),
 			derive(api.ShowNetwork, cli.Command{Name: "show", Usage: "show a network, its gateways and routes", ArgsUsage: name}, nil,
 				func(o *output, n api.Network) error { return o.printf("%s%s", networkText(n), lanRoutesText(n.Routes)) }),
 			derive(api.ChangeNetwork, cli.Command{Name: "set", Usage: "change a network", ArgsUsage: name, Flags: []cli.Flag{masquerade}},
@@ -76,7 +78,38 @@ func readNewNetwork(c *cli.Context, n *api.NewNetwork) error {
 	return nil
 }
 
-var printNetworks = asTable(table.Row{"name", "prefixes", "via", "mode", "probe"},
+// printNetworks prints the networks behind gateways, and below them the branches. With --json it omits the branches, which
+// `device list --state branch` has.
+func printNetworks(o *output, networks []api.Network) error {
+	if err := printNetworkTable(o, networks); err != nil || o.json != nil {
+		return err
+	}
+	branches, err := api.ListDevices.Call(o.ctx(), o.client, "", api.DeviceQuery{State: "branch"})
+	if refusal, _ := errors.AsType[*api.Error](err); refusal != nil && refusal.Code == api.Forbidden { // a token's scopes may exclude devices
+		return nil
+	}
+	if err != nil || len(branches) == 0 {
+		return err
+	}
+	return cmp.Or(o.printf("\n"), printBranchTable(o, branches))
+}
+
+var printBranchTable = asTable(table.Row{"branch", "prefixes", "state"}, func(d api.Device) table.Row {
+	state := "not connected"
+	switch {
+	case !d.Enabled:
+		state = "disabled"
+	case d.Expired:
+		state = "expired"
+	case d.SilentSince != nil:
+		state = "offline, last heard " + ago(d.SilentSince, time.Now())
+	case d.Gateway != "":
+		state = "connected to " + d.Gateway
+	}
+	return table.Row{d.Name, api.JoinNetworks(d.Networks), state}
+})
+
+var printNetworkTable = asTable(table.Row{"name", "prefixes", "via", "mode", "probe"},
 	func(n api.Network) table.Row {
 		var via []string
 		for _, e := range n.Exits {

@@ -93,6 +93,15 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("devices", "%d", st.Devices)
 	row("sessions", "%d", st.Sessions)
+	if o.Branches.Total > 0 {
+		row("branches", "%s", presenceText(o.Branches))
+	}
+	if o.AlwaysOn.Total > 0 {
+		row("always on", "%s", presenceText(o.AlwaysOn))
+	}
+	if o.Alerts > 0 {
+		row("alerts", "%d firing; see `gatemesh alert list`", o.Alerts)
+	}
 	if len(st.EarlierPools) > 0 {
 		st.Pool += "; devices that were added earlier have addresses in " + strings.Join(st.EarlierPools, ", ")
 	}
@@ -124,6 +133,14 @@ func statusText(st api.Status, o api.Overview) string {
 		}
 	}
 	return b.String()
+}
+
+func presenceText(p api.Presence) string {
+	text := fmt.Sprintf("%d of %d connected", p.Connected, p.Total)
+	if p.Offline > 0 {
+		text += fmt.Sprintf(", %d offline", p.Offline)
+	}
+	return text
 }
 
 // gatewaysText counts the gateways by state, failed and stopped ones first.

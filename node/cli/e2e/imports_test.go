@@ -22,14 +22,14 @@ var mayImport = map[string][]string{
 	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access"},
 	"node/cli":     {"node/internal/clientkind", "node/internal/problem", "bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
-		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
+		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
 		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "vpn/agent/control",
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/internal/clientkind", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/internal/service": {
-		"node/internal/expiry", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/session/core", "node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
+		"node/internal/expiry", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/kernel", "node/internal/monitor/diagnostics", "vpn/agent/control",
 		"node/internal/session/deviceport", "node/internal/peers",
@@ -79,6 +79,7 @@ var mayImport = map[string][]string{
 	"node/internal/expiry":               {"node/api", "cluster"},
 	"node/internal/monitor/alarm":        {"node/internal/peers", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
 	"node/internal/monitor/sessionstats": {"node/internal/monitor/alarm", "node/internal/peers", "node/internal/session", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
+	"node/internal/monitor/silence":      {"node/internal/peers", "cluster", "cluster/placement", "vpn"},
 	"node/internal/monitor/assessment":   {"node/internal/clientkind", "node/internal/monitor/sessionstats", "node/internal/session", "node/internal/session/core", "node/api", "cluster", "cluster/placement", "vpn"},
 
 	"node/internal/peers": {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn"},

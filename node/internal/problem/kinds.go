@@ -280,6 +280,14 @@ var (
 		Code: "old-keys", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour, Quiet: true,
 		Summary: "an old WireGuard key is in use",
 	})
+	DevicesSilent = declare(Kind{
+		Code: "devices-silent", Scope: Cluster, Critical: true, Category: "tunnels", Follows: true,
+		Summary: "many devices have fallen silent together", Threshold: Threshold{5, 1e6, "devices"},
+	})
+	DeviceOffline = declare(Kind{
+		Code: "device-offline", Scope: Cluster, Category: "tunnels", Follows: true,
+		Summary: "a branch, or a device that is always on, is offline",
+	})
 	DeviceLockedOut = declare(Kind{
 		Code: "device-locked-out", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a device is locked out, because its clock went back",

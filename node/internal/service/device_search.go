@@ -131,19 +131,25 @@ func matches(d *cluster.DeviceRecord, words []string) bool {
 	return true
 }
 
-// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks.
+// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks, or is an
+// address in one of its networks.
 func contains(d *cluster.DeviceRecord, word string) bool {
 	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
 	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) ||
 		slices.ContainsFunc(d.Addresses, func(a netip.Addr) bool { return has(a.String()) }) ||
-		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) })
+		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) || isBehind(p, word) })
+}
+
+func isBehind(n cluster.BranchNetwork, word string) bool {
+	a, err := netip.ParseAddr(word)
+	return err == nil && (n.Prefix.Contains(a) || n.LAN.Contains(a))
 }
 
 // stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
 ) (func(*cluster.DeviceRecord) bool, error) {
-	isConnected := func(d *cluster.DeviceRecord) bool { _, ok := connected[d.Key]; return ok }
+	isConnected := func(d *cluster.DeviceRecord) bool { _, ok := connected[d.Key]; return ok && !isSilent(d.Key, v.silent) }
 	switch state {
 	case "":
 		return func(*cluster.DeviceRecord) bool { return true }, nil
@@ -153,6 +159,12 @@ func (s *Service) stateFilter(
 		return func(d *cluster.DeviceRecord) bool {
 			return d.Enabled && !isConnected(d) && !s.cfg.Expiry.Expired(d.Device)
 		}, nil
+	case "silent":
+		return func(d *cluster.DeviceRecord) bool { return isSilent(d.Key, v.silent) }, nil
+	case "branch":
+		return func(d *cluster.DeviceRecord) bool { return len(d.Networks) > 0 }, nil
+	case "always-on":
+		return func(d *cluster.DeviceRecord) bool { return d.IsAlwaysOn() }, nil
 	case "pending":
 		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
@@ -168,7 +180,7 @@ func (s *Service) stateFilter(
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
 	return func(d *cluster.DeviceRecord) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Needed(d.File) != 0 {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || isSilent(d.Key, v.silent) || v.keys.Needed(d.File) != 0 {
 			return true
 		}
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/silence"
 	"gatemesh/vpn"
 )
 
@@ -55,6 +56,7 @@ type deviceView struct {
 	names     map[gateway.ID]string
 	keys      cluster.WireGuardKeys
 	stats     sessionstats.Stats
+	silent    silence.Report
 	conflicts map[cluster.Key][]string
 	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
 }
@@ -67,7 +69,7 @@ func (s *Service) deviceView(stats sessionstats.Stats, conflicts conflictIndex) 
 	if rules, err := s.rules(); err == nil {
 		peers = rules.Peers()
 	}
-	return deviceView{settings, names, keys, stats, conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
+	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
 }
 
 // devices returns the full API form of each device.
@@ -88,6 +90,12 @@ func (s *Service) devices(ctx context.Context, some []*cluster.DeviceRecord, v d
 			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
 		}
 		addBranch(o, s.store.Branch(d.Key))
+		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
+			o.SilentSince, o.Problems = new(since.UTC().Truncate(time.Second)), append(o.Problems, mark)
+			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) { // the session has ended, and only its handshake is stored
+				o.LastSeen = o.SilentSince
+			}
+		}
 		o.Conflicts = v.conflicts[d.Key]
 	}
 	s.addTotals(ctx, out, v.stats)
@@ -221,6 +229,7 @@ func (own ownKeys) check(key cluster.Key) error {
 func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats sessionstats.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
+	out.Watched = d.IsAlwaysOn()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent

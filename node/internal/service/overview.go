@@ -66,6 +66,9 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	}
 	o.Moves, o.Conflicts = s.cfg.SessionStats.Moves(name), len(conflicts.all)
 	o.Problems = allProblems(o.Status, others, name)
+	alerts := r.Alerts.Stats()
+	o.Alerts = alerts.Warning + alerts.Critical
+	o.Branches, o.AlwaysOn = s.presence()
 	rates := s.load.update(s.cfg.Now(), living, false)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
 	for _, g := range living {

@@ -16,7 +16,7 @@ import (
 func (s *Service) watch() {
 	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied, s.checkEpochs)
 	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
-		s.checkFilePorts, s.checkConflicts)
+		s.checkFilePorts, s.checkConflicts, s.checkSilence)
 	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
 	s.cfg.Problems.WatchCostly(s.checkStatelessKeys)
 }

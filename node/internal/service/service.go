@@ -28,6 +28,7 @@ import (
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/silence"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
@@ -47,6 +48,7 @@ type Config struct {
 	Peers        *peers.Tracker
 	Sessions     *session.Manager
 	SessionStats *sessionstats.Collector
+	Silence      *silence.Monitor
 	Assessor     *assessment.Assessor
 	Expiry       *expiry.Tracker
 	Events       *Events

@@ -4,7 +4,7 @@ import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { Account, TOTPMissing } from "./account"
 import { Alerts } from "./alerts"
-import { asRefusal, identify, may, me, type Refusal, roles, urlOf } from "./api"
+import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
 import { Audit } from "./audit"
 import { Backup } from "./backup"
 import { DevicePage } from "./device"
@@ -16,7 +16,7 @@ import { Gateways } from "./gateways"
 import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
 import { Invitations } from "./invitations"
-import { goneSince, knownGateways, overview, pageOf, useLive, useRead } from "./live"
+import { firing, goneSince, knownGateways, overview, pageOf, useLive } from "./live"
 import { Login } from "./login"
 import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
@@ -119,7 +119,6 @@ function Guarded({ children }: { children: Children }) {
 function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
-  const firing = useRead(may.watch() && urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
   const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
   let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
   if (section == "people") section = "users"
@@ -142,7 +141,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
       </div>
       <nav aria-label="Sections" class={expanded ? "expanded" : ""}>
         {may.watch() && item("", "overview", "Overview", o?.problems?.length, true)}
-        {may.watch() && item("alerts", "alerts", "Alerts", firing?.filter(a => !a.silenced_by).length, true)}
+        {may.watch() && item("alerts", "alerts", "Alerts", firing.value.filter(a => !a.silenced_by).length, true)}
         {may.watch() && item("history", "history", "History")}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
         {may.view() && item("gateways", "gateways", "Gateways", o?.gateways?.length)}

@@ -6,7 +6,7 @@ import { isLocked, loginText } from "./device_login"
 import { lastList } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
-import { confirm, expecting, Field, listOf, More } from "./form"
+import { confirm, expecting, Field, listOf, More, Tick } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from "./format"
 import { kindOf } from "./kinds"
 import { useRead } from "./live"
@@ -21,6 +21,7 @@ export function DeviceState({ device: d }: { device: Device }) {
   if (d.enrolment?.pending) return <State tone="warn">Awaiting approval</State>
   if (!d.enabled) return <State tone="idle">Disabled</State>
   if (d.expired) return <State tone="fail">Expired</State>
+  if (d.silent_since) return <State tone="fail">{d.watched ? "Offline" : "Silent"}</State>
   return d.gateway ? (
     <State tone="ok">
       <span class="unseen">Connected to </span>
@@ -41,9 +42,8 @@ export const Marks = ({ device: d }: { device: Device }) => (
     {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
-    {d.problems?.map(p => (
-      <Badge tone="warn">{p}</Badge>
-    ))}
+    {d.watched && !d.networks?.length && <Badge>always on</Badge>}
+    {d.problems?.map(p => p != "offline" && <Badge tone="warn">{p}</Badge>)}
   </>
 )
 
@@ -54,6 +54,7 @@ const edit = (d: Device) =>
       <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
       <DetailFields of={d} />
       <Field label="Tags" name="tags" defaultValue={d.tags?.join(", ")} hint="Separated by commas. Rules can refer to tags." />
+      <Tick label="Always on" name="always_on" initial={d.watched} hint="Raises an alert while the device is offline." />
       <SpeedLimitFields of={d} />
       <More>
         {may.administer() && (
@@ -85,7 +86,9 @@ const edit = (d: Device) =>
     {
       submit: "Save",
       async run(v, s) {
+        v.always_on = !!v.always_on == !!d.watched ? (d.always_on ?? "") : v.always_on ? "yes" : "no"
         const was = {
+          always_on: d.always_on ?? "",
           name: d.name,
           note: d.note,
           expires: lastDay(d.expires),
@@ -182,6 +185,12 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return [
       `${percent(d.quality?.loss_percent ?? 0)} of its packets do not reach the gateway. Check its Wi-Fi and its line.`,
       ["See since when", () => go(historyLink({ of: "device/" + d.name }))],
+    ]
+  if (d.silent_since && (problem == "offline" || problem == "fell silent"))
+    return [
+      `It was last heard on ${moment(d.silent_since)}. ` +
+        (d.watched ? "Check its power and its internet connection." : "Many other devices fell silent at that time."),
+      d.watched ? ["Edit device", () => edit(d)] : ["Show overview", () => go("#/")],
     ]
   if (problem == "degraded")
     return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => edit(d)]]
@@ -290,6 +299,7 @@ function Details({ device: d }: { device: Device }) {
                 ),
                 Owner: d.owner_id && <OwnerLink device={d} />,
                 Expires: d.expires ? moment(d.expires) : "never",
+                "Always on": d.watched && "yes",
                 "Download limit": limitText(d.speed_limits?.download),
                 "Upload limit": limitText(d.speed_limits?.upload),
                 Login: loginText(d),

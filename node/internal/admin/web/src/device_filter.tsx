@@ -46,6 +46,9 @@ const states = [
   ["dependent", "At risk"],
   ["stranded", "No running gateway"],
   ["problems", "With problems"],
+  ["silent", "Fallen silent"],
+  ["branch", "Branches"],
+  ["always-on", "Always on"],
 ]
 
 /** Each value is Filter.seen, a slash, and Filter.not_seen. */

@@ -104,7 +104,7 @@ export function Devices() {
   const read = useRead(!paused && urlOf("listDevices", { ...view, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
   const empty = Object.values(filter).some(v => v) ? (
     <Empty icon="search" title="No device matches">
-      <p>The search covers names, notes, owners, tags, addresses and keys.</p>
+      <p>The search covers names, notes, owners, tags, keys, addresses, and the addresses behind branches.</p>
       <button onClick={() => narrow(noFilter)}>Show all devices</button>
     </Empty>
   ) : (

@@ -2,7 +2,7 @@
 import { computed, effect, signal } from "@preact/signals"
 import { useEffect, useLayoutEffect, useState } from "preact/hooks"
 import { asRefusal, changesMade, identify, may, me, type Refusal, request, type Url, urlOf } from "./api"
-import type { Change, Gateway, Overview } from "./types"
+import type { Change, ClusterAlert, Gateway, Overview } from "./types"
 
 /** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as unreachable. */
 const maxSilence = 5000
@@ -93,11 +93,15 @@ export function useRead<T>(url: Url<T> | false, pace: Pace = {}): Read<T> {
 export const overview = signal<Read<Overview>>({ total: 0 })
 export const gateways = computed(() => overview.value.data?.gateways ?? [])
 
+/** The alerts that fire. */
+export const firing = signal<ClusterAlert[]>([])
+
 const login = computed(() => me.value?.login)
 effect(() => {
   login.value
   cache.clear()
   overview.value = { total: 0 }
+  firing.value = []
 })
 
 /** Returns a gateway's page if it is safe as a link. Any gateway may have written it. */
@@ -203,6 +207,12 @@ effect(() => {
 export function useLive() {
   const staff = may.watch()
   useEffect(() => listen(staff), [staff, login.value])
+  useLayoutEffect(() => {
+    if (!staff) return
+    return follow(urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }, r => {
+      if (r.data) firing.value = r.data
+    })
+  }, [staff, login.value])
   useLayoutEffect(() => {
     if (!staff) return
     return follow(urlOf("showOverview"), { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {

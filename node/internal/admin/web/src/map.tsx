@@ -1,16 +1,20 @@
-// The map of the cluster: links on the left, gateways in the middle, and the networks behind them on the right.
+// The map of the cluster: links on the left, gateways in the middle, and networks and branches on the right.
 import { useState } from "preact/hooks"
 import { urlOf } from "./api"
+import { useBranches } from "./branches"
+import { DeviceState } from "./device"
 import { More } from "./form"
 import { count, duration, names, number } from "./format"
 import { gateways, overview, useRead } from "./live"
+import { deviceLink } from "./route"
 import { byName, colourOf } from "./series"
-import type { Exit, Gateway, GatewayLink as Link, Network } from "./types"
+import type { Device, Exit, Gateway, GatewayLink as Link, Network } from "./types"
 import { Card, type Children, State, Table, type Tone, Trouble } from "./ui"
 
 /** With more gateways than this, only the links of the selected gateway are labelled. */
 const fewGateways = 4
 const maxNetworks = 16
+const maxBranches = 8
 
 const linkStates: Record<string, [tone: Tone, text: string]> = {
   direct: ["ok", "direct"],
@@ -52,6 +56,8 @@ function summary(links: Link[]) {
 export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
   const read = useRead(urlOf("listLinks"), { on: ["gateways"], gap: 1000, every: 4000 }),
     networks = useRead(urlOf("listNetworks"), { on: ["gateways", "other"], gap: 1000, every: 4000 }).data ?? []
+  const { branches, total } = useBranches(maxBranches),
+    routed = networks.length + branches.length > 0
   const [chosen, setChosen] = useState<string>()
   const all = gateways.value.toSorted((a, b) => byName(a.site, b.site) || byName(a.name, b.name)),
     rows = new Map(all.map((g, i) => [g.id, i]))
@@ -63,7 +69,7 @@ export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
   return (
     <Card title="Map" lead={read.data ? summary(links) + (many ? " Choose a gateway to see its round trips." : "") : "Loading…"}>
       {read.error?.code != "unreachable" && <Trouble error={read.error} />}
-      <div class={`map ${many ? "many" : ""} ${all.length > 1 ? "linked" : ""} ${networks.length ? "routed" : ""}`}>
+      <div class={`map ${many ? "many" : ""} ${all.length > 1 ? "linked" : ""} ${routed ? "routed" : ""}`}>
         {all.length > 1 && <Arcs links={links} rows={rows} selected={many ? selected : undefined} />}
         <ul aria-label="Gateways">
           {all.map(g => (
@@ -81,9 +87,19 @@ export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
             </li>
           ))}
         </ul>
-        {networks.length > 0 && <Networks networks={networks} rows={rows} selected={many ? selected : undefined} />}
+        {routed && <Networks networks={networks} branches={branches} rows={rows} selected={many ? selected : undefined} />}
       </div>
-      {networks.length > maxNetworks && <a href="#/networks">All {count(networks.length, "network")}</a>}
+      {(networks.length > maxNetworks || total > maxBranches) && (
+        <a href="#/networks">
+          {names(
+            [
+              networks.length > 0 && count(networks.length, "network"),
+              total > 0 && `${number(total)} ${total == 1 ? "branch" : "branches"}`,
+            ].filter(s => s !== false),
+          )}{" "}
+          in all
+        </a>
+      )}
       {links.length > 0 && (
         <More label={many ? `Links of ${nameOf(selected)} as a table` : "Links as a table"}>
           <LinkTable links={links.filter(l => !many || touches(l, selected))} />
@@ -139,8 +155,11 @@ const Lines = ({ lines }: { lines: { path: string; tone: Tone; faint: boolean }[
   </svg>
 )
 
-/** Shows the networks, each near its exits, with a line to each exit. If there are too many, those with faults are preferred. */
-function Networks({ networks, rows, selected }: Layout & { networks: Network[] }) {
+/**
+ * Shows the networks, each near its exits, with a line to each exit. If there are too many, those with faults are preferred.
+ * The branches follow, each with a line to its gateway.
+ */
+function Networks({ networks, branches, rows, selected }: Layout & { networks: Network[]; branches: Device[] }) {
   const shown = networks
     .map(network => {
       const exits = (network.exits ?? []).filter(e => rows.has(e.id))
@@ -150,19 +169,24 @@ function Networks({ networks, rows, selected }: Layout & { networks: Network[] }
     .sort((a, b) => b.faults - a.faults)
     .slice(0, maxNetworks)
     .sort((a, b) => a.near - b.near || byName(a.name, b.name))
-  const lines = shown.flatMap((n, i) =>
-    n.exits.map(e => {
-      const from = rowMiddle(rows.get(e.id)!, rows.size),
-        to = rowMiddle(i, shown.length)
-      return { path: `M0 ${from}C50 ${from} 50 ${to} 100 ${to}`, tone: exitTone(e), faint: !!selected && e.id != selected }
-    }),
-  )
+  const served = branches
+    .map(d => ({ ...d, at: gateways.value.find(g => g.name == d.gateway)?.id }))
+    .sort((a, b) => (rows.get(a.at!) ?? rows.size) - (rows.get(b.at!) ?? rows.size) || byName(a.name, b.name))
+  const line = (gateway: string, row: number, tone: Tone) => {
+    const from = rowMiddle(rows.get(gateway)!, rows.size),
+      to = rowMiddle(row, shown.length + served.length)
+    return { path: `M0 ${from}C50 ${from} 50 ${to} 100 ${to}`, tone, faint: !!selected && gateway != selected }
+  }
+  const lines = [
+    ...shown.flatMap((n, i) => n.exits.map(e => line(e.id, i, exitTone(e)))),
+    ...served.flatMap((d, i) => (d.at ? line(d.at, shown.length + i, d.silent_since ? "fail" : "ok") : [])),
+  ]
   return (
     <>
       <div class="lines exits" aria-hidden="true">
         <Lines lines={lines} />
       </div>
-      <ul aria-label="Networks">
+      <ul aria-label="Networks and branches">
         {shown.map(n => {
           const exits = n.exits.map(e => `${e.gateway}: ${e.health}`).join(", ")
           return (
@@ -182,6 +206,17 @@ function Networks({ networks, rows, selected }: Layout & { networks: Network[] }
             </li>
           )
         })}
+        {served.map(d => (
+          <li key={d.id}>
+            <a class="node network" href={deviceLink(d.id)} title={"Branch with " + d.networks?.join(", ")}>
+              <b>{d.name}</b>
+              <small>
+                <DeviceState device={d} />
+                <span class="md"> · branch · {d.networks?.join(", ")}</span>
+              </small>
+            </a>
+          </li>
+        ))}
       </ul>
     </>
   )

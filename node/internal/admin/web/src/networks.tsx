@@ -1,6 +1,7 @@
-// The networks behind gateways.
+// The networks behind gateways and branches.
 import { accessLink } from "./access"
 import { call, may, Refusal, urlOf } from "./api"
+import { BranchCard } from "./branches"
 import { close, Menu } from "./dialog"
 import { Choice, confirm, expecting, Field, listOf, Tick, type Values } from "./form"
 import { gateways, useRead } from "./live"
@@ -167,7 +168,7 @@ function NetworkCard() {
 
 export const Networks = () => (
   <>
-    <Heading title="Networks" lead="The networks behind gateways. A network behind a branch router belongs to that device.">
+    <Heading title="Networks" lead="The networks behind gateways and branches.">
       {may.administer() && (
         <button class="primary" onClick={addNetwork}>
           <Icon name="plus" />
@@ -175,6 +176,9 @@ export const Networks = () => (
         </button>
       )}
     </Heading>
-    <NetworkCard />
+    <div class="stack">
+      <NetworkCard />
+      <BranchCard />
+    </div>
   </>
 )

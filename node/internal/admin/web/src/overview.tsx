@@ -1,5 +1,6 @@
 // The overview: the cluster's health and failover assessment.
 import { may, urlOf } from "./api"
+import { Presences } from "./branches"
 import { showDevices } from "./device_filter"
 import { show } from "./dialog"
 import { AddDevice } from "./enrol"
@@ -7,7 +8,7 @@ import { count, duration, names, number, rate } from "./format"
 import { GatewayLoad, GatewayState, Version } from "./gateways"
 import { zoom } from "./history"
 import { AddGateway } from "./joining"
-import { overview, useRead } from "./live"
+import { firing, overview, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, historyLink } from "./route"
 import { bandsOf, lastDaySamples, marksOf } from "./series"
@@ -44,6 +45,7 @@ export function OverviewPage() {
           <Assessment o={o} />
           <RecentFailover o={o} />
           <Problems o={o} />
+          <Presences o={o} />
           <Load o={o} load={load} history={history} />
           <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
             <GatewayTable o={o} />
@@ -58,8 +60,9 @@ export function OverviewPage() {
 }
 
 function Assessment({ o }: { o: Overview }) {
-  const calm = !o.problems?.length,
-    tone = o.can_lose_one ? "ok" : "warn"
+  const calm = !o.problems?.length && !o.alerts && !firing.value.length,
+    critical = o.problems?.some(p => p.name == "devices-silent"),
+    tone = critical ? "fail" : o.can_lose_one && !o.alerts ? "ok" : "warn"
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
@@ -69,6 +72,9 @@ function Assessment({ o }: { o: Overview }) {
       </span>
       <div>
         <h1>
+          {critical
+            ? "Many devices have fallen silent. "
+            : o.alerts > 0 && `${count(o.alerts, "alert")} ${o.alerts == 1 ? "is" : "are"} firing. `}
           {o.can_lose_one
             ? `${calm ? "All is well. " : ""}You can lose any one gateway.`
             : o.unknown
@@ -133,6 +139,9 @@ function Problems({ o }: { o: Overview }) {
     // The page can show what these commands would, and each device's page says what to do.
     if (p.hint.includes("`gatemesh device list`"))
       return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
+    const [hint, listed] = p.hint.split("; `gatemesh device list --state silent`")
+    if (listed || p.name == "device-offline")
+      return { ...finding, hint, action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button> }
     if (p.name != "conflict" || !may.view()) return finding
     const action = (
       <a class="button" href="#/settings/conflicts">

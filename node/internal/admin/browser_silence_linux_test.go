@@ -1,0 +1,81 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+
+	"gatemesh/node/lab/labtest"
+)
+
+// photograph saves screenshots for a desk and a phone, if -images.dir is given.
+func (p *person) photograph(name string) {
+	p.t.Helper()
+	if *imagesDir == "" {
+		return
+	}
+	for _, width := range []int64{390, 1440} {
+		p.must(run(p, chromedp.EmulateViewport(width, 900)))
+		p.settle()
+		check(p.t, os.WriteFile(filepath.Join(*imagesDir, fmt.Sprintf("%s-%d.png", name, width)), p.frame().png, 0o644))
+	}
+}
+
+func TestBrowserSilence(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("gw1")
+	s.gateway("gw2", "--key", g.Key(), "--join", g.Addr.String())
+	g.CLI("network", "add", "servers", "10.99.0.0/24", "--via", "gw1,gw2")
+	var devices []*labtest.Device
+	for i := 1; i <= 7; i++ {
+		name, flags := fmt.Sprint("till", i), []string{"--always-on", "no"}
+		switch {
+		case i <= 3:
+			name, flags = fmt.Sprint("shop", i), []string{"--networks", fmt.Sprintf("10.77.%d.0/24", i)}
+		case i == 4:
+			flags[1] = "yes"
+		}
+		d := s.Device(name, g.AddDevice(name, flags...))
+		check(t, d.Up())
+		devices = append(devices, d)
+	}
+	p := s.user(g, "anna", "admin")
+	p.goTo("")
+	p.see("Branches: 3 of 3 connected", "Always on: 1 of 1 connected")
+
+	devices[1].Down()
+	p.see("Branches: 2 of 3 connected, 1 offline", "[device-offline]")
+	p.see("1 alert is firing")
+	p.seeNo("All is well")
+	p.photograph("overview")
+	p.goTo("gateways")
+	p.see("shop2", "Offline")
+	p.photograph("map")
+	p.goTo("networks")
+	p.see("shop1", "Offline")
+	p.photograph("networks")
+	p.fill("Name or address", "10.77.2.23")
+	p.seeNo("shop1")
+	p.click("shop2")
+	p.see("It was last heard on")
+	p.photograph("device")
+	p.click("Edit")
+	p.photograph("edit")
+	p.click("Always on", "Save")
+	p.seeNo("It was last heard on")
+
+	for _, d := range devices {
+		d.Down()
+	}
+	p.goTo("")
+	p.see("Many devices have fallen silent", "6 of 6 connected devices")
+	p.photograph("outage")
+	p.goTo("devices?state=silent")
+	p.see("till7", "fell silent")
+	p.photograph("list")
+}

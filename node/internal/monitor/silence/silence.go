@@ -1,0 +1,226 @@
+// Package silence finds the devices that should be heard and are not: a device that is always on, and many devices that fall silent
+// together.
+//
+// The owner of a device records in the session table when the device has fallen silent. So every gateway draws the same conclusions
+// without asking the other gateways.
+package silence
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/peers"
+	"gatemesh/vpn"
+)
+
+const (
+	// recordAfter exceeds the longest pause of an idle device: the gateway's keepalive after 10 s postpones the device's by 25 s.
+	recordAfter = 37 * time.Second
+	// reportAfter tolerates one lost keepalive. Alerts poll every 30 s, and so are sent within 90 s.
+	reportAfter = 52 * time.Second
+	// reviewInterval is the longest time between two searches for outages.
+	reviewInterval = time.Minute
+)
+
+// Config is what a Monitor needs. All fields are required.
+type Config struct {
+	Self    gateway.ID
+	Store   *cluster.Store
+	Table   *placement.Table
+	Peers   *peers.Tracker
+	Expired func(cluster.Device) bool
+	// Least returns the least number of devices in an outage. If it returns false, no outages are reported.
+	Least func() (int, bool)
+}
+
+// Engine tells when devices were heard, as [vpn.Gateway] does.
+type Engine interface {
+	Silences(least time.Duration) map[vpn.Key]time.Duration
+	Activity(vpn.Key) vpn.Activity
+	Renew(vpn.Key)
+}
+
+// Monitor watches the devices of the whole cluster. It is safe for concurrent use.
+type Monitor struct {
+	cfg     Config
+	changed chan struct{} // capacity 1: devices have changed
+
+	mu      sync.Mutex                // guards the fields below, whose values are replaced but never modified
+	watched []*cluster.DeviceRecord   // see Watched
+	absent  map[cluster.Key]time.Time // since when no live gateway serves a device that is always on, by the monotonic clock
+
+	searching sync.Mutex // guards the fields below
+	finder    finder
+	expires   time.Time // of finder.outages
+}
+
+// New returns a Monitor, which reports nothing before Run.
+func New(cfg Config) *Monitor {
+	m := &Monitor{cfg: cfg, changed: make(chan struct{}, 1)}
+	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("device"), m.changed)
+	loop.Wake(m.changed)
+	return m
+}
+
+// Run watches until ctx ends, then returns nil.
+func (m *Monitor) Run(ctx context.Context, engine Engine) error {
+	var silent map[vpn.Key]time.Duration
+	for reviewed := time.Now(); loop.Wait(ctx, nil, loop.After(loop.Period)); {
+		silent = m.record(engine, silent)
+		m.noteAbsences()
+		if time.Since(reviewed) >= reviewInterval {
+			reviewed = time.Now()
+			m.Outages()
+		}
+	}
+	return nil
+}
+
+// record writes the silences of this gateway's devices to the session table, and returns them for the next call. It starts a handshake
+// with each silent device that is always on, because that device may merely send no keepalives.
+func (m *Monitor) record(engine Engine, before map[vpn.Key]time.Duration) map[vpn.Key]time.Duration {
+	silent, now := engine.Silences(recordAfter), m.cfg.Store.Now()
+	for k := range before {
+		if _, still := silent[k]; !still && engine.Activity(k).Silence < recordAfter { // otherwise the session has ended
+			m.cfg.Table.SetSilent(k, time.Time{})
+		}
+	}
+	for k, silence := range silent {
+		m.cfg.Table.SetSilent(k, now.Add(-silence))
+		if silence > vpn.RejectAfterTime {
+			continue
+		}
+		if d, err := m.cfg.Store.Device(k); err == nil && d.IsAlwaysOn() {
+			engine.Renew(k)
+		}
+	}
+	return silent
+}
+
+// noteAbsences finds the devices that are always on and that no live gateway serves. No gateway records the silence of such a device.
+func (m *Monitor) noteAbsences() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	select {
+	case <-m.changed:
+		m.watched = nil
+		for _, d := range m.cfg.Store.Devices() {
+			if d.IsAlwaysOn() || len(d.Networks) > 0 {
+				m.watched = append(m.watched, d)
+			}
+		}
+	default:
+	}
+	absent := map[cluster.Key]time.Time{}
+	for _, d := range m.watched {
+		if row, _ := m.cfg.Table.Owner(d.Key); d.IsAlwaysOn() && m.admits(d) && !m.serves(row) {
+			absent[d.Key] = cmp.Or(m.absent[d.Key], time.Now())
+		}
+	}
+	m.absent = absent
+}
+
+func (m *Monitor) admits(d *cluster.DeviceRecord) bool { return d.Enabled && !m.cfg.Expired(d.Device) }
+
+// serves reports whether the owner of a row is alive and has the session.
+func (m *Monitor) serves(row placement.Session) bool {
+	return !row.Released && (row.Owner == m.cfg.Self || m.cfg.Peers.Of(row.Owner).Alive())
+}
+
+// Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or expired. They
+// are sorted by name. The caller owns the slice.
+func (m *Monitor) Watched() []*cluster.DeviceRecord {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(m.watched), func(d *cluster.DeviceRecord) bool { return !m.admits(d) })
+}
+
+// Report says which devices are missing. Its contents are shared, and must not be modified.
+type Report struct {
+	Outages []Outage
+	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never connected.
+	Offline map[cluster.Key]time.Time
+}
+
+// OutageOf returns the time at which a device fell silent in an outage, or the zero time.
+func (r Report) OutageOf(k cluster.Key) time.Time {
+	for _, o := range r.Outages {
+		if at, is := o.Devices[k]; is {
+			return at
+		}
+	}
+	return time.Time{}
+}
+
+// Report returns the present state.
+func (m *Monitor) Report() Report {
+	r, now := Report{Outages: m.Outages(), Offline: map[cluster.Key]time.Time{}}, m.cfg.Store.Now()
+	m.mu.Lock()
+	absent := m.absent
+	m.mu.Unlock()
+	for _, d := range m.Watched() {
+		row, known := m.cfg.Table.LastHeard(d.Key)
+		since, isAbsent := absent[d.Key]
+		switch {
+		case !d.IsAlwaysOn():
+		case !row.Silent.IsZero() && m.serves(row) && now.Sub(row.Silent) >= reportAfter:
+			r.Offline[d.Key] = row.Silent
+		case isAbsent && !m.serves(row) && (time.Since(since) >= reportAfter || !row.Silent.IsZero()):
+			if !known {
+				row.Handshake = m.cfg.Store.LastSeen(d.Key)
+			}
+			r.Offline[d.Key] = cmp.Or(row.Silent, row.Handshake)
+		}
+	}
+	maps.DeleteFunc(r.Offline, func(_ cluster.Key, at time.Time) bool { return at.IsZero() })
+	return r
+}
+
+// Outages returns the present outages, which must not be modified. The search reads every device, so its result is cached.
+func (m *Monitor) Outages() []Outage {
+	m.searching.Lock()
+	defer m.searching.Unlock()
+	if begin := time.Now(); !begin.Before(m.expires) {
+		if least, on := m.cfg.Least(); on {
+			m.finder.find(m.sightings(), least, m.cfg.Store.Now())
+		} else {
+			m.finder = finder{}
+		}
+		m.expires = begin.Add(min(loop.CacheTTL(time.Since(begin)), loop.Period))
+	}
+	return m.finder.outages
+}
+
+// sightings returns the devices that are connected or have fallen silent.
+func (m *Monitor) sightings() (all []sighting) {
+	for _, d := range m.cfg.Store.Devices() {
+		row, known := m.cfg.Table.LastHeard(d.Key)
+		if !known || (row.Silent.IsZero() && !m.serves(row)) || !m.admits(d) {
+			continue
+		}
+		if d.Keepalive != 0 && !d.IsAlwaysOn() { // the gateway's keepalives may keep the device from sending its own
+			continue
+		}
+		all = append(all, sighting{d.Key, row.Silent, Group{Gateway: row.Entry(), Network: sourceNetwork(row.Endpoint.Addr())}})
+	}
+	if !slices.ContainsFunc(all, func(s sighting) bool { return !s.silent.IsZero() }) {
+		return nil
+	}
+	gateways, _ := m.cfg.Store.Gateways() // after an error, outages have no sites
+	sites := map[gateway.ID]string{}
+	for _, g := range gateways {
+		sites[g.Node] = g.Site
+	}
+	for i := range all {
+		all[i].Site = sites[all[i].Gateway]
+	}
+	return all
+}
