@@ -211,6 +211,9 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		g.reply(from, packet.Reset(pkt), now)
 	case h.kind == toResolver, h.kind == toControl:
 		r.answer(h.kind, from, pkt, now)
+	case h.kind == denied, h.kind == badSource:
+		from.noteDenial(&last.packet, h.kind == badSource, now)
+		g.countDropped(h)
 	default:
 		r.forward(h, m, n, now)
 	}
@@ -430,16 +433,25 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 	}
 }
 
-// sendAs routes an ICMP error as if a device had sent it, so that it passes the filter and leaves at the exit of its flow.
-func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) {
+// sendAs routes a packet as if a device had sent it, so that it passes the filter and leaves at the exit of its flow. It returns the
+// packet's next hop.
+func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) hop {
 	var p filter.Packet
 	p.Parse(packet)
-	switch h, b := t.g.fromDevice(from, &p, now), withRoom(packet); h.kind {
+	h, b := t.g.fromDevice(from, &p, now), withRoom(packet)
+	switch h.kind {
 	case toTUN:
 		if _, err := t.g.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {
 			t.g.count.writeErrors.Add(1)
 		}
 	case toPeer, toTrunk:
 		t.sendHop(h, [][]byte{b}, []int{len(packet)}, now)
+	case toResolver:
+		if query := t.g.routes.resolver.Load().query; query != nil {
+			if answer := query(nil, packet); len(answer) > 0 {
+				t.g.Send(answer)
+			}
+		}
 	}
+	return h
 }

@@ -25,6 +25,8 @@ type peer struct {
 	mappings atomic.Pointer[packet.Mappings] // nil: none
 	upload   atomic.Pointer[shaper]          // nil: no speed limit
 	download atomic.Pointer[shaper]          // likewise
+	trace    atomic.Pointer[tracing]         // nil: no Trace runs; written without mu
+	denials  atomic.Pointer[denials]         // nil: no packet was denied; written without mu
 	dead     atomic.Bool                     // the session has ended: nothing may be sent or accepted any more
 
 	paused          atomic.Bool  // nothing is sealed

@@ -129,6 +129,9 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		}
 		return
 	}
+	if tr := p.trace.Load(); tr != nil {
+		tr.takeReplies(buffers, sizes)
+	}
 	p.toLAN(buffers, sizes)
 	kp := p.current.Load()
 	if t.team.shares() && kp.usable(now) && worthSharing(sizes) {

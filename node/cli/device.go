@@ -44,6 +44,7 @@ func deviceCommand() *cli.Command {
 				Flags: []cli.Flag{transitionsFlag, jsonFlag},
 			}, deviceShow),
 			devicePingCommand(),
+			deviceTraceCommand(),
 			deviceExportCommand(),
 			deviceSetCommand(),
 			deviceFileCommand(),

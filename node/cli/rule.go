@@ -67,8 +67,9 @@ func ruleCommand() *cli.Command {
 			},
 			{
 				Name: "test", Usage: "show whether a flow is allowed, and why", Action: ruleTest,
-				Description: "--to may also name a gateway. The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.",
-				Flags:       append(slices.Clone(flowFlags), jsonFlag),
+				Description: "--to may also name a gateway. The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.\n" +
+					"This tests only the rules. `gatemesh device trace` follows the whole way, and sends a probe.",
+				Flags: append(slices.Clone(flowFlags), jsonFlag),
 			},
 			derive(api.ListAccess, cli.Command{
 				Name: "access", Usage: "list what a source can reach, or who can reach a destination",

@@ -1,6 +1,9 @@
 package packet
 
-import "net/netip"
+import (
+	"cmp"
+	"net/netip"
+)
 
 // Reset builds the TCP reset that answers a segment of a connection that no longer exists (RFC 9293 §3.10.7.1). It returns nil
 // unless the IP packet is a TCP segment with ACK and without RST.
@@ -21,6 +24,36 @@ func Reset(packet []byte) []byte {
 // receiver answers with an ACK (RFC 9293 §3.10.7.4). src and dst must be of the same family.
 func Tickle(src, dst netip.AddrPort, seq uint32) []byte {
 	return emptySegment(src, dst, seq, tcpACK, 1024)
+}
+
+// SYN builds the IP packet that opens a TCP connection. src and dst must be of the same family.
+func SYN(src, dst netip.AddrPort, seq uint32) []byte {
+	const syn = 0x02
+	return emptySegment(src, dst, seq, syn, 1024)
+}
+
+// Datagram builds an IP packet with a UDP datagram. src and dst must be of the same family, and the packet must fit 65,535 bytes.
+func Datagram(src, dst netip.AddrPort, payload []byte) []byte {
+	const header = 8
+	b := make([]byte, ByFamily(src.Addr(), IPv4Header, IPv6Header)+header+len(payload))
+	udp := putHeader(b, src.Addr(), dst.Addr(), ProtocolUDP, 0)
+	be.PutUint16(udp, src.Port())
+	be.PutUint16(udp[2:], dst.Port())
+	be.PutUint16(udp[4:], uint16(len(udp)))
+	copy(udp[header:], payload)
+	be.PutUint16(udp[6:], cmp.Or(^MessageSum(src.Addr(), dst.Addr(), ProtocolUDP, udp), 0xffff))
+	return b
+}
+
+// Payload returns the payload of an IP packet with a UDP datagram, and nil for any other input.
+func Payload(packet []byte) []byte {
+	const header = 8
+	if packet, _, _, ok := ParseIP(packet); ok {
+		if protocol, udp := upperLayer(packet); protocol == ProtocolUDP && len(udp) >= header {
+			return udp[header:]
+		}
+	}
+	return nil
 }
 
 func emptySegment(src, dst netip.AddrPort, seq uint32, flags byte, window uint16) []byte {

@@ -194,6 +194,24 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwor
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
+// lacks reports whether a file has no route to an address, although a new file would have one. known is false if the networks have
+// changed in a way that does not tell.
+func (r clusterRoutes) lacks(f cluster.DeviceFile, own []cluster.BranchNetwork, a netip.Addr) (lacks, known bool) {
+	contains := func(p netip.Prefix) bool { return p.Contains(a) }
+	none := func(netip.Prefix) bool { return false }
+	if chosen, _ := r.chosen(f, own); !r.outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.pool), contains) {
+		return false, true
+	}
+	if !r.outdated(f, own, none) { // only branches were added
+		return true, true
+	}
+	before := r
+	before.networks, before.branches = slices.DeleteFunc(slices.Clone(r.networks[:len(r.networks)-len(r.branches)]), contains), nil
+	before.addBranches(r.branches)
+	lacks = !before.outdated(f, own, none)
+	return lacks, lacks
+}
+
 // hashPrefixes returns a hash of prefixes. The hash is odd, so that clusterRoutes.mark never returns 0 for it.
 func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	var b []byte

@@ -95,6 +95,7 @@ func (s *Service) networkRoutes(r *api.Router) {
 	api.ListRules.Serve(r, noInput(s.ListRules))
 	api.ChangeRules.Serve(r, byInput(s.ChangeRules))
 	api.TestRules.Serve(r, byInput(s.TestRules))
+	api.TraceDevice.Serve(r, s.TraceDevice)
 	api.ListAccess.Serve(r, byInput(s.ListAccess))
 	api.ShowDNS.Serve(r, noInput(s.DNS))
 	api.ShowLoginPolicy.Serve(r, noInput(s.ShowLoginPolicy))

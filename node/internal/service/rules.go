@@ -455,6 +455,12 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	if len(outcomes) == 0 {
 		return v, api.Errorf(api.Invalid, "choose a source and a destination with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
 	}
+	var remark string
+	for _, d := range ends.named {
+		if !d.Enabled || s.cfg.Expiry.Expired(d) {
+			remark += "; but " + d.Name + " is disabled or expired"
+		}
+	}
 	v.Allowed = true
 	for _, o := range outcomes {
 		if !c.IsDevice(o.From) && !c.IsDevice(o.To) {
@@ -462,7 +468,7 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 		}
 		v.Allowed = v.Allowed && o.Allowed
 		v.Flows = append(v.Flows, api.FlowVerdict{
-			From: o.From.String(), To: destinationText(o), Allowed: o.Allowed, Why: reasonText(c, o), Rule: o.Rule.ID, Alike: o.Alike,
+			From: o.From.String(), To: destinationText(o), Allowed: o.Allowed, Why: reasonText(c, o) + remark, Rule: o.Rule.ID, Alike: o.Alike,
 		})
 	}
 	return v, nil

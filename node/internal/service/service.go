@@ -179,6 +179,8 @@ func (s *Service) Start(r Running) {
 	kindDrain.Handle(r.Mesh, s.onDrain)
 	kindConnections.Handle(r.Mesh, s.onConnections)
 	kindPing.Handle(r.Mesh, s.onPing)
+	kindTrace.Handle(r.Mesh, s.onTrace)
+	kindDenials.Handle(r.Mesh, s.onDenials)
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 

@@ -14,6 +14,7 @@ import { changeOwner, OwnerLink } from "./owner"
 import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
+import { TraceDialog } from "./trace"
 import type { Device, Failure } from "./types"
 import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
 
@@ -247,6 +248,7 @@ function Details({ device: d }: { device: Device }) {
         <a class="button" href={historyLink({ of: "device/" + d.name })} aria-label={"History of " + d.name}>
           History
         </a>
+        {may.operate() && <button onClick={() => show(<TraceDialog device={d} />)}>Trace</button>}
         {may.operate() && [first, second].map(([label, run]) => <button onClick={run}>{label}</button>)}
         {may.operate() && <Menu label={"Actions for " + d.name} items={others} />}
       </Heading>

@@ -219,7 +219,9 @@ function TestCard() {
     hint: `${f.from} to ${f.to}` + (f.alike ? `, and ${count(f.alike, "more flow")}` : ""),
   }))
   return (
-    <Card title="Test a flow" lead="Shows which rule or default applies. No packet is sent.">
+    <Card
+      title="Test a flow"
+      lead="Shows which rule or default applies. No packet is sent. Trace, on a device's page, follows the whole way.">
       <Form submit="Test" run={test}>
         <div class="pair">
           <Field label="Source" name="from" required hint="A device, tag:NAME or an address." />

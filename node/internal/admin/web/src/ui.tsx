@@ -121,8 +121,8 @@ export interface Finding {
 export const Checks = ({ checks }: { checks: Finding[] }) => (
   <ul class="list">
     {checks.map(c => (
-      <li class={"finding " + c.result}>
-        <Icon name={c.result == "ok" || c.result == "warn" ? c.result : "fail"} />
+      <li class={"finding " + (c.result == "skip" ? "idle" : c.result)}>
+        <Icon name={c.result == "ok" || c.result == "warn" ? c.result : c.result == "skip" ? "idle" : "fail"} />
         <div>
           <span class="unseen">{c.result}: </span>
           {c.name && <b>{c.name}: </b>}

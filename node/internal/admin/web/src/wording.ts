@@ -25,6 +25,8 @@ const commands: [words: string, path: string][] = [
   ["connect", ""],
   ["device", "Devices"],
   ["device add", "Devices › Add device"],
+  ["device approve", "Devices › Approve"],
+  ["device enable", "Devices › Enable"],
   ["device disable", "Devices › Disable"],
   ["device file", "Devices › Renew file"],
   ["device invitations", "Invitations"],

@@ -1,0 +1,52 @@
+package dns
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"github.com/miekg/dns"
+)
+
+// ErrNoAddress means that a name does not exist, or has no address of the family that was asked for.
+var ErrNoAddress = errors.New("no such name")
+
+// Lookup asks for the IPv4 or IPv6 addresses of a name, as a device would. The exchange function sends a query and returns the answer;
+// Lookup returns its errors unchanged. The result is not empty unless there is an error.
+func Lookup(name string, ipv6 bool, exchange func(query []byte) ([]byte, error)) (addresses []netip.Addr, err error) {
+	kind := dns.TypeA
+	if ipv6 {
+		kind = dns.TypeAAAA
+	}
+	query := new(dns.Msg).SetQuestion(dns.Fqdn(name), kind)
+	b, err := query.Pack()
+	if err != nil {
+		return nil, ErrNoAddress
+	}
+	if b, err = exchange(b); err != nil {
+		return nil, err
+	}
+	m := answerTo(query, b)
+	switch {
+	case m == nil:
+		return nil, errors.New("the answer is malformed")
+	case m.Rcode != dns.RcodeSuccess && m.Rcode != dns.RcodeNameError:
+		return nil, fmt.Errorf("the answer is %s", dns.RcodeToString[m.Rcode])
+	}
+	for _, record := range m.Answer {
+		var ip []byte
+		switch r := record.(type) {
+		case *dns.A:
+			ip = r.A
+		case *dns.AAAA:
+			ip = r.AAAA
+		}
+		if a, ok := netip.AddrFromSlice(ip); ok {
+			addresses = append(addresses, a.Unmap())
+		}
+	}
+	if len(addresses) == 0 {
+		return nil, ErrNoAddress
+	}
+	return addresses, nil
+}

@@ -1,0 +1,80 @@
+package node_test
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+func TestTrace(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "names the first step that fails", 2, 2, func(f *fleet) {
+		ctx, from, to, g := f.t.Context(), f.devices[0], f.devices[1], f.gateways[0]
+		want := func(destination, result, step, text string) (trace api.Trace) {
+			f.t.Helper()
+			time.Sleep(300 * time.Millisecond)
+			for _, g := range f.gateways {
+				trace = succeeds(g.TraceDevice(ctx, from.Name, api.TraceRequest{To: destination}))
+				found := false
+				for _, s := range trace.Steps {
+					found = found || ((step == "" || s.Name == step) && strings.Contains(s.Text, text))
+				}
+				if trace.Result != result || trace.Step != step || !found {
+					f.t.Fatalf("to %s at %s: %+v\nwant %s at %q with %q", destination, g.Name, trace, result, step, text)
+				}
+			}
+			return trace
+		}
+		renew := func(name string, o api.FileOptions) { succeeds(g.RenewDeviceFile(ctx, name, o)) }
+
+		from.Ping(to.Inner, 100*time.Millisecond)
+		received := to.Received()
+		denied := want(to.Name+":22", api.Fail, "rule", "default between devices").Denied
+		if len(denied) != 1 || denied[0].To != to.Inner.String()+":icmp" || denied[0].Packets != 1 || to.Received() != received {
+			f.t.Errorf("denied flows: %+v; the destination got %d packets", denied, to.Received()-received)
+		}
+
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: from.Name, To: to.Name}}})
+		received = from.Received()
+		want(to.Name, api.OK, "", "answers through")
+		want(nodetest.Inner.String(), api.OK, "", "answers through")
+		want(to.Name+":22", api.Fail, "probe", "does not answer")
+		want(to.Name+":udp/7", api.Warn, "probe", "does not answer")
+		want("100.64.0.99", api.Fail, "rule", "denied")
+		want("nowhere.example.org", api.Fail, "dns", "no resolver in the tunnel")
+
+		succeeds(g.ChangeSettings(ctx, map[string]string{"dns": "on"}))
+		want(to.Name+".gatemesh.internal", api.Warn, "dns", "older than the DNS settings")
+		renew(from.Name, api.FileOptions{AllowCluster: true})
+		want(to.Name+".gatemesh.internal", api.OK, "", "resolves "+to.Name+".gatemesh.internal to "+to.Inner.String())
+		want("nobody.gatemesh.internal", api.Fail, "dns", "knows no address")
+		if n := from.Received() - received; n != 0 {
+			f.t.Errorf("the device got %d replies to probes", n)
+		}
+
+		want("10.99.0.5:443", api.Fail, "file", "no route")
+		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+		succeeds(g.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
+		want("10.99.0.5:443", api.Fail, "file", "added later")
+		renew(to.Name, api.FileOptions{AllowedIPs: servers, DNS: new("none")})
+		want(to.Name, api.Fail, "exit", "has no route to "+from.Inner.String())
+
+		succeeds(g.ChangeDevice(ctx, to.Name, api.DeviceChange{Enabled: new(false)}))
+		want(to.Name, api.Fail, "exit", "is disabled")
+		succeeds(g.SetDetails(ctx, api.DetailChange{Devices: []string{from.Name}, Tag: []string{"desk"}}))
+		succeeds(g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:desk", Lifetime: 3600, Force: true}))
+		want(to.Name, api.Fail, "login", "is locked")
+		succeeds(g.ChangeDevice(ctx, from.Name, api.DeviceChange{Enabled: new(false)}))
+		want(to.Name, api.Fail, "device", "is disabled")
+
+		for _, bad := range []api.TraceRequest{{}, {To: "a b"}, {To: "a:0"}, {To: "a:99999"}, {To: "[::ffff:1.2.3.4]"}, {To: "a", From: to.Inner.String()}} {
+			if trace, err := g.TraceDevice(ctx, from.Name, bad); err == nil {
+				f.t.Errorf("%+v is accepted: %+v", bad, trace)
+			}
+		}
+	})
+}
