@@ -30,10 +30,37 @@ type DeviceRecord struct {
 }
 
 func compareRecords(a, b *DeviceRecord) int {
-	if n := strings.Compare(a.Name, b.Name); n != 0 {
+	if n := CompareNames(a.Name, b.Name); n != 0 {
 		return n
 	}
 	return compareKeys(a.Key, b.Key)
+}
+
+// CompareNames orders names as people expect: digits compare as numbers, so br2 precedes br10. Only equal names compare equal.
+func CompareNames(a, b string) int {
+	for x, y := a, b; x != "" || y != ""; {
+		m, n := leadingDigits(x), leadingDigits(y)
+		if m == 0 || n == 0 {
+			if x == "" || y == "" || x[0] != y[0] {
+				return strings.Compare(x, y)
+			}
+			m, n = 1, 1
+		} else {
+			p, q := strings.TrimLeft(x[:m], "0"), strings.TrimLeft(y[:n], "0")
+			if order := cmp.Or(cmp.Compare(len(p), len(q)), strings.Compare(p, q)); order != 0 {
+				return order
+			}
+		}
+		x, y = x[m:], y[n:]
+	}
+	return strings.Compare(a, b)
+}
+
+func leadingDigits(s string) (n int) {
+	for n < len(s) && '0' <= s[n] && s[n] <= '9' {
+		n++
+	}
+	return n
 }
 
 // deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after Close. Of
@@ -265,7 +292,7 @@ func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
 	return keys
 }
 
-// Devices returns all devices of one committed state, sorted by name and then by key. The slice is shared and must not be
+// Devices returns all devices of one committed state, sorted by [CompareNames] and then by key. The slice is shared and must not be
 // modified. Only the devices that have changed since the last call are sorted again.
 func (s *Store) Devices() []*DeviceRecord {
 	x := &s.devices

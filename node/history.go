@@ -28,11 +28,12 @@ import (
 type eventRecorder struct {
 	*history.History
 	self      gateway.ID
+	store     *cluster.Store
 	downPeers sync.Map // gateway.ID of the gateways that are down
 }
 
 func (n *Node) openHistory() {
-	n.history = &eventRecorder{self: n.self, History: history.New(history.Config{
+	n.history = &eventRecorder{self: n.self, store: n.store, History: history.New(history.Config{
 		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
 		Now: n.cfg.Now, Log: n.log,
 	})}
@@ -129,7 +130,12 @@ func (c *eventRecorder) onEvent(e api.Event) {
 		return
 	}
 	about, _ := gateway.ParseID(e.GatewayID) // zero: none
-	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count, Isolation: e.Isolation})
+	event := history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count, Isolation: e.Isolation}
+	if e.About != nil {
+		d, _ := c.store.FindDevice(*e.About) // after an error the key is zero
+		event = event.About(d.Key)
+	}
+	c.Record(event)
 }
 
 func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {

@@ -75,6 +75,12 @@ func TestSilence(t *testing.T) {
 		switchOff(a, true, d)
 		a.want(limit, firing("device-offline"))
 		a.wantListed(api.DeviceQuery{State: "silent"}, "shop")
+		for name, want := range map[string]bool{"shop": true, "laptop": false} {
+			events := succeeds(g.History(a.t.Context(), api.HistoryQuery{Of: name})).Events
+			if slices.ContainsFunc(events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFiring }) != want {
+				a.t.Errorf("the history of %s has %+v", name, events)
+			}
+		}
 		if o := succeeds(g.Overview(a.t.Context())); o.Branches != (api.Presence{Total: 1, Offline: 1}) || o.AlwaysOn != (api.Presence{Total: 1}) {
 			a.t.Errorf("the overview counts %+v and %+v", o.Branches, o.AlwaysOn)
 		}

@@ -46,7 +46,8 @@ type ClusterAlert struct {
 	Severity  string     `json:"severity"`
 	Gateway   string     `json:"gateway"` // name of the affected gateway; "": the whole cluster
 	GatewayID string     `json:"gateway_id"`
-	Text      string     `json:"text"` // one-line description, written when the alert fired
+	Subject   string     `json:"subject,omitempty"` // as in a Check
+	Text      string     `json:"text"`              // one-line description, written when the alert fired
 	Hint      string     `json:"hint"`
 	Since     time.Time  `json:"since"`
 	Resolved  *time.Time `json:"resolved"` // when it was resolved; nil: still firing

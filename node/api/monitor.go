@@ -59,6 +59,8 @@ type Event struct {
 	Text      string    `json:"text,omitempty"`  // human-readable details
 	// Isolation marks an alert or a change of readiness whose cause is that the gateway has no contact with the other gateways.
 	Isolation bool `json:"isolation,omitempty"`
+	// About is the name of the only device whose history shows the event; "" for no device. Nil does not restrict the event.
+	About *string `json:"-"`
 }
 
 // maxEvent bounds what a client reads of one event, in bytes.

@@ -47,7 +47,7 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	l := parse(app, args)
 	switch {
 	case len(args) > 0 && args[len(args)-1] == completionFlag:
-		fmt.Fprint(stdout, completions(app, l.path))
+		fmt.Fprint(stdout, completions(app, l.path), nameCompletions(app, l, args[max(len(args)-2, 0)]))
 		return exitOK
 	case l.unknown != "":
 		return unknownCommand(app, l)
@@ -206,6 +206,8 @@ func flagError(c *cli.Context, err error, _ bool) error {
 
 // commandLine is a parsed command line.
 type commandLine struct {
+	global, words []string // the parts of args that are flags of the program, and arguments of the command
+
 	path    []*cli.Command // the command, preceded by its parents; empty for the program itself
 	unknown string         // an unknown command name, or ""
 	help    bool           // help was requested
@@ -270,6 +272,7 @@ func parse(app *cli.App, args []string) commandLine {
 	if len(rest) > 0 { // put "--" first, or package flag treats it as an argument
 		words, rest = append([]string{"--"}, words...), rest[1:]
 	}
+	l.global, l.words = global, words
 	l.args = slices.Concat(args[:min(1, len(args))], global, local, words, rest)
 	return l
 }
@@ -455,26 +458,6 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 	for _, r := range rows {
 		fmt.Fprintf(b, "  %-*s  %s\n", width, r[0], r[1])
 	}
-}
-
-// completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The scripts
-// in packaging/completions append it to what has been typed so far.
-const completionFlag = "--generate-bash-completion"
-
-// completions lists the subcommands and flags of the command at path, one on each line.
-func completions(app *cli.App, path []*cli.Command) string {
-	commands, flags := app.Commands, app.Flags
-	if len(path) > 0 {
-		commands, flags = path[len(path)-1].Subcommands, path[len(path)-1].Flags
-	}
-	var b strings.Builder
-	for _, c := range shown(commands) {
-		fmt.Fprintln(&b, c.Name)
-	}
-	for _, f := range flags {
-		fmt.Fprintln(&b, "--"+f.Names()[0])
-	}
-	return b.String()
 }
 
 // synonyms maps command names that users often try to the actual commands.

@@ -24,7 +24,7 @@ import (
 )
 
 func statusCommand() *cli.Command {
-	return derive(api.ShowStatus, cli.Command{
+	return watchable(derive(api.ShowStatus, cli.Command{
 		Name: "status", Usage: "show the state of the cluster and this gateway",
 	}, nil, func(o *output, st api.Status) error {
 		if o.json != nil {
@@ -32,7 +32,7 @@ func statusCommand() *cli.Command {
 		}
 		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
 		return o.printf("%s", statusText(st, overview))
-	})
+	}))
 }
 
 // healthcheckTimeout bounds the health check, in case the gateway hangs.

@@ -1,4 +1,4 @@
-# Completes the commands and flags of gatemesh, and otherwise file names.
+# Completes the commands, flags and names of gatemesh, and otherwise file names.
 _gatemesh() {
 	local word=${COMP_WORDS[COMP_CWORD]} hidden='-*'
 	[[ $word == -* ]] && hidden=

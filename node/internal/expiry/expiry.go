@@ -238,7 +238,11 @@ func (x *Tracker) announce(ctx context.Context) error {
 		}
 		if g := news[expired]; g.count > 0 {
 			x.cfg.Log.Info("devices expired", "count", g.count, "first", g.first.name)
-			x.cfg.Publish(api.Event{Kind: api.EventExpired, Text: g.String()})
+			e := api.Event{Kind: api.EventExpired, Text: g.String()}
+			if g.count == 1 {
+				e.About = &g.first.name
+			}
+			x.cfg.Publish(e)
 		}
 		if alarm && soon.count == 0 {
 			alarm = false

@@ -261,7 +261,7 @@ var (
 		Summary: "the access rules break an expectation",
 	})
 	Branches = declare(Kind{
-		Code: "branches", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Code: "branches", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a network behind a device is not routed",
 	})
 	Import = declare(Kind{
@@ -285,19 +285,19 @@ var (
 		Summary: "many devices have fallen silent together", Threshold: Threshold{5, 1e6, "devices"},
 	})
 	DeviceOffline = declare(Kind{
-		Code: "device-offline", Scope: Cluster, Category: "tunnels", Follows: true,
+		Code: "device-offline", Scope: Cluster, Devices: true, Category: "tunnels", Follows: true,
 		Summary: "a branch, or a device that is always on, is offline",
 	})
 	DeviceLockedOut = declare(Kind{
-		Code: "device-locked-out", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Code: "device-locked-out", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a device is locked out, because its clock went back",
 	})
 	DeviceUsedTwice = declare(Kind{
-		Code: "device-used-twice", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Code: "device-used-twice", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a device's key is used on two machines",
 	})
 	DeviceMisreadsFile = declare(Kind{
-		Code: "device-misreads-file", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Code: "device-misreads-file", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a device's client has misread its file, and sends traffic to a backup peer",
 	})
 	DevicesStranded = declare(Kind{
@@ -309,7 +309,7 @@ var (
 		Summary: "configuration files have a port that the gateways no longer use, or will not use after a restart",
 	})
 	DeviceWithoutAddress = declare(Kind{
-		Code: "device-without-address", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Code: "device-without-address", Scope: Cluster, Devices: true, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a device has lost its address to another device, and has not been given a new one",
 	})
 	PoolNearlyFull = declare(Kind{
@@ -321,7 +321,7 @@ var (
 		Summary: "devices depend on one gateway",
 	})
 	DevicesExpire = declare(Kind{
-		Code: "devices-expire", Scope: Cluster, Category: "expiry", AlertAfter: time.Minute,
+		Code: "devices-expire", Scope: Cluster, Devices: true, Category: "expiry", AlertAfter: time.Minute,
 		Summary: "devices expire within 14 days",
 	})
 )

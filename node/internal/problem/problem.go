@@ -42,6 +42,7 @@ type Kind struct {
 	Scope    Scope
 	Critical bool // doctor fails, and the alert is critical; otherwise both only warn
 	Effect   Effect
+	Devices  bool // the problem concerns only certain devices. Its subject, if any, is a device's name
 	Probed   bool // only the probes of doctor find the problem; see [Table.SetProbed]
 
 	Category   string        // one of api.AlertCategories

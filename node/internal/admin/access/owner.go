@@ -48,7 +48,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 			return own, err
 		}
 	}
-	slices.SortFunc(own.Devices, func(a, b cluster.Device) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(own.Devices, func(a, b cluster.Device) int { return cluster.CompareNames(a.Name, b.Name) })
 	return own, err
 }
 

@@ -191,7 +191,11 @@ func (m *Manager) send(ctx context.Context, r receiver, msg notify.Message) erro
 	kind := map[string]string{notify.Firing: api.EventFiring, notify.Resolved: api.EventAlertResolved}[msg.Status]
 	for _, a := range msg.Alerts {
 		isolation := a.Rule == ruleDown || a.Rule == ruleCutOff
-		m.cfg.Publish(api.Event{Kind: kind, Gateway: a.Gateway, GatewayID: a.GatewayID, Text: a.Text, Isolation: isolation})
+		e := api.Event{Kind: kind, Gateway: a.Gateway, GatewayID: a.GatewayID, Text: a.Text, Isolation: isolation}
+		if problem.KindOf(api.Check{Name: a.Rule}).Devices {
+			e.About = &a.Subject
+		}
+		m.cfg.Publish(e)
 	}
 	return nil
 }

@@ -291,6 +291,14 @@ type Event struct {
 	Name    string        `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry
 
 	Isolation bool `cbor:"10,keyasint,omitempty"` // see api.Event
+
+	Device uint64 `cbor:"11,keyasint,omitempty"` // see About; 0: the event may concern any device
+}
+
+// About returns the event for one device's history only. With the zero key, it is in the history of no device.
+func (e Event) About(device cluster.Key) Event {
+	e.Device = uint64(seriesOf(device))
+	return e
 }
 
 // compareEvents orders events. Two versions of the same event compare equal.

@@ -55,7 +55,9 @@ func (h *History) Read(q Query) (Answer, error) {
 	var traffic, connected []dayRow
 	var err2 error
 	if q.Device != nil {
-		traffic, err2 = h.readDevice(*q.Device, first)
+		var keys []series
+		traffic, keys, err2 = h.readDevice(*q.Device, first)
+		a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool { return e.Device != 0 && !slices.Contains(keys, series(e.Device)) })
 		a.Sessions = joinSessions(traffic, a.Events)
 		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool { return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until) })
 		a.Events = append(concerning(a.Events, a.Sessions), joinEvents(traffic)...)
@@ -80,9 +82,10 @@ func (h *History) Read(q Query) (Answer, error) {
 	return a, err
 }
 
-// readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former keys.
-func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error) {
-	keys := []series{seriesOf(k)}
+// readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former keys, and
+// returns the series of all keys.
+func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, keys []series, err error) {
+	keys = []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
 		more, e := h.archive.read(keys[i], gateway.ID{}, first, dayOf(h.cfg.Now())+1)
 		for _, r := range more {
@@ -94,7 +97,7 @@ func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error
 		}
 		rows, err = append(rows, more...), cmp.Or(err, e)
 	}
-	return rows, err
+	return rows, keys, err
 }
 
 // sumIntervals sums rows into the intervals of a query, in total and by gateway.

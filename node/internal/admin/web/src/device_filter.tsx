@@ -1,5 +1,6 @@
 // The filter of the device list. The URL holds it, so that a list can be bookmarked and linked.
 import { effect, signal } from "@preact/signals"
+import { useState } from "preact/hooks"
 import { query, urlOf } from "./api"
 import { gateways, useRead } from "./live"
 import { go, params, rename, route } from "./route"
@@ -89,6 +90,8 @@ function Dropdown({ label, any, value, options, other, onChange }: DropdownProps
 export function Filters() {
   const f = currentFilter(),
     facets = useFacets()
+  const [open, setOpen] = useState(false),
+    chosen = [f.state, f.tag, f.owner, f.site, f.gateway, f.seen || f.not_seen].filter(v => v).length
   const sites = [...new Set(gateways.value.flatMap(g => g.site || []))].sort()
   const by = (field: keyof Filter, label: string, options: string[][] = [], other?: string) => (
     <Dropdown {...{ label, options, other }} any={"Any " + field} value={f[field]} onChange={v => narrow({ [field]: v })} />
@@ -98,8 +101,11 @@ export function Filters() {
     tags = facets?.tags?.map(t => twice(t.name)),
     owners = facets?.owners?.map(o => [o.value, o.name])
   return (
-    <div class="toolbar filters">
+    <div class={open ? "toolbar filters open" : "toolbar filters"}>
       <Search label="Search devices" value={f.q} onInput={q => narrow({ q })} />
+      <button class="fold" aria-expanded={open} onClick={() => setOpen(!open)}>
+        Filters{chosen > 0 && ` (${chosen})`}
+      </button>
       {by("state", "State", states)}
       {by("tag", "Filter by tag", tags)}
       {by("owner", "Owner", owners, "One person")}

@@ -238,6 +238,7 @@ export interface ClusterAlert {
   severity: string
   gateway: string
   gateway_id: string
+  subject?: string
   text: string
   hint: string
   since: string
@@ -389,6 +390,14 @@ export interface DNS {
   servers: Array<NameServer> | null
   records: Array<string> | null
   checks: Array<Check> | null
+}
+
+export interface Denial {
+  from: string
+  to: string
+  packets: number
+  last: string
+  why: string
 }
 
 export interface DetailChange {
@@ -1405,6 +1414,7 @@ export interface Operations {
   testDirectory: { args: [body: Input<DirectoryTest>]; out: Array<Check> }
   testReceivers: { args: [body: Input<ReceiverTest>]; out: Array<Check> }
   testRules: { args: [query?: { from?: string; to?: string }]; out: RuleVerdict }
+  traceDevice: { args: [ref: string, body: Input<TraceRequest>]; out: Trace }
   verifyAudit: { args: []; out: AuditReport }
   watch: { args: []; out: Change }
 }
@@ -1834,6 +1844,19 @@ export interface Token {
   standby: boolean
   created: string
   expires: string
+}
+
+export interface Trace {
+  steps: Array<Check> | null
+  result: string
+  step: string
+  summary: string
+  denied: Array<Denial> | null
+}
+
+export interface TraceRequest {
+  to: string
+  from?: string
 }
 
 export interface Traffic {
