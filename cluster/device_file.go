@@ -60,6 +60,10 @@ type DeviceFile struct {
 	// AtPublicName says that Endpoint is the cluster's public name, which leads to the gateways' own addresses.
 	AtPublicName bool `cbor:"17,keyasint,omitempty"`
 
+	// RouteSetting is a hash of the setting device-allowed-ips from which the file's allowed IPs were derived. It is 0 if the setting
+	// was empty, or if the file has allowed IPs of its own.
+	RouteSetting uint64 `cbor:"18,keyasint,omitempty"`
+
 	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
 	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
 	KeyInUse Key `cbor:"-"`

@@ -59,7 +59,10 @@ func TestTrace(t *testing.T) {
 		want("10.99.0.5:443", api.Fail, "file", "no route")
 		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		succeeds(g.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
-		want("10.99.0.5:443", api.Fail, "file", "added later")
+		trace := want("10.99.0.5:443", api.Fail, "file", "added later")
+		if exit := trace.Steps[5]; !strings.Contains(exit.Text, "exits are "+g.Name+": ") {
+			f.t.Errorf("the exit is described as %+v", exit)
+		}
 		renew(to.Name, api.FileOptions{AllowedIPs: servers, DNS: new("none")})
 		want(to.Name, api.Fail, "exit", "has no route to "+from.Inner.String())
 

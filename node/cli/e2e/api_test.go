@@ -457,6 +457,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/devices/{ref}/ping":        {me + "-kept", "", 400}, // it is not connected
 		"POST /v1/devices/{ref}/rekey":       {me + "-kept", `{"public_key":"` + randomKey() + `"}`, 200},
 		"POST /v1/devices/{ref}/restore":     {me + "-gone", "", 200},
+		"POST /v1/devices/{ref}/trace":       {me + "-kept", `{"to":"10.98.0.5:443"}`, 200},
 		"POST /v1/directory/test":            {"", `{"directory":{"ldap":{"url":"ldaps://127.0.0.1:1","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}}}`, 200},
 		"POST /v1/drain":                     {"", `{"undo":true}`, 200},
 		"POST /v1/gateways":                  {"", `{"address":"127.0.0.1:1"}`, 400},

@@ -32,7 +32,7 @@ var mayImport = map[string][]string{
 		"node/internal/expiry", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/kernel", "node/internal/monitor/diagnostics", "vpn/agent/control",
-		"node/internal/session/deviceport", "node/internal/peers",
+		"node/internal/session/deviceport", "node/internal/peers", "+vpn/packet",
 	},
 	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},

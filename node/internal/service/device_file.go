@@ -124,7 +124,7 @@ func (s *Service) planFileWith(
 		coming = cluster.BranchPrefixesOf(own)
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
-	f.Routes = routes.mark(f, own)
+	f.Routes, f.RouteSetting = routes.mark(f, own), routes.settingMark(f)
 	return f, err
 }
 

@@ -163,6 +163,31 @@ func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) u
 	return 0
 }
 
+// settingMark returns the value for [cluster.DeviceFile.RouteSetting].
+func (r clusterRoutes) settingMark(f cluster.DeviceFile) uint64 {
+	switch {
+	case f.AllowCluster || len(f.AllowedIPs) > 0, len(r.setting) == 0 && !r.settingCluster:
+		return 0
+	case r.settingCluster:
+		return hashPrefixes(r.setting) + 2
+	}
+	return hashPrefixes(r.setting)
+}
+
+// withSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the present value, the
+// empty value, and the present value without the entries that contain the address. If none fits, it returns r and false.
+func (r clusterRoutes) withSettingOf(f cluster.DeviceFile, a netip.Addr) (clusterRoutes, bool) {
+	empty, without := r, r
+	empty.setting, empty.settingCluster = nil, false
+	without.setting = slices.DeleteFunc(slices.Clone(r.setting), func(p netip.Prefix) bool { return p.Contains(a) })
+	for _, earlier := range []clusterRoutes{r, empty, without} {
+		if earlier.settingMark(f) == f.RouteSetting {
+			return earlier, true
+		}
+	}
+	return r, false
+}
+
 // ownHash hashes the prefixes that a file omits because they are behind the device.
 func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))

@@ -44,6 +44,9 @@ type tracedDevice struct {
 
 func (d tracedDevice) locked() bool { return d.Login != nil && d.Login.Until == nil }
 
+// foreignFile reports whether another program wrote the device's file, whose routes and resolvers are then unknown.
+func (d tracedDevice) foreignFile() bool { return d.file.Imported || d.file.Endpoint == "" }
+
 func traceStep(result, hint, format string, args ...any) api.Check {
 	return api.Check{Result: result, Text: fmt.Sprintf(format, args...), Hint: hint}
 }
@@ -76,8 +79,12 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	return out, ctx.Err()
 }
 
+// summarize sets Result, Step and Summary. The result is OK only if the probe was answered.
 func summarize(t *api.Trace, from, to string) {
 	t.Result, t.Summary = api.OK, fmt.Sprintf("%s answers a probe in the name of %s", to, from)
+	if probe := t.Steps[len(t.Steps)-1]; probe.Result == api.Skipped {
+		t.Result, t.Step = api.Warn, probe.Name
+	}
 	for _, result := range []string{api.Warn, api.Fail} {
 		if i := slices.IndexFunc(t.Steps, func(c api.Check) bool { return c.Result == result }); i >= 0 {
 			t.Result, t.Step = result, t.Steps[i].Name
@@ -169,7 +176,7 @@ func deviceStep(d tracedDevice) api.Check {
 	case has(api.FileMisread):
 		return traceStep(api.Fail, api.MisreadHint(d.Name), "%s has misread its file, and sends its traffic to a backup peer", d.Name)
 	case d.Gateway == "" && (has(api.FileStranded) || has(api.FileRetiredKey) || has(api.FileOldEndpoint)):
-		return traceStep(api.Fail, run("file")+", and load the new file", "%s is not connected: %s", d.Name, strings.Join(d.Problems, ", "))
+		return traceStep(api.Fail, renewHint(d.Name), "%s is not connected: %s", d.Name, strings.Join(d.Problems, ", "))
 	case d.SilentSince != nil:
 		return traceStep(api.Fail, check, "%s was last heard at %s", d.Name, timeText(*d.SilentSince))
 	case d.Gateway == "" && d.LastHandshake == nil:
@@ -209,28 +216,38 @@ func (t *tracer) fileStep() api.Check {
 
 // routeStep says whether the last file of a device routes an address into the tunnel.
 func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
-	renew := "run `gatemesh device file " + d.Name + "`, and load the new file"
-	allowed := t.files.enrolment(d.file, d.stored.Networks).AllowedIPs
+	allowedIPs := func(s fileSettings) []netip.Prefix { return s.enrolment(d.file, d.stored.Networks).AllowedIPs }
+	routes := func(s fileSettings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
+	hint := renewHint(d.Name)
+	if !routes(t.files) {
+		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file", d.Name)
+	}
+	written, known := t.files, true
+	if d.Client == nil { // a gatemesh client follows the setting
+		written.routes, known = t.files.routes.withSettingOf(d.file, a)
+	}
 	switch {
-	case d.Client == nil && (d.file.Imported || d.file.Endpoint == ""):
+	case d.foreignFile() && (d.Client == nil || len(allowedIPs(t.files)) == 0):
 		return traceStep(api.Warn, fmt.Sprintf("check that its AllowedIPs contain %s", a), "the file of %s was written by another program", d.Name)
 	case a.Is6() && d.file.IPv4Only:
 		return traceStep(api.Fail, "use an IPv4 address", "the file of %s is for IPv4 only", d.Name)
-	case len(allowed) > 0 && !containsAddr(allowed, a):
-		return traceStep(api.Fail, fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file", d.Name),
-			"the file of %s has no route to %s", d.Name, a)
-	}
-	switch lacks, known := t.files.routes.lacks(d.file, d.stored.Networks, a); {
-	case lacks:
-		return traceStep(api.Fail, renew, "the file of %s has no route to %s, whose network was added later", d.Name, a)
 	case !known:
-		return traceStep(api.Warn, renew, "the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
+		return traceStep(api.Warn, hint, "the file of %s was written before %s changed, and may have no route to %s",
+			d.Name, cluster.SettingDeviceAllowedIPs, a)
+	case !routes(written):
+		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
 	}
-	if f := d.file; d.Client == nil && !f.AllowCluster && len(f.AllowedIPs) == 0 && containsAddr(t.files.routes.setting, a) {
-		return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel, unless it is older than that entry of %s",
-			d.Name, a, cluster.SettingDeviceAllowedIPs)
+	switch lacks, known := written.routes.lacks(d.file, d.stored.Networks, a); {
+	case lacks:
+		return traceStep(api.Fail, hint, "the file of %s has no route to %s, whose network was added later", d.Name, a)
+	case !known:
+		return traceStep(api.Warn, hint, "the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
 	}
 	return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel", d.Name, a)
+}
+
+func renewHint(device string) string {
+	return "run `gatemesh device file " + device + "`, and load the new file"
 }
 
 func containsAddr(prefixes []netip.Prefix, a netip.Addr) bool {
@@ -288,7 +305,7 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 		}
 	}
 	switch {
-	case len(resolvers) == 0 || t.source.file.Imported:
+	case len(resolvers) == 0 || (t.source.foreignFile() && t.source.Client == nil):
 		return t.lookUpHere(ctx)
 	case t.owner.IsZero():
 		return nil, traceStep(api.Skipped, "", "the name cannot be looked up while %s is not connected", t.source.Name)
@@ -297,26 +314,37 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 		found, err := t.askResolver(ctx, resolver, names)
 		switch {
 		case err == nil && t.files.outdated(t.source.file, t.source.stored.Networks):
-			return found, traceStep(api.Warn, "run `gatemesh device file "+t.source.Name+"`, and load the new file",
+			return found, traceStep(api.Warn, renewHint(t.source.Name),
 				"%s resolves %s to %s, but the file of %s is older than the DNS settings", resolver, t.host, found[0], t.source.Name)
 		case err == nil:
 			return found, traceStep(api.OK, "", "%s resolves %s to %s", resolver, t.host, found[0])
+		case errors.Is(err, errNotSent):
+			return nil, traceStep(api.Warn, "try again", "%v", err)
 		case errors.Is(err, dns.ErrNoAddress):
 			return nil, traceStep(api.Fail, "check the name's spelling, and the resolver's zones", "the resolver %s knows no address of %s", resolver, t.host)
 		}
-		step = traceStep(api.Fail, "check the resolver, and the rules for its port udp/53", "the resolver %s fails: %v", resolver, err)
+		step = cmp.Or(step, traceStep(api.Fail, "check the resolver, and the rules for its port udp/53", "the resolver %s fails: %v", resolver, err))
 	}
 	return nil, step
 }
 
+// errNotSent says nothing about the resolver.
+var errNotSent = errors.New("the resolver could not be asked")
+
+// askResolver returns the addresses of the first name that has any.
 func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []string) ([]netip.Addr, error) {
 	flow := vpn.Flow{From: t.sourceFor(resolver), To: netip.AddrPortFrom(resolver, 53), Protocol: filter.UDP}
 	exchange := func(query []byte) ([]byte, error) {
 		r, err := t.probeAs(ctx, t.owner, traceCall{t.source.stored.Key, flow, query})
-		if err == nil && r.Outcome != vpn.TraceAnswered {
-			err = errors.New(cmp.Or(probeFailures[r.Outcome], "no reply"))
+		switch {
+		case err != nil:
+			return nil, fmt.Errorf("%w: %w", errNotSent, err)
+		case r.Outcome == vpn.TraceNoSession || r.Outcome == vpn.TraceBusy:
+			return nil, fmt.Errorf("%w: %s", errNotSent, probeFailures[r.Outcome])
+		case r.Outcome != vpn.TraceAnswered:
+			return nil, errors.New(cmp.Or(probeFailures[r.Outcome], "no reply"))
 		}
-		return r.Payload, err
+		return r.Payload, nil
 	}
 	for _, name := range names {
 		for _, ipv6 := range []bool{t.from.Is6(), !t.from.Is6()} {
@@ -332,15 +360,19 @@ func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []s
 func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	const hint = "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
+	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
+	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
+	if t.source.foreignFile() {
+		result, why, hint = api.Warn, "the resolver of "+t.source.Name+" is not known", "look the name up on the device, and trace the address"
+	}
 	found, _ := t.cfg.Resolve(ctx, "ip", t.host) // the text of the error would name the host's resolver
 	if len(found) == 0 {
-		return nil, traceStep(api.Fail, hint, "%s has no resolver in the tunnel, and this gateway cannot resolve %s either", t.source.Name, t.host)
+		return nil, traceStep(result, hint, "%s, and this gateway cannot resolve %s", why, t.host)
 	}
 	for i, a := range found {
 		found[i] = a.Unmap().WithZone("")
 	}
-	return found, traceStep(api.Warn, hint, "%s has no resolver in the tunnel; this gateway resolves %s to %s", t.source.Name, t.host, found[0])
+	return found, traceStep(api.Warn, hint, "%s; this gateway resolves %s to %s", why, t.host, found[0])
 }
 
 // decide returns what the rules say about a flow. The result is zero if there is no such flow.
@@ -362,6 +394,8 @@ func (t *tracer) ruleStep() (api.Check, network.Outcome) {
 	switch {
 	case t.from == t.to:
 		return traceStep(api.Fail, "choose another destination", "%s is the source itself", t.to), o
+	case !o.Allowed && t.to.IsLoopback():
+		return traceStep(api.Fail, "choose another destination", "denied %s", outcomeText(t.rules, o)), o
 	case !o.Allowed:
 		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`", t.source.Name, destinationText(o))
 		return traceStep(api.Fail, hint, "denied %s", outcomeText(t.rules, o)), o
@@ -388,13 +422,18 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 		return traceStep(api.Warn, "try another gateway", "the networks cannot be read: %v", err)
 	}
 	if n.Name == "" {
-		return traceStep(api.OK, "", "%s is in no network, so the flow leaves at the device's own gateway", t.to)
+		return traceStep(api.OK, "", "%s is in no network, so its exit is the device's own gateway", t.to)
 	}
 	var states []string
 	result, hint := api.Fail, "see `gatemesh network show "+n.Name+"`"
 	for _, e := range t.running.Load().Exits(n) {
-		if states = append(states, e.Gateway+": "+e.Health); e.Rank > 0 {
+		id, _ := gateway.ParseID(e.ID) // written by ID.String
+		states = append(states, gatewayName(id, t.names)+": "+e.Health)
+		switch {
+		case e.Rank > 0 && e.Health == api.ExitHealthy:
 			result, hint = api.OK, ""
+		case e.Rank > 0 && result == api.Fail:
+			result = api.Warn
 		}
 	}
 	return traceStep(result, hint, "%s is in the network %s, whose exits are %s", t.to, n.Name, cmp.Or(strings.Join(states, ", "), "all gone"))
@@ -451,8 +490,8 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 	switch r.Outcome {
 	case vpn.TraceAnswered:
 		return traceStep(api.OK, "", "%s answers through %s in %v", what, via, r.RoundTrip.Round(10*time.Microsecond))
-	case vpn.TraceRefused:
-		return traceStep(api.Fail, "check that the service runs and listens on that port", "%s refuses the connection through %s", what, via)
+	case vpn.TraceRefused: // a userspace exit resets the connection after any error
+		return traceStep(api.Fail, "check that the host is up, and that the service listens on that port", "%s refuses the connection through %s", what, via)
 	case vpn.TraceUnreachable:
 		return traceStep(api.Fail, "check that the host is up, that the service runs, and the firewalls on the way",
 			"%s is unreachable through %s, as %s reports", what, via, r.Replier)

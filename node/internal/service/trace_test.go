@@ -9,6 +9,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/packet"
@@ -41,4 +42,11 @@ func FuzzDecodeTraceCall(f *testing.F) {
 			t.Errorf("%+v gives the packet %+v", c, p)
 		}
 	})
+}
+
+func TestSummaryNeedsAnAnswer(t *testing.T) {
+	trace := api.Trace{Steps: []api.Check{{Name: "device", Result: api.OK}, {Name: "probe", Result: api.Skipped}}}
+	if summarize(&trace, "anna", "printer"); trace.Result != api.Warn || trace.Step != "probe" {
+		t.Errorf("without a probe: %+v", trace)
+	}
 }

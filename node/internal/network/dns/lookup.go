@@ -45,6 +45,9 @@ func Lookup(name string, ipv6 bool, exchange func(query []byte) ([]byte, error))
 			addresses = append(addresses, a.Unmap())
 		}
 	}
+	if len(addresses) == 0 && m.Truncated {
+		return nil, errors.New("the answer is too long for UDP")
+	}
 	if len(addresses) == 0 {
 		return nil, ErrNoAddress
 	}

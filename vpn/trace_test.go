@@ -1,0 +1,92 @@
+package vpn
+
+import (
+	"net/netip"
+	"testing"
+
+	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/packet"
+)
+
+var tracedAddr = netip.MustParseAddr("10.0.0.2")
+
+// traced returns a gateway with one device. The function host gets a copy of each packet that the gateway writes to the TUN.
+func traced(t *testing.T, policy filter.Policy, host func(g *Gateway, pkt []byte)) (*Gateway, *peer) {
+	g := idle(t)
+	p, _ := live(t, g, tracedAddr)
+	g.SetFilter(filter.Compile(policy), false)
+	var dev wgtun.Device = writeFuncTUN{g.tun(), func(pkt []byte) { host(g, append([]byte(nil), pkt...)) }}
+	g.dev.Store(&dev)
+	return g, p
+}
+
+func TestTraceTCP(t *testing.T) {
+	const flagsAt, syn, rst, ack = packet.IPv4Header + 13, 0x02, 0x04, 0x10
+	var sent []byte // the TCP flags of each packet
+	g, p := traced(t, openPolicy(), func(g *Gateway, pkt []byte) {
+		var request filter.Packet
+		request.Parse(pkt)
+		if sent = append(sent, pkt[flagsAt]); !request.SYN {
+			return
+		}
+		reply := packet.SYN(netip.AddrPortFrom(request.Dst, request.DstPort), netip.AddrPortFrom(request.Src, request.SrcPort), 1)
+		switch request.DstPort {
+		case 1:
+			reply[flagsAt] = syn | ack
+		case 2:
+			reply[flagsAt] = rst | ack
+		default:
+			reply = packet.Unreachable(pkt, 0)
+		}
+		g.Send(reply)
+	})
+	for to, want := range map[string]struct {
+		outcome TraceOutcome
+		last    byte
+	}{"192.0.2.9:1": {TraceAnswered, rst}, "192.0.2.9:2": {TraceRefused, syn}, "192.0.2.9:3": {TraceUnreachable, syn}} {
+		r := g.Trace(t.Context(), p.key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
+		if r.Outcome != want.outcome || sent[len(sent)-1] != want.last {
+			t.Errorf("%s: %+v after the flags %x, want %+v", to, r, sent, want)
+		}
+	}
+	if n := p.txBytes.Load(); n != 0 {
+		t.Errorf("the device was sent %d bytes", n)
+	}
+}
+
+func TestTraceObeysTheFilter(t *testing.T) {
+	policy := openPolicy()
+	policy.BetweenDevices, policy.Guarded = false, []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7443")}
+	g, p := traced(t, policy, func(_ *Gateway, pkt []byte) { t.Errorf("the host got %x", pkt) })
+	for _, f := range [][2]string{
+		{"10.0.0.2", "10.0.0.3:22"},
+		{"10.0.0.2", "192.0.2.1:7443"},
+		{"10.0.0.2", "127.0.0.1:22"},
+		{"10.0.0.2", "169.254.169.254:80"},
+		{"10.0.0.3", "192.0.2.9:22"},
+	} {
+		if r := g.Trace(t.Context(), p.key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
+			t.Errorf("%v: %+v", f, r)
+		}
+	}
+}
+
+func TestDenialsAreBounded(t *testing.T) {
+	g := idle(t)
+	p, _ := live(t, g, tracedAddr)
+	const again = MaxDenials + 2
+	deny := func(port uint16) {
+		p.noteDenial(&filter.Packet{Src: tracedAddr, Dst: tracedAddr.Next(), DstPort: port, Protocol: filter.UDP}, false, g.now())
+	}
+	for port := range uint16(2 * MaxDenials) {
+		deny(port)
+	}
+	deny(again)
+	all := g.Denials(p.key)
+	if len(all) != MaxDenials || all[0].To.Port() != again || all[0].Packets != 2 || all[1].To.Port() != 2*MaxDenials-1 ||
+		all[MaxDenials-1].To.Port() != MaxDenials {
+		t.Errorf("%+v", all)
+	}
+}
