@@ -235,7 +235,7 @@ func parse(app *cli.App, args []string) commandLine {
 				continue
 			}
 			f, to := findFlag(flags, name), &local
-			if f == nil {
+			if f == nil || len(l.path) == 0 {
 				if f = findFlag(app.Flags, name); f != nil {
 					to = &global
 				}
