@@ -95,6 +95,7 @@ export const gateways = computed(() => overview.value.data?.gateways ?? [])
 
 /** The alerts that fire. */
 export const firing = signal<ClusterAlert[]>([])
+const alertCount = computed(() => overview.value.data?.alerts)
 
 const login = computed(() => me.value?.login)
 effect(() => {
@@ -212,7 +213,7 @@ export function useLive() {
     return follow(urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }, r => {
       if (r.data) firing.value = r.data
     })
-  }, [staff, login.value])
+  }, [staff, login.value, alertCount.value])
   useLayoutEffect(() => {
     if (!staff) return
     return follow(urlOf("showOverview"), { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {

@@ -63,6 +63,16 @@ function Assessment({ o }: { o: Overview }) {
   const calm = !o.problems?.length && !o.alerts && !firing.value.length,
     critical = o.problems?.some(p => p.name == "devices-silent"),
     tone = critical ? "fail" : o.can_lose_one && !o.alerts ? "ok" : "warn"
+  const lead = o.alerts
+    ? `${count(o.alerts, "alert")} ${o.alerts == 1 ? "is" : "are"} firing. `
+    : calm && o.can_lose_one
+      ? "All is well. "
+      : ""
+  const verdict = o.can_lose_one
+    ? "You can lose any one gateway"
+    : o.unknown
+      ? "It is unknown whether you can lose a gateway"
+      : "A single gateway failure can cause an outage"
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
@@ -71,18 +81,9 @@ function Assessment({ o }: { o: Overview }) {
         <Icon name={tone} />
       </span>
       <div>
-        <h1>
-          {critical
-            ? "Many devices have fallen silent. "
-            : o.alerts > 0 && `${count(o.alerts, "alert")} ${o.alerts == 1 ? "is" : "are"} firing. `}
-          {o.can_lose_one
-            ? `${calm ? "All is well. " : ""}You can lose any one gateway.`
-            : o.unknown
-              ? "It is unknown whether you can lose a gateway."
-              : "A single gateway failure can cause an outage."}
-        </h1>
+        <h1>{critical ? "Many devices have fallen silent." : `${lead}${verdict}.`}</h1>
         <p>
-          <Said text={"because " + o.because} />
+          <Said text={(critical ? verdict + ", " : "") + "because " + o.because} />
         </p>
         {o.hint && !alone && (
           <p class="hint">
@@ -139,9 +140,12 @@ function Problems({ o }: { o: Overview }) {
     // The page can show what these commands would, and each device's page says what to do.
     if (p.hint.includes("`gatemesh device list`"))
       return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
-    const [hint, listed] = p.hint.split("; `gatemesh device list --state silent`")
-    if (listed || p.name == "device-offline")
-      return { ...finding, hint, action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button> }
+    if (p.name == "devices-silent" || p.name == "device-offline")
+      return {
+        ...finding,
+        hint: p.hint.split("; ")[0],
+        action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button>,
+      }
     if (p.name != "conflict" || !may.view()) return finding
     const action = (
       <a class="button" href="#/settings/conflicts">

@@ -4,9 +4,11 @@ package admin_test
 
 import (
 	"fmt"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 
@@ -78,4 +80,29 @@ func TestBrowserSilence(t *testing.T) {
 	p.goTo("devices?state=silent")
 	p.see("till7", "fell silent")
 	p.photograph("list")
+}
+
+func TestBrowserTrace(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("gw1")
+	host := s.Host("server")
+	open := netip.AddrPortFrom(host.LAN, labtest.EchoPort)
+	g.CLI("rule", "default", "--networks", "deny")
+	d := s.Device("till1", g.AddDevice("till1"))
+	g.CLI("rule", "allow", "--from", "till1", "--to", fmt.Sprintf("%s:tcp/%d,8081", open.Addr(), open.Port()))
+	check(t, d.Up())
+	d.Ping(host.LAN, time.Second)
+	p := s.user(g, "otto", "operator")
+	p.goTo("devices")
+	p.see("gw1")
+	p.click("till1", "Trace")
+	trace := func(to string, texts ...string) {
+		p.fill("Destination and port", to)
+		p.press("\r")
+		p.see(texts...)
+	}
+	trace(open.String(), "answers a probe in the name of till1")
+	trace(host.LAN.String()+":8081", "refuses the connection", "fails first")
+	trace(host.LAN.String()+":22", "the default for networks is deny", "No probe was sent", ":icmp")
+	p.photograph("trace")
 }
