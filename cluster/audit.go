@@ -215,6 +215,9 @@ func (t *tx) audit(by Actor) error {
 	}
 	for _, r := range t.Changed() {
 		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
+		if slices.Contains(t.restored, r) {
+			rec.Action, rec.Level = "restore", AuditSecurity
+		}
 		if rec.Action == "" || (level == AuditSecurity && rec.Level != AuditSecurity) {
 			continue
 		}

@@ -21,7 +21,8 @@ type Change struct {
 	Alerts    map[string]Directory // alert settings, as for SetDirectories
 	EnrolKeys EnrolKeyEdits
 	Users     []UserEdit
-	Devices   []DeviceEdit // from PlanDevices
+	Devices   []DeviceEdit    // from PlanDevices
+	Restore   []RemovedDevice // as for RestoreDevices
 	Owned     []Owned
 	Rules     RuleChange
 }
@@ -29,7 +30,7 @@ type Change struct {
 // Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then written in
 // several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a change halfway. Errors:
 // ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, TryEnrolKeys,
-// AddUser, ChangeUser, CheckBranches and ChangeRules.
+// AddUser, ChangeUser, CheckBranches, RestoreDevices and ChangeRules.
 func (s *Store) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -43,7 +44,11 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 	}
 	now := s.now()
 	users := stepsFor(c.Users, func(t *tx, e UserEdit) error { return t.editUser(e, now) })
-	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, s.editSteps(c.Devices))
+	restores, err := restoreSteps(c.Restore)
+	if err != nil {
+		return err
+	}
+	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, s.editSteps(c.Devices), restores)
 	for _, o := range c.Owned {
 		steps = append(steps, o.steps()...)
 	}

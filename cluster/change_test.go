@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"slices"
 	"testing"
 )
 
@@ -49,4 +50,16 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 		}
 		return t.putPresharedKey(r, &psk)
 	})
+}
+
+// RemoveDevice leaves nothing but a tombstone.
+func (s *Store) RemoveDevice(ctx context.Context, key Key) error { return s.DiscardDevice(ctx, key) }
+
+// TakeDevices removes devices, and returns the argument for RestoreDevices.
+func (s *Store) TakeDevices(ctx context.Context, keys []Key) ([]RemovedDevice, error) {
+	if err := s.RemoveDevices(ctx, keys); err != nil {
+		return nil, err
+	}
+	all, err := s.RemovedDevices()
+	return filter(all, func(d RemovedDevice) bool { return slices.Contains(keys, d.Key) }), err
 }

@@ -60,7 +60,7 @@ type Device struct {
 const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), NoFutureStamps: true, UndoTime: UndoTime},
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), NoFutureStamps: true},
 	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},

@@ -4,12 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
 	"net/netip"
 	"slices"
-	"time"
-
-	"gatemesh/cluster/crdt"
 )
 
 type (
@@ -36,81 +32,6 @@ func reportProgress(ctx context.Context, done int) {
 	if report, ok := ctx.Value(progressKey{}).(func(int)); ok {
 		report(done)
 	}
-}
-
-// UndoTime is how long after TakeDevices a restore still respects a concurrent removal of a tag.
-const UndoTime = 10 * time.Minute
-
-// RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
-type RemovedDevice struct {
-	Device
-	fields   map[string][]byte
-	elements []cell // the additions to its sets
-}
-
-// TakeDevices removes devices, atomically like Apply, and returns the state that RestoreDevices needs. The keys must be distinct.
-// If a device does not exist, the error wraps ErrNotFound.
-func (s *Store) TakeDevices(ctx context.Context, keys []Key) ([]RemovedDevice, error) {
-	removed, steps := make([]RemovedDevice, len(keys)), make([]step, len(keys))
-	for i, key := range keys {
-		steps[i] = func(t *tx) (err error) { // if the step runs several times, the last run is the one that was committed
-			removed[i], err = t.takeDevice(key)
-			return err
-		}
-	}
-	if err := s.updateAll(ctx, steps); err != nil {
-		return nil, err // if ctx ended, the committer may still write to removed
-	}
-	return removed, nil
-}
-
-func (t *tx) takeDevice(key Key) (r RemovedDevice, err error) {
-	at, e, err := deviceWithKey(t, key)
-	if err != nil {
-		return r, err
-	}
-	if r.Device, err = deviceOf(t, at, e); err != nil {
-		return r, err
-	}
-	r.fields = map[string][]byte{}
-	for _, c := range e.Cells {
-		lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.Field))
-		if c.IsAddition() {
-			r.elements = append(r.elements, cell{Field: c.Field, Rank: c.Rank, Value: slices.Clone(c.Value)})
-		} else if c.Field != existence && c.Field != fieldClockReset && !c.InSet() && !lost {
-			r.fields[c.Field] = slices.Clone(c.Value)
-		}
-	}
-	return r, t.removeDevice(key)
-}
-
-// RestoreDevices re-adds removed devices, atomically like Apply. If the name or key of a device has been taken meanwhile, the
-// error is a *BatchError that wraps an *ExistsError. If an address has been taken, the *BatchError wraps an *AddressError.
-func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
-	steps, batch := make([]step, len(removed)), newBatchClaims()
-	for i, r := range removed {
-		if err := batch.claim(r.Name, r.Key, r.Addresses); err != nil {
-			return &BatchError{i, err}
-		}
-		steps[i] = func(t *tx) error {
-			if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {
-				return &BatchError{i, err}
-			}
-			d, err := t.createDevice(r.ID, r.Key, maps.Clone(r.fields))
-			if err == nil && d.ID != r.ID && r.Enrolment.Identity != "" { // the machine has enrolled again
-				return &BatchError{i, &ExistsError{Field: "identity", Value: KeyString(r.ID), ID: KeyString(keyOf(t.Stored(r.ID.ref())))}}
-			}
-			for _, c := range r.elements {
-				if set := crdt.BaseField(c.Field); set == DetailTags {
-					err = cmp.Or(err, t.Restore(d.ID.ref(), c))
-				} else { // a restriction must stay even if another gateway has replaced it, and then removed the device too
-					err = cmp.Or(err, t.Add(d.ID.ref(), set, string(c.Value)))
-				}
-			}
-			return err
-		}
-	}
-	return s.updateAll(ctx, steps)
 }
 
 // batchClaims finds duplicates among the new devices of one transaction. The store's indices cannot, because they are updated

@@ -296,7 +296,7 @@ func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 			return err
 		}
 	}
-	return t.deleteDevice(rejected)
+	return t.discardDevice(rejected)
 }
 
 // findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose base64 form

@@ -228,31 +228,6 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	return a, errors.Join(err, full)
 }
 
-// RemoveDevice deletes a device. It returns an error that wraps ErrNotFound.
-func (s *Store) RemoveDevice(ctx context.Context, key Key) error {
-	return s.update(ctx, func(t *tx) error { return t.removeDevice(key) })
-}
-
-// removeDevice deletes every device that has a key.
-func (t *tx) removeDevice(key Key) error {
-	ids, err := readIndex(t, keyIndexKey(key))
-	if err == nil && len(ids) == 0 {
-		return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
-	}
-	for _, id := range ids {
-		err = cmp.Or(err, t.deleteDevice(id.ref()))
-	}
-	return err
-}
-
-func (t *tx) deleteDevice(r ref) error {
-	e, err := t.Entity(r)
-	if err != nil {
-		return err
-	}
-	return cmp.Or(t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}), t.Delete(r))
-}
-
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 

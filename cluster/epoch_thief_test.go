@@ -128,7 +128,7 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 			err := errors.Join(t.Delete(r), t.Create(r))
 			for _, c := range cells {
 				if c.IsAddition() && crdt.BaseField(c.Field) != fieldOff {
-					err = errors.Join(err, t.Restore(r, c))
+					err = errors.Join(err, t.Write(r, cell{Field: c.Field, Rank: c.Rank + 2, Value: c.Value}))
 				} else if c.Field != "" && !c.InSet() {
 					err = errors.Join(err, t.Put(r, c.Field, c.Value))
 				}

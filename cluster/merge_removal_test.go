@@ -62,7 +62,7 @@ func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string
 		converge(t, a, b)
 	}
 	if arrival == "before a purge" {
-		c.clock.move(map[bool]time.Duration{true: 9 * time.Minute, false: time.Hour}[restores])
+		c.clock.move(map[bool]time.Duration{true: UndoTime - time.Hour, false: time.Hour}[restores])
 		acknowledgeAll(t, a, b)
 	}
 	if restores {
@@ -143,17 +143,6 @@ func TestComebackAfterEarlierChanges(t *testing.T) {
 		if got := mergedState(t, c); got != tt.want {
 			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
 		}
-	}
-}
-
-func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
-	a, b, _ := concurrently(t, inTurn(), inTurn(), time.Second)
-	removed := must(b.TakeDevices(t.Context(), []Key{testKey(0)}))
-	converge(t, a, b)
-	inTurn(adding("phone", 0), changing(DeviceChange{Tag: []string{"a"}}), removing)(t, a)
-	converge(t, a, b)
-	if check(t, b.RestoreDevices(t.Context(), removed)); mergedState(t, b) != "phone key0 [a,b]" {
-		t.Errorf("got %q", mergedState(t, b))
 	}
 }
 

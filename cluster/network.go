@@ -204,17 +204,23 @@ func (v *membership) networks(s source) (all []Network, err error) {
 		if !e.Alive() || checkName(string(id)) != nil {
 			return nil
 		}
-		n := decodeNetwork(string(id), e.Value)
-		n.Via = filter(n.Via, func(via gateway.ID) bool {
-			gone, failed := v.departed(s, via)
-			err = cmp.Or(err, failed)
-			return !gone
-		})
+		n, err := v.networkOf(s, string(id), e)
 		all, created[n.Name] = append(all, n), e.Generation()
 		return err
 	})
 	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
 	return all, err
+}
+
+// networkOf decodes a network, without the departed gateways.
+func (v *membership) networkOf(s source, name string, e *entity) (n Network, err error) {
+	n = decodeNetwork(name, e.Value)
+	n.Via = filter(n.Via, func(via gateway.ID) bool {
+		gone, failed := v.departed(s, via)
+		err = cmp.Or(err, failed)
+		return !gone
+	})
+	return n, err
 }
 
 // shadow finds the prefixes that are within the pool or belong to an earlier network. It moves each of them from its network's

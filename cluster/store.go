@@ -253,6 +253,8 @@ type tx struct {
 	reserved         map[netip.Addr]struct{} // addresses that must not be allocated; read-only
 	hostReservations reservations            // cached result of tx.reservations; nil if not read yet
 	allocatesIn      *Pool                   // the pool at the first allocation; nil before that
+	actor            *Actor                  // nil: none
+	restored         []ref                   // the devices that the transaction has restored
 }
 
 // newTx extends a transaction of package crdt.
@@ -284,6 +286,7 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 		if err := checkPin(ctx, t); err != nil {
 			return err
 		}
+		t.actor = actor
 		if err := run(t); err != nil || actor == nil {
 			return err
 		}

@@ -77,7 +77,7 @@ func TestRestoreDevice(t *testing.T) {
 		if remove(f, d.Name); d.Ping(nodetest.Inner, time.Second) {
 			f.t.Fatal("a removed device is served")
 		}
-		succeeds(f.last().RestoreDevice(ctx, d.ID))
+		succeeds(f.gateways[0].RestoreDevice(ctx, d.ID))
 		f.Wait("the device is back", time.Minute, func() bool { return d.Ping(nodetest.Inner, time.Second) })
 	})
 	withFleet(t, "it is what it was", 2, 0, func(f *fleet) {
@@ -114,8 +114,8 @@ func TestRestoreDevice(t *testing.T) {
 		succeeds(a.ApplyConfig(ctx, other))
 		isRefused("belongs to another device")
 		remove(f, "tablet")
-		time.Sleep(api.UndoTime)
-		isRefused("in the last 10 minutes")
+		succeeds(a.RestoreDevice(ctx, "phone"))
+		isRefused("no removed device is called")
 	})
 }
 

@@ -104,7 +104,9 @@ var withoutTwoParts = map[string][]*api.Operation{
 		api.LogIn.Operation, api.LogInWithCode.Operation, api.RenewOwnRecoveryCodes.Operation, api.AddGateway.Operation,
 		api.JoinCluster.Operation, api.ConfirmLogin.Operation,
 	},
-	"it has one file, which is read to its end before the first write": {api.Restore.Operation, api.RestoreEncrypted.Operation},
+	"it has one file, which is read to its end before the first write": {
+		api.Restore.Operation, api.RestoreEncrypted.Operation, api.RestoreObjects.Operation,
+	},
 }
 
 // A request with a valid and an invalid part is refused and changes nothing. The valid part alone changes the store.

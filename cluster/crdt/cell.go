@@ -127,6 +127,7 @@ type Cell struct {
 	Seq        uint64
 	Supersedes []Stamp // newest overwritten stamp of each gateway, sorted by gateway ID
 	Value      []byte
+	Suspended  bool // see IsSuspended
 	Raw        []byte
 }
 
@@ -260,11 +261,12 @@ type wireCell struct {
 	Seq        uint64 `cbor:"6,keyasint"`
 	Supersedes []byte `cbor:"7,keyasint,omitempty"`
 	Value      []byte `cbor:"8,keyasint,omitempty"`
+	Suspended  bool   `cbor:"9,keyasint,omitempty"`
 }
 
 // Encoded returns the cell with its encoding in Raw.
 func (c Cell) Encoded() Cell {
-	w := wireCell{c.Field, c.Generation, c.Rank, c.Stamp.Time, c.Stamp.Replica[:], c.Seq, nil, c.Value}
+	w := wireCell{c.Field, c.Generation, c.Rank, c.Stamp.Time, c.Stamp.Replica[:], c.Seq, nil, c.Value, c.Suspended}
 	for _, s := range c.Supersedes {
 		w.Supersedes = s.Append(w.Supersedes)
 	}
@@ -290,7 +292,7 @@ func decodeCell(raw []byte) (Cell, error) {
 	}
 	c := Cell{
 		Field: w.Field, Generation: w.Generation, Rank: w.Rank,
-		Stamp: Stamp{w.Time, ReplicaID(w.Replica)}, Seq: w.Seq, Value: w.Value, Raw: raw,
+		Stamp: Stamp{w.Time, ReplicaID(w.Replica)}, Seq: w.Seq, Value: w.Value, Suspended: w.Suspended, Raw: raw,
 	}
 	for b := range slices.Chunk(w.Supersedes, stampSize) {
 		c.Supersedes = append(c.Supersedes, Stamp{binary.BigEndian.Uint64(b), ReplicaID(b[8:])})

@@ -117,7 +117,7 @@ func (e *Entity) HasTombstones() bool {
 		return len(e.Value("")) == 0 // see DeleteForGood
 	}
 	for i := range e.Cells {
-		if e.Cells[i].IsRemoval() {
+		if e.Cells[i].IsRemoval() && !e.Cells[i].IsSuspended() {
 			return true
 		}
 	}
@@ -167,12 +167,12 @@ func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 func tombstonesOf(r Ref, e *Entity) (all []tombstone) {
 	size := e.size()
 	if e.IsTombstone() {
-		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool { return c.IsLasting() && c.IsAddition() })
+		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool { return c.IsLasting() && (c.IsAddition() || c.IsSuspended()) })
 		slices.SortStableFunc(cells, func(a, b Cell) int { return cmp.Compare(b.Generation, a.Generation) })
 		return []tombstone{{r, cells, true, size}}
 	}
 	for i := range e.Cells {
-		if e.Cells[i].IsRemoval() {
+		if e.Cells[i].IsRemoval() && !e.Cells[i].IsSuspended() {
 			all = append(all, tombstone{r, e.Cells[i : i+1], false, size})
 		}
 	}
@@ -450,13 +450,9 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
 }
 
-// needs reports whether a tombstone must not be purged yet: either this replica's clock could create the entity again with a lower
-// generation, or the deletion can still be undone.
-func (t *Tx) needs(m tombstone) bool {
-	deletion, undo := &m.cells[0], uint64(t.schema.Kinds.Of(m.ref).UndoTime.Milliseconds())<<16
-	recent := undo > 0 && t.Time < deletion.Stamp.Time+undo && deletion.Stamp.Time < t.stampLimit
-	return m.whole && (deletion.Generation >= t.Time || (recent && m.cells[len(m.cells)-1].IsLasting()))
-}
+// needs reports whether a tombstone must not be purged yet, because this replica's clock could create the entity again with a lower
+// generation.
+func (t *Tx) needs(m tombstone) bool { return m.whole && m.cells[0].Generation >= t.Time }
 
 // noteRollback adds a member to t.rolledBack if the member's disk was rolled back. The sign of a rollback is two concurrent
 // acknowledgements from one member: the member wrote the second after losing the first. Other members may have purged tombstones

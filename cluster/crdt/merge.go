@@ -436,7 +436,7 @@ func (t *Tx) rewrite(dots []dot) error {
 		if t.written > maxTransaction/2 {
 			return nil
 		}
-		if err := t.Write(d.ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value}); err != nil {
+		if err := t.Write(d.ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value, Suspended: c.Suspended}); err != nil {
 			return err
 		}
 	}

@@ -20,6 +20,10 @@ import (
 //
 // The cells of a set with the flag Lasting belong to no generation: their Generation is 0. Deleting the entity removes the additions
 // that the writer has seen. Any other addition stays in the deleted entity, is never purged, and applies if the entity is created again.
+//
+// A deletion that may be undone suspends the additions instead. A suspended element is not in the set, but is not purged either. Any
+// removal of the element outranks the suspension, and is purged as usual. So the suspended elements are always those that a restore may
+// bring back, however late it comes.
 const setMark = "#"
 
 // What a write adds to the rank of an addition. A removal wins over concurrent deletions, and over the restores that undo them.
@@ -51,6 +55,11 @@ func (c *Cell) IsRemoval() bool { return c.InSet() && !c.IsAddition() }
 // IsLasting reports whether the cell belongs to a set, and to no generation.
 func (c *Cell) IsLasting() bool { return c.Generation == 0 && c.InSet() }
 
+// IsSuspended reports whether the cell is a removal that [Tx.Resume] can undo.
+func (c *Cell) IsSuspended() bool {
+	return c.Suspended && c.IsLasting() && c.Rank%2 == 0 && c.Rank < maxAddition
+}
+
 // HasEffectOf reports whether two cells of one field have the same value, and in a set are both additions or both removals.
 func (c *Cell) HasEffectOf(o *Cell) bool {
 	return bytes.Equal(c.Value, o.Value) && c.IsAddition() == o.IsAddition()
@@ -75,6 +84,16 @@ func (e *Entity) Elements(set string) (all []string) {
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
+}
+
+// SuspendedElements returns the suspended elements of a set, in any order and perhaps with repetitions.
+func (e *Entity) SuspendedElements(set string) (all []string) {
+	for i := range e.Cells {
+		if c := &e.Cells[i]; c.IsSuspended() && BaseField(c.Field) == set {
+			all = append(all, string(c.Value))
+		}
+	}
+	return all
 }
 
 // Has reports whether a set has an element.
@@ -181,32 +200,42 @@ func (t *Tx) removeIf(r Ref, set string, match func(*Cell) bool) error {
 	return nil
 }
 
-// removeLasting removes the additions to the lasting sets of an entity that is being deleted.
-func (t *Tx) removeLasting(r Ref, e *Entity) error {
+// removeLasting removes or suspends the additions to the lasting sets of an entity that is being deleted.
+func (t *Tx) removeLasting(r Ref, e *Entity, suspend bool) error {
 	for _, c := range e.Cells { // Write replaces the cell in its place
 		if !c.IsLasting() || !c.IsAddition() {
 			continue
 		}
-		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank + deletionStep, Value: c.Value}); err != nil {
+		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank + deletionStep, Value: c.Value, Suspended: suspend}); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// Restore writes an addition to a lasting set again, after a deletion has removed it. It skips an addition that was also removed
-// otherwise. The store knows of such a removal for [Kind.UndoTime] after the deletion.
-func (t *Tx) Restore(r Ref, addition Cell) error {
+// Resume makes the suspended elements of a set its elements again. Unlike Add, it loses to a concurrent removal of an element.
+func (t *Tx) Resume(r Ref, set string) error {
+	return t.endSuspension(r, restoreStep-deletionStep, func(c *Cell) bool { return BaseField(c.Field) == set })
+}
+
+// DropSuspended turns the suspended elements of an entity into removals, which are then purged. It loses to a concurrent Resume.
+func (t *Tx) DropSuspended(r Ref) error {
+	return t.endSuspension(r, 0, func(*Cell) bool { return true })
+}
+
+// endSuspension overwrites the suspended cells that match, and adds step to their ranks.
+func (t *Tx) endSuspension(r Ref, step uint64, match func(*Cell) bool) error {
 	e, err := t.Entity(r)
 	if err != nil {
 		return err
 	}
-	c := Cell{Field: addition.Field, Rank: addition.Rank + restoreStep, Value: addition.Value}
-	if stored := e.Get(c.Field); stored != nil && stored.Rank >= c.Rank {
-		if stored.IsAddition() || stored.Rank%(1<<16) >= removalStep {
-			return nil
+	for _, c := range e.Cells { // Write replaces the cell in its place
+		if !c.IsSuspended() || !match(&c) {
+			continue
 		}
-		c.Rank = stored.Rank - deletionStep + restoreStep // the element was added again, and the entity deleted again
+		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank + step, Value: c.Value}); err != nil {
+			return err
+		}
 	}
-	return t.Write(r, c)
+	return nil
 }

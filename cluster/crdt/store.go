@@ -366,9 +366,6 @@ type Kind struct {
 	NotRestored    bool // RestorePart skips live entities, which may have been deleted since the backup
 	Membership     bool // a change may alter the result of Schema.Members
 
-	// UndoTime is how long after a deletion [Tx.Restore] may be called. A tombstone with elements is kept that long.
-	UndoTime time.Duration
-
 	// Flags returns the flags of a field. If it is nil, no field has any.
 	Flags func(field string) Flags
 	// Rejects reports whether a received cell is dropped. It must give the same answer at every replica. It may be nil.

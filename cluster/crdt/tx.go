@@ -284,13 +284,17 @@ func (t *Tx) Create(r Ref) error {
 }
 
 // Delete deletes an entity if it exists.
-func (t *Tx) Delete(r Ref) error { return t.delete(r, nil) }
+func (t *Tx) Delete(r Ref) error { return t.delete(r, nil, false) }
 
 // DeleteForGood is like Delete, but the tombstone is never purged.
-func (t *Tx) DeleteForGood(r Ref) error { return t.delete(r, []byte("for good")) }
+func (t *Tx) DeleteForGood(r Ref) error { return t.delete(r, []byte("for good"), false) }
+
+// DeleteSuspending is like Delete, but suspends the elements of the entity's lasting sets. They take the place of any elements that were
+// suspended before. The caller must call DropSuspended some day.
+func (t *Tx) DeleteSuspending(r Ref) error { return cmp.Or(t.DropSuspended(r), t.delete(r, nil, true)) }
 
 // delete writes a deletion. A tombstone whose deletion has a value is kept.
-func (t *Tx) delete(r Ref, value []byte) error {
+func (t *Tx) delete(r Ref, value []byte, suspend bool) error {
 	e, err := t.Entity(r)
 	if err != nil || !e.Alive() {
 		return err
@@ -298,7 +302,7 @@ func (t *Tx) delete(r Ref, value []byte) error {
 	if err := t.Write(r, Cell{Generation: e.Generation() + 1, Value: value}); err != nil {
 		return err
 	}
-	return t.removeLasting(r, e)
+	return t.removeLasting(r, e, suspend)
 }
 
 // Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used, except in a lasting set.

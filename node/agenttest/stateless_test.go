@@ -268,6 +268,44 @@ func TestRemovedDeviceWithAnIdentityStaysOutWhileItRuns(t *testing.T) {
 	})
 }
 
+// A restore brings back a machine that is still running, a machine that boots later, and a machine that has enrolled again.
+func TestRestoreOfDevicesWithAnIdentity(t *testing.T) {
+	inFleet(t, 1, func(f *fleet) {
+		g, ctx := f.gateways[0], f.t.Context()
+		key := f.createKey(api.NewEnrolKey{Uses: 9, Stateless: true, Tags: []string{"new"}})
+		withTPM, _ := f.newClientWithTPM()
+		clients := []*thinClient{f.newClientWithSerial("running"), f.newClientWithSerial("off"), f.newClientWithSerial("early"), withTPM}
+		for i, c := range clients {
+			change := api.DetailChange{Name: new(fmt.Sprint("till-", i)), Tag: []string{"till"}, Untag: []string{"new"}}
+			change.Devices = []string{c.boot(key).connects(time.Second).status().Device}
+			_, err := g.SetDetails(ctx, change)
+			f.must(err)
+		}
+		want := f.addresses()
+		_, err := g.RemoveDevices(ctx, api.DeviceRemoval{DeviceSelection: api.DeviceSelection{Devices: []string{"*"}}})
+		f.must(err)
+		clients[0].says("do not know this device", time.Minute)
+		clients[2].boot(key).connects(time.Second)
+		clients[3].boot(key).connects(time.Second)
+
+		_, err = g.RestoreDevices(ctx, api.DeviceRestoration{Devices: []string{"tag:till"}})
+		f.must(err)
+		clients[1].boot(key)
+		time.Sleep(10 * time.Second)
+		for _, c := range clients {
+			c.connects(5 * time.Minute)
+		}
+		if got := f.addresses(); !reflect.DeepEqual(got, want) {
+			f.t.Errorf("the devices are %v, want %v", got, want)
+		}
+		for _, d := range f.list() {
+			if !slices.Equal(d.Tags, []string{"till"}) || d.Enrolment.Identity == "" {
+				f.t.Errorf("%s has the tags %v and the enrolment %+v", d.Name, d.Tags, d.Enrolment)
+			}
+		}
+	})
+}
+
 func TestTwinsAreReported(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
 		key := f.createKey(api.NewEnrolKey{Uses: 9, Stateless: true})

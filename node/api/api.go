@@ -34,13 +34,32 @@ var (
 	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
 	// RemoveDevice removes a device unconditionally, like RemoveDevices with Force.
 	RemoveDevice = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
-	// RestoreDevice undoes a RemoveDevice. The device must have been removed at this gateway within the last UndoTime. The
-	// device's existing configuration works again.
+	// RestoreDevice undoes a removal of the last UndoTime, at whichever gateway it was made. The device's configuration works again,
+	// and its restrictions apply again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
+	// ListRemovedDevices returns the devices that can be restored, the latest removal first.
+	ListRemovedDevices = list[None, RemovedDevice]("GET /v1/removed-devices", staff, "List the removed devices that can be restored", untimed)
 )
 
 // UndoTime is how long a removed device can be restored.
-const UndoTime = 10 * time.Minute
+const UndoTime = 30 * 24 * time.Hour
+
+// RemovedDevice is a removed device as a restore would bring it back.
+type RemovedDevice struct {
+	Name      string     `json:"name"`
+	ID        string     `json:"id"` // public key at the removal
+	Addresses []string   `json:"addresses"`
+	Tags      []string   `json:"tags"`
+	Owner     string     `json:"owner"` // "": none
+	Note      string     `json:"note"`
+	Enabled   bool       `json:"enabled"`
+	Expires   *time.Time `json:"expires"` // nil: never
+	Removed   time.Time  `json:"removed"`
+	RemovedBy string     `json:"removed_by"` // as in the audit log; "": unknown
+	// EnrolledAs is the present name of a machine that has enrolled again since the removal; "": it has not. A restore gives that
+	// device the name, addresses, tags and restrictions of the removed device.
+	EnrolledAs string `json:"enrolled_as,omitempty"`
+}
 
 // DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags, addresses, an
 // address behind a branch and a key prefix; a word such as tag:branch matches exactly that tag, and a pattern such as till-* matches

@@ -176,6 +176,45 @@ type EncryptedRestore struct {
 	DryRun     bool   `json:"dry_run"`
 }
 
+// RestoreObjects adds chosen devices, networks and rules that a backup of this cluster has and the cluster lacks. Unlike Restore it
+// undoes removals, and takes a backup of any epoch. It changes no existing object, and a refused request changes nothing. A device that
+// ListRemovedDevices has is restored as by RestoreDevices. Any other device is restored disabled.
+var RestoreObjects = op[ObjectRestore, RestoredObjects]("POST /v1/restore/objects", admins,
+	"Restore chosen devices, networks and rules from a backup", untimed, largeBody)
+
+// ObjectRestore is the input of [RestoreObjects].
+type ObjectRestore struct {
+	File       []byte `json:"file"`
+	Passphrase string `json:"passphrase,omitempty"` // "": the file is not encrypted
+	// Objects selects by KIND:ID, KIND:NAME, KIND:PATTERN, tag:TAG, or * for all. Each entry must match. Without entries, the response
+	// lists all that can be chosen, and nothing is changed.
+	Objects []string `json:"objects,omitempty"`
+	DryRun  bool     `json:"dry_run,omitempty"` // make all checks, and change nothing
+}
+
+// RestoredObjects is the result of [RestoreObjects].
+type RestoredObjects struct {
+	Made    time.Time      `json:"made"` // when the backup was made
+	Objects []BackupObject `json:"objects"`
+	DryRun  bool           `json:"dry_run"` // nothing was changed
+}
+
+// Kinds of a [BackupObject].
+const (
+	ObjectDevice  = "device"
+	ObjectNetwork = "network"
+	ObjectRule    = "rule" // also an expectation
+)
+
+// BackupObject is an object as RestoreObjects adds it.
+type BackupObject struct {
+	Kind     string `json:"kind"`
+	ID       string `json:"id"`   // a device's public key, a network's name, or a rule's ID
+	Name     string `json:"name"` // of a rule: the beginning of its ID
+	Details  string `json:"details"`
+	Disabled bool   `json:"disabled"`
+}
+
 // Download is an operation whose response is a file of any size.
 type Download[In any] struct{ *Operation }
 

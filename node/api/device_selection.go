@@ -1,13 +1,16 @@
 package api
 
-import "strings"
+import (
+	"strings"
+	"time"
+)
 
 // These operations act on the devices of a [DeviceSelection], as [SetDetails] does. A refused request changes no device.
 var (
 	// RemoveDevices removes devices. Unless Force is set, it refuses to lock the caller out, to break an expectation, and to remove
 	// the last source or the destination of an expectation that allows a flow.
 	RemoveDevices = op[DeviceRemoval, Affected]("POST /v1/batch/remove", operators, "Remove many devices", untimed, largeBody)
-	// RestoreDevices selects among the devices that were removed at this gateway within the last UndoTime.
+	// RestoreDevices selects among the devices of ListRemovedDevices. Of several devices with one name, the name stands for the latest.
 	RestoreDevices = op[DeviceRestoration, Affected]("POST /v1/batch/restore", operators, "Undo the removal of many devices", untimed, largeBody)
 	// CheckFiles makes the checks of RenewDeviceFile or RekeyDevice for each device.
 	CheckFiles = op[FileCheck, Affected]("POST /v1/batch/check-files", operators,
@@ -38,9 +41,6 @@ func selectionBody(op *Operation) { op.maxBody = 8 << 20 }
 // MaxPatterns is the maximum number of patterns in a [DeviceSelection].
 const MaxPatterns = 100
 
-// MaxUndo is the number of removed devices that a gateway remembers. A removal of more devices at once cannot be undone.
-const MaxUndo = 1000
-
 // IsPattern reports whether an entry of a [DeviceSelection] can match several devices. It is then tag:NAME, or a pattern for names
 // in the syntax of [path.Match], such as till-*. No name or key is a pattern.
 func IsPattern(ref string) bool {
@@ -62,8 +62,12 @@ type DeviceRemoval struct {
 
 // DeviceRestoration is the input of [RestoreDevices].
 type DeviceRestoration struct {
-	Devices []string `json:"devices"`           // names, full public keys or patterns
-	DryRun  bool     `json:"dry_run,omitempty"` // make all checks, and change nothing
+	Devices []string `json:"devices"`          // names, full public keys or patterns
+	Except  []string `json:"except,omitempty"` // devices to leave out, like Devices
+	// Since leaves out the devices that were removed earlier. Without Since, patterns may match only devices that were removed within
+	// an hour of each other: an earlier removal may have been deliberate.
+	Since  time.Time `json:"since,omitzero"`
+	DryRun bool      `json:"dry_run,omitempty"` // make all checks, and change nothing
 }
 
 // FileCheck is the input of [CheckFiles].

@@ -8,9 +8,11 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"filippo.io/age"
+	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
@@ -90,8 +92,14 @@ func restoreCommand() *cli.Command {
 		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
 			"later deletions are not undone. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
 			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
-			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.",
+			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.\n\n" +
+			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
+			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
+			&cli.BoolFlag{Name: "list", Usage: "list the devices, networks and rules that the backup has and the cluster lacks"},
+			&cli.StringSliceFlag{Name: "only", Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME or rule:ID; NAME may be a pattern; may be repeated"},
+			&cli.BoolFlag{Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing"},
+			yesFlag,
 			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently"},
 			&cli.StringFlag{Name: "identity-file", Usage: "`PATH` file with age identities, AGE-SECRET-KEY-1…"},
 			passphraseFlag,
@@ -103,6 +111,15 @@ func restoreCommand() *cli.Command {
 }
 
 func restore(c *cli.Context, path string) error {
+	choosing := c.Bool("list") || c.IsSet("only")
+	switch {
+	case choosing && (c.IsSet("as") || c.IsSet("data")):
+		return usagef("--list and --only are for a running gateway; select it with --socket, not with --as or --data")
+	case c.Bool("list") && c.IsSet("only"):
+		return usagef("use either --list or --only")
+	case !choosing && c.Bool("dry-run"):
+		return usagef("--dry-run needs --only")
+	}
 	ids, err := identities(c)
 	if err != nil {
 		return err
@@ -126,6 +143,13 @@ func restore(c *cli.Context, path string) error {
 	if _, err := plain.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
+	if choosing {
+		return restoreObjects(c, plain)
+	}
+	return restoreAll(c, plain)
+}
+
+func restoreAll(c *cli.Context, plain io.Reader) error {
 	r, dir, err := restoreTo(c, plain)
 	if err != nil {
 		return err
@@ -150,6 +174,65 @@ func restore(c *cli.Context, path string) error {
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the number of devices was %d and is now %d\n", made, count(r.Devices, "device"), r.Before, r.After)
 	return err
+}
+
+// restoreObjects previews the chosen objects, and then restores exactly those that were confirmed.
+func restoreObjects(c *cli.Context, plain io.Reader) error {
+	file, err := io.ReadAll(plain)
+	if err != nil {
+		return err
+	}
+	q := api.ObjectRestore{File: file, Objects: c.StringSlice("only"), DryRun: c.Bool("dry-run")}
+	return ask(c, func(s *api.Client) error {
+		if !q.DryRun && !c.Bool("list") && !c.Bool(yesFlag.Name) {
+			if q.Objects, err = confirmObjects(c, s, q); err != nil {
+				return err
+			}
+		}
+		r, err := api.RestoreObjects.Call(c.Context, s, "", q)
+		switch {
+		case err != nil:
+			return err
+		case c.Bool("json"):
+			return printJSON(c.App.Writer, r)
+		case r.DryRun:
+			defer fmt.Fprintf(c.App.ErrWriter, "%s from the backup of %s. Nothing was changed.\n", count(len(r.Objects), "object"), localTime(r.Made))
+			return printObjects(c.App.Writer, r.Objects)
+		}
+		if slices.ContainsFunc(r.Objects, func(o api.BackupObject) bool { return o.Disabled && o.Kind == api.ObjectDevice }) {
+			defer fmt.Fprintln(c.App.ErrWriter, "hint: disabled devices connect only after `gatemesh device enable NAME`")
+		}
+		_, err = fmt.Fprintf(c.App.Writer, "Restored %s from the backup of %s.\n", count(len(r.Objects), "object"), localTime(r.Made))
+		return err
+	})
+}
+
+// confirmObjects shows what q would restore, and returns those objects if the user agrees.
+func confirmObjects(c *cli.Context, s *api.Client, q api.ObjectRestore) (confirmed []string, err error) {
+	q.DryRun = true
+	r, err := api.RestoreObjects.Call(c.Context, s, "", q)
+	if err != nil {
+		return nil, err
+	}
+	for _, o := range r.Objects {
+		confirmed = append(confirmed, o.Kind+":"+o.ID)
+	}
+	if err := printObjects(c.App.ErrWriter, r.Objects); err != nil {
+		return nil, err
+	}
+	return confirmed, confirm(c, fmt.Sprintf("Restore %s from the backup of %s?", count(len(r.Objects), "object"), localTime(r.Made)), "--yes")
+}
+
+func printObjects(w io.Writer, objects []api.BackupObject) error {
+	rows := make([]table.Row, len(objects))
+	for i, o := range objects {
+		state := "enabled"
+		if o.Disabled {
+			state = "disabled"
+		}
+		rows[i] = table.Row{o.Kind + ":" + o.Name, state, o.Details}
+	}
+	return printTable(w, table.Row{"object", "state", "details"}, rows)
 }
 
 // restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that directory.

@@ -71,16 +71,22 @@ func deviceCommand() *cli.Command {
 			selecting(cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove devices",
 				Description: "It asks for confirmation unless you name a single device.\n" +
-					"`gatemesh device restore NAME` undoes the removal of up to 1,000 devices within 10 minutes.",
+					"`gatemesh device restore NAME` undoes the removal within 30 days.",
 				Flags: []cli.Flag{
 					yesFlag, &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out or breaks an expectation"}, dryRunFlag, jsonFlag,
 				},
 			}, deviceRemove),
 			{
 				Name: "restore", Usage: "undo the removal of devices; their configurations work again", ArgsUsage: "NAME...",
-				Description: "This works for 10 minutes at the gateway that removed the devices, unless it has restarted.\n" +
-					"NAME may be the full public key, a pattern such as 'till-*', or tag:TAG.",
-				Flags: []cli.Flag{namesFlag, dryRunFlag, jsonFlag}, Action: deviceRestore,
+				Description: "This works for 30 days, at any gateway. A device that was disabled or had an expiry keeps that restriction.\n" +
+					"NAME may be the full public key, a pattern such as 'till-*', or tag:TAG. If a pattern matches devices that were\n" +
+					"removed more than an hour apart, --since is required.",
+				Flags: []cli.Flag{
+					&cli.BoolFlag{Name: "list", Usage: "list the devices that can be restored, and change nothing"},
+					&cli.StringFlag{Name: "since", Usage: "`TIME` only devices that were removed since then, such as 2h or 2030-12-31"},
+					namesFlag, exceptFlag, dryRunFlag, jsonFlag,
+				},
+				Action: deviceRestore,
 			},
 		}, invitationCommands()...),
 	}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
@@ -181,11 +182,7 @@ func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 			if err != nil {
 				return err
 			}
-			consequence := fmt.Sprintf("This can be undone for %.0f minutes.", api.UndoTime.Minutes())
-			if len(a.Devices) > api.MaxUndo {
-				consequence = "This cannot be undone."
-			}
-			if err := confirmAffected(c, "Remove", a, consequence); err != nil {
+			if err := confirmAffected(c, "Remove", a, "This can be undone for 30 days."); err != nil {
 				return err
 			}
 			r.DeviceSelection = api.DeviceSelection{} // remove what was confirmed, even if more devices match by now
@@ -202,17 +199,57 @@ func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 }
 
 func deviceRestore(c *cli.Context) error {
+	since, err := timeFlag(c, "since", time.Now(), time.Now())
+	if err != nil {
+		return err
+	}
+	if c.Bool("list") {
+		return listRemoved(c, since)
+	}
 	sel, err := readSelection(c)
 	if err != nil {
 		return err
 	}
+	r := api.DeviceRestoration{Devices: sel.Devices, Except: sel.Except, Since: since, DryRun: c.Bool("dry-run")}
 	return ask(c, func(s *api.Client) error {
-		a, err := api.RestoreDevices.Call(c.Context, s, "", api.DeviceRestoration{Devices: sel.Devices, DryRun: c.Bool("dry-run")})
+		a, err := api.RestoreDevices.Call(c.Context, s, "", r)
 		if err != nil {
 			return err
 		}
+		warnOfExpiry(c, a)
 		return printAffected(c, verb{"restore", "Restored"}, a)
 	})
+}
+
+func listRemoved(c *cli.Context, since time.Time) error {
+	if c.NArg() > 0 || c.IsSet("file") || c.IsSet(exceptFlag.Name) {
+		return usagef("--list takes no names; --dry-run lists the devices that names and patterns select")
+	}
+	now := time.Now()
+	printTable := asTable(table.Row{"name", "address", "tags", "state", "removed", "by", "id"}, func(d api.RemovedDevice) table.Row {
+		return table.Row{
+			d.Name, dash(firstOf(d.Addresses)), dash(strings.Join(d.Tags, ",")), removedState(d, now), ago(&d.Removed, now), dash(d.RemovedBy), d.ID,
+		}
+	})
+	return callAndPrint(c, api.ListRemovedDevices, "", nil, func(o *output, all []api.RemovedDevice) error {
+		all = slices.DeleteFunc(all, func(d api.RemovedDevice) bool { return d.Removed.Before(since) })
+		o.asJSON(all)
+		return printTable(o, all)
+	})
+}
+
+// removedState returns the state that a device has after a restore.
+func removedState(d api.RemovedDevice, now time.Time) string {
+	state := "enabled"
+	if !d.Enabled {
+		state = "disabled"
+	} else if d.Expires != nil && !now.Before(*d.Expires) {
+		state = "expired"
+	}
+	if d.EnrolledAs != "" {
+		state += ", enrolled again as " + d.EnrolledAs
+	}
+	return state
 }
 
 // deviceShow prints one JSON object for a single device, and otherwise an array.

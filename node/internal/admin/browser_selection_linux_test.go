@@ -5,6 +5,7 @@ package admin_test
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -97,6 +98,35 @@ func TestBrowserSelection(t *testing.T) {
 	p.see("No device matches")
 	p.click("Undo")
 	p.see("Restored 10 devices.", "till-009")
+}
+
+func TestBrowserRestore(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.CLI("device", "add", "--csv", s.file("tills.csv", tills(300)), "--out", t.TempDir())
+	g.CLI("rule", "allow", "--from", "till-004", "--to", "internet:tcp/443")
+	g.CLI("device", "disable", "till-002")
+	backup := filepath.Join(t.TempDir(), "backup.age")
+	g.CLI("backup", "--passphrase-file", s.file("passphrase", []byte(password)), backup)
+	g.CLI("config", "apply", "--remove", s.file("empty.toml", []byte("format = 1\ndevice = []\n[rules]\nrule = []\n")))
+	p := s.user(g, "anna", api.RoleAdmin)
+	p.click("Devices", "Removed")
+	p.inspect("300 removed devices", "till-049")
+	p.fill("Search removed devices", "till-1")
+	p.click("Select all 100", "Restore")
+	p.inspect("Restore 100 devices?")
+	p.click("Restore 100 devices")
+	p.see("Restored 100 devices.", "No removed device matches")
+
+	p.click("Backups")
+	p.upload("Backup file", backup)
+	p.fill("Its passphrase", password)
+	p.click("Removed objects", "Check backup")
+	p.inspect("Removed since the backup", "201 objects")
+	p.click("Select all 201", "Restore")
+	p.inspect("Restore 201 objects?", "Disabled until you enable them: till-002")
+	p.click("Restore 201 objects")
+	p.see("Restored 201 objects.", "The cluster has all devices")
 }
 
 // TestSelectionAtScale measures how long the page takes to tag 20,000 devices.

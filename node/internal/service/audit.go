@@ -30,8 +30,9 @@ func (s *Service) audit(ctx context.Context, action, object string) {
 	}
 }
 
-// auditLoop deletes audit records that are older than the setting audit-days, until ctx ends.
-func (s *Service) auditLoop(ctx context.Context) error {
+// trimLoop deletes the audit records that are older than the setting audit-days, and the removed devices that can no longer be
+// restored, until ctx ends.
+func (s *Service) trimLoop(ctx context.Context) error {
 	for loop.Sleep(ctx, auditTrimPeriod) == nil {
 		text, err := s.store.AdminSetting(cluster.SettingAuditDays)
 		days := 0
@@ -42,8 +43,9 @@ func (s *Service) auditLoop(ctx context.Context) error {
 			own := s.cfg.Now().Add(-time.Duration(days) * day)
 			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
 		}
+		err = errors.Join(err, s.store.ForgetRemovedDevices(ctx))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
-			s.log.Error("trim audit log", "err", err)
+			s.log.Error("delete old records", "err", err)
 		}
 	}
 	return nil

@@ -52,11 +52,16 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 // readOwnBackup reads a whole backup. It fails if the backup is damaged or does not belong to the given cluster.
 func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
 	b, err := cluster.ReadBackup(from, nil)
+	return b, checkOwnBackup(b, own, err)
+}
+
+// checkOwnBackup returns the API error for the result of reading a backup, which must belong to the given cluster.
+func checkOwnBackup(b cluster.Backup, own membership.Cluster, err error) error {
 	if err == nil && b.Cluster != own.ID {
 		err = api.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
 			"the backup is from cluster %s, but this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
-	return b, backupError(err)
+	return backupError(err)
 }
 
 // mergeBackup merges the backup in f into the store. b is the result of readOwnBackup for f.
@@ -147,13 +152,9 @@ func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Wr
 // RestoreEncrypted implements [api.RestoreEncrypted].
 func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) (api.Restored, error) {
 	r := s.running.Load()
-	id, err := age.NewScryptIdentity(q.Passphrase)
+	plain, err := decryptBackup(ctx, q.File, q.Passphrase)
 	if err != nil {
-		return api.Restored{}, errNoPassphrase
-	}
-	plain, err := agefile.Decrypt(ctx, bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id}, agefile.AgeWorkFactor)
-	if err != nil {
-		return api.Restored{}, decryptError(err)
+		return api.Restored{}, err
 	}
 	b, err := readOwnBackup(plain, r.Cluster)
 	if err != nil {
@@ -165,6 +166,15 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	out, devices := Summary(b), s.store.CountDevices()
 	out.Before, out.After = devices, devices
 	return out, nil
+}
+
+func decryptBackup(ctx context.Context, file []byte, passphrase string) (*io.SectionReader, error) {
+	id, err := age.NewScryptIdentity(passphrase)
+	if err != nil {
+		return nil, errNoPassphrase
+	}
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), []age.Identity{id}, agefile.AgeWorkFactor)
+	return plain, decryptError(err)
 }
 
 // decryptError converts an error from [agefile.Decrypt] to an API error for the user who uploaded the file.

@@ -4,9 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"gatemesh/cluster"
@@ -18,7 +16,7 @@ import (
 func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	d, err := s.findOnce(ctx, ref)
 	if err == nil {
-		err = s.takeDevices(ctx, []cluster.Device{d})
+		err = s.removeDevices(ctx, []cluster.Device{d})
 	}
 	return deviceError(ref, done(err))
 }
@@ -41,7 +39,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 			return api.Affected{}, err
 		}
 	}
-	return s.affected(devices, r.DryRun), selectionError(done(s.takeDevices(ctx, devices)))
+	return s.affected(devices, r.DryRun), selectionError(done(s.removeDevices(ctx, devices)))
 }
 
 // checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold s.changingRules.
@@ -74,165 +72,181 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 	return s.checkExpectations(ctx, false, func(network.RuleState) network.RuleState { return state })
 }
 
-// takeDevices removes devices, and remembers them for RestoreDevices if they are few enough.
-func (s *Service) takeDevices(ctx context.Context, devices []cluster.Device) error {
+// maxLogged is the number of devices up to which a removal logs each name.
+const maxLogged = 1000
+
+func (s *Service) removeDevices(ctx context.Context, devices []cluster.Device) error {
 	keys := make([]cluster.Key, len(devices))
 	for i, d := range devices {
 		keys[i] = d.Key
 	}
-	removed, err := s.store.TakeDevices(once(ctx), keys)
-	if err != nil || cluster.IsDryRun(ctx) {
+	if err := s.store.RemoveDevices(once(ctx), keys); err != nil || cluster.IsDryRun(ctx) {
 		return err
 	}
-	if len(removed) > maxRemoved {
-		s.log.Info("devices removed", "count", len(removed))
+	if len(devices) > maxLogged {
+		s.log.Info("devices removed", "count", len(devices))
 		return nil
 	}
-	for _, d := range removed {
-		s.removed.add(d, s.cfg.Now())
+	for _, d := range devices {
 		s.log.Info("device removed", "device", d.Name)
 	}
 	return nil
 }
 
-const _ = uint64(cluster.UndoTime - api.UndoTime) // the store must keep a tombstone as long as the removal can be undone
+const _ = uint64(cluster.UndoTime-api.UndoTime) + uint64(api.UndoTime-cluster.UndoTime) // both are equal
 
-// maxRemoved is how many removed devices a gateway remembers. The oldest are forgotten first.
-const maxRemoved = api.MaxUndo
-
-// removedDevices holds the devices removed on this gateway within [api.UndoTime]. It is in memory only, so that the preshared
-// key of a removed device does not stay on disk. The zero value is empty.
-type removedDevices struct {
-	mu  sync.Mutex      // guards the slice below
-	all []removedDevice // the newest first
-}
-
-type removedDevice struct {
-	cluster.RemovedDevice
-	at time.Time
-}
-
-func (r *removedDevices) add(d cluster.RemovedDevice, now time.Time) {
-	r.forget(d.Key)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.all = slices.Insert(r.all[:min(len(r.all), maxRemoved-1)], 0, removedDevice{d, now})
-}
-
-func (r *removedDevices) forget(key cluster.Key) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return d.Key == key })
-}
-
-// recent returns the devices that can be restored, the newest first.
-func (r *removedDevices) recent(now time.Time) []removedDevice {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.expire(now)
-	return slices.Clone(r.all)
-}
-
-// expire forgets the devices that can no longer be restored. The caller must hold r.mu.
-func (r *removedDevices) expire(now time.Time) {
-	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return now.Sub(d.at) > api.UndoTime })
-}
-
-// find returns the most recently removed device whose name or key is ref.
-func (r *removedDevices) find(ref string, now time.Time) (cluster.RemovedDevice, bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.expire(now)
-	key, err := cluster.ParseKey(ref)
-	for _, d := range r.all {
-		if d.Name == ref || (err == nil && d.Key == key) {
-			return d.RemovedDevice, true
+// ListRemovedDevices implements [api.ListRemovedDevices].
+func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, error) {
+	all, err := s.store.RemovedDevices()
+	out := make([]api.RemovedDevice, len(all))
+	for i, d := range all {
+		out[i] = api.RemovedDevice{
+			Name: d.Name, ID: cluster.KeyString(d.Key), Addresses: addressTexts(d.Device), Tags: append([]string{}, d.Tags.List()...),
+			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy, EnrolledAs: d.EnrolledAs,
+		}
+		if !d.Expires.IsZero() {
+			out[i].Expires = new(d.Expires)
 		}
 	}
-	return cluster.RemovedDevice{}, false
-}
-
-const hintRestore = "only the gateway that removed it can restore it, and not after a restart; `gatemesh device add` makes a new one"
-
-// findRemoved is like [removedDevices.find], but returns an API error.
-func (s *Service) findRemoved(ref string) (cluster.RemovedDevice, error) {
-	d, ok := s.removed.find(ref, s.cfg.Now())
-	if !ok {
-		return d, api.Errorf(api.NotFound, hintRestore,
-			"no device called %.64q was removed at this gateway in the last %.0f minutes", ref, api.UndoTime.Minutes())
-	}
-	return d, nil
+	return out, err
 }
 
 // RestoreDevice implements [api.RestoreDevice].
 func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, error) {
-	d, err := s.findRemoved(ref)
-	if err == nil {
-		_, err = s.restoreDevices(ctx, []cluster.RemovedDevice{d})
+	if api.IsPattern(ref) {
+		return api.Device{}, notRemoved(ref)
 	}
+	restored, err := s.RestoreDevices(ctx, api.DeviceRestoration{Devices: []string{ref}})
 	if err != nil {
 		return api.Device{}, err
+	} else if len(restored.Devices) > 0 { // else the request is a repetition
+		ref = restored.Devices[0].ID
 	}
-	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
+	return s.ShowDevice(ctx, ref)
 }
 
 // RestoreDevices implements [api.RestoreDevices].
 func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (api.Affected, error) {
-	if len(r.Devices) == 0 {
-		return api.Affected{}, api.Errorf(api.Invalid, "give names, patterns or tag:NAME", "no device is selected")
+	all, err := s.store.RemovedDevices()
+	if err != nil {
+		return api.Affected{}, err
 	}
-	recent, names := s.removed.recent(s.cfg.Now()), map[string]bool{}
-	var newest []*cluster.DeviceRecord // of each name
-	for _, d := range recent {
-		if !names[d.Name] {
-			names[d.Name], newest = true, append(newest, &cluster.DeviceRecord{Device: d.Device})
-		}
-	}
-	noun := fmt.Sprintf("device that was removed in the last %.0f minutes", api.UndoTime.Minutes())
-	keys, err := resolveRefs(r.Devices, newest, noun, hintRestore, func(ref string) (cluster.Key, error) {
-		d, err := s.findRemoved(ref)
-		return d.Key, err
-	})
+	removed, err := selectRemoved(all, r)
 	if err != nil {
 		return api.Affected{}, s.unlessRepeated(ctx, err)
 	}
-	var removed []cluster.RemovedDevice
-	for _, d := range recent {
-		if keys[d.Key] {
-			removed = append(removed, d.RemovedDevice)
-		}
+	ctx, end := s.trackProgress(withDryRun(ctx, r.DryRun), len(removed))
+	defer end()
+	devices := afterRestore(removed)
+	err = s.changingDevices(ctx, true, devices, func() error { return done(s.store.RestoreDevices(once(ctx), removed)) })
+	if err != nil {
+		return api.Affected{}, restoreError(removed, err)
 	}
-	slices.SortFunc(removed, func(a, b cluster.RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
-	return s.restoreDevices(withDryRun(ctx, r.DryRun), removed)
+	if !r.DryRun {
+		s.log.Info("devices restored", "count", len(devices), "first", devices[0].Name)
+	}
+	return s.affected(devices, r.DryRun), nil
 }
 
-func (s *Service) restoreDevices(ctx context.Context, removed []cluster.RemovedDevice) (api.Affected, error) {
+// afterRestore returns the devices that a restore makes.
+func afterRestore(removed []cluster.RemovedDevice) []cluster.Device {
 	devices := make([]cluster.Device, len(removed))
 	for i, d := range removed {
 		devices[i] = d.Device
+		devices[i].Key = d.KeyAfterRestore()
 	}
-	err := s.changingDevices(ctx, true, devices, func() error { return done(s.store.RestoreDevices(once(ctx), removed)) })
-	if refused, ok := errors.AsType[*cluster.BatchError](err); ok {
-		return api.Affected{}, restoreError(devices[refused.Index].Name, refused.Err)
-	}
-	if err != nil || cluster.IsDryRun(ctx) {
-		return s.affected(devices, true), deviceError("", err)
-	}
-	for _, d := range devices {
-		s.removed.forget(d.Key)
-		s.log.Info("device restored", "device", d.Name)
-	}
-	return s.affected(devices, false), nil
+	return devices
 }
 
-func restoreError(name string, err error) error {
+const hintRemoved = "`gatemesh device restore --list` lists those of the last 30 days; older ones can be chosen from a backup"
+
+func notRemoved(ref string) error {
+	return api.Errorf(api.NotFound, hintRemoved, "no removed device is called %.64q", ref)
+}
+
+// selectRemoved returns the devices that a request selects, sorted by name. On success there is at least one. The argument "all" has
+// the latest removal first.
+func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]cluster.RemovedDevice, error) {
+	if len(r.Devices) == 0 {
+		return nil, api.Errorf(api.Invalid, "give names, patterns or tag:NAME", "no device is selected")
+	}
+	keyOf := map[string]cluster.Key{} // by name and by key
+	var latest []*cluster.DeviceRecord
+	for _, d := range all {
+		if _, later := keyOf[d.Name]; !later {
+			keyOf[d.Name], latest = d.Key, append(latest, &cluster.DeviceRecord{Device: d.Device})
+		}
+		keyOf[cluster.KeyString(d.Key)] = d.Key
+	}
+	explicit := map[cluster.Key]bool{}
+	find := func(ref string) (cluster.Key, error) {
+		key, ok := keyOf[ref]
+		if !ok {
+			return key, notRemoved(ref)
+		}
+		explicit[key] = true
+		return key, nil
+	}
+	named, err1 := resolveRefs(r.Devices, latest, "removed device", hintRemoved, find)
+	except, err2 := resolveRefs(r.Except, latest, "removed device", hintRemoved, find)
+	if err := cmp.Or(err1, err2); err != nil {
+		return nil, err
+	}
+	var selected, matched []cluster.RemovedDevice
+	for _, d := range all {
+		if !named[d.Key] || except[d.Key] || d.Removed.Before(r.Since) {
+			continue
+		}
+		delete(named, d.Key) // an earlier device may have had the key, too
+		if selected = append(selected, d); !explicit[d.Key] {
+			matched = append(matched, d)
+		}
+	}
+	if len(selected) == 0 {
+		return nil, api.Errorf(api.NotFound, "nothing was changed; widen the selection", "no removed device matches")
+	} else if err := checkOneRemoval(matched); err != nil && r.Since.IsZero() {
+		return nil, err
+	}
+	slices.SortFunc(selected, func(a, b cluster.RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
+	return selected, nil
+}
+
+// checkOneRemoval returns an error unless all devices were removed within an hour of the first device, which is the latest.
+func checkOneRemoval(devices []cluster.RemovedDevice) error {
+	var earlier []string
+	for _, d := range devices {
+		if devices[0].Removed.Sub(d.Removed) > time.Hour {
+			earlier = append(earlier, d.Name)
+		}
+	}
+	if earlier == nil {
+		return nil
+	}
+	since := devices[len(devices)-len(earlier)-1].Removed.Truncate(time.Second).Format(time.RFC3339)
+	return api.Errorf(api.Ambiguous, "nothing was changed; add `--since "+since+"` to leave those out, or `--since 30d` to restore all",
+		"the selection also has devices of an earlier removal, which may have been deliberate: %s", api.NameFew(earlier))
+}
+
+// restoreError is like deviceError, for a write that restores the given devices.
+func restoreError(devices []cluster.RemovedDevice, err error) error {
+	refused, ok := errors.AsType[*cluster.BatchError](err)
+	if !ok {
+		return deviceError("", err)
+	}
+	name, hint := devices[refused.Index].Name, ""
+	if len(devices) > 1 {
+		hint = "nothing was changed; leave it out of the selection; "
+	}
 	if exists, ok := errors.AsType[*cluster.ExistsError](err); ok {
-		return api.Errorf(api.Exists, "`gatemesh device show "+exists.ID+"` shows it",
+		return api.Errorf(api.Exists, hint+"`gatemesh device show "+exists.ID+"` shows the other device",
 			"cannot restore %s: another device has its %s now", name, exists.Field)
 	}
 	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
-		return api.Errorf(api.Exists, "`gatemesh device add` makes a new device, with a new file",
+		return api.Errorf(api.Exists, hint+"`gatemesh device add` makes a new device, with a new file",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)
 	}
-	return deviceError(name, err)
+	if errors.Is(err, cluster.ErrNotFound) {
+		return api.Errorf(api.NotFound, "try again", "%s was restored or removed again meanwhile", name)
+	}
+	return deviceError(name, refused.Err)
 }

@@ -254,7 +254,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 		return ok
 	}
 	for _, k := range w.observe(time.Now(), gateways, connected) {
-		if err := s.store.RemoveDevice(ctx, k); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		if err := s.store.DiscardDevice(ctx, k); err != nil && !errors.Is(err, cluster.ErrNotFound) {
 			return err
 		}
 		delete(w.lastSeen, k)

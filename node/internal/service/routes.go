@@ -28,6 +28,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 	api.RenewDeviceFile.Serve(r, s.RenewDeviceFile)
 	api.RemoveDevice.Serve(r, actionByRef(s.RemoveDevice))
 	api.RestoreDevice.Serve(r, byRef(s.RestoreDevice))
+	api.ListRemovedDevices.Serve(r, noInput(s.ListRemovedDevices))
 	api.PlanDevices.Serve(r, byInput(s.PlanDevices))
 	api.AddDevices.Serve(r, actionByInput(s.AddDevices))
 	api.SetDetails.Serve(r, byInput(s.SetDetails))
@@ -152,6 +153,7 @@ func (s *Service) configRoutes(r *api.Router) {
 	api.Resync.Serve(r, byRef(s.Resync))
 	api.Backup.Serve(r, func(ctx context.Context, _ api.None, w io.Writer) error { return s.Backup(ctx, w) })
 	api.Restore.Serve(r, byInput(s.Restore))
+	api.RestoreObjects.Serve(r, byInput(s.RestoreObjects))
 	api.EncryptedBackup.Serve(r, s.EncryptedBackup)
 	api.RestoreEncrypted.Serve(r, byInput(s.RestoreEncrypted))
 }

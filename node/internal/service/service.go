@@ -128,7 +128,6 @@ type Service struct {
 	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
 	pinging       chan struct{}             // semaphore: one element for each device that is being pinged
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
-	removed       removedDevices
 	logins        loginCounts
 	deviceWrites  deviceWrites
 	collector     *diagnostics.Collector
@@ -188,7 +187,7 @@ func (s *Service) Start(r Running) {
 // Start must have been called.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return s.auditLoop(ctx) })
+	g.Go(func() error { return s.trimLoop(ctx) })
 	g.Go(func() error { return s.loadLoop(ctx) })
 	g.Go(func() error { return s.enrolledLoop(ctx) })
 	g.Go(func() error { return s.lookupLoop(ctx) })

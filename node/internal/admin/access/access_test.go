@@ -382,7 +382,7 @@ func TestInvitation(t *testing.T) {
 		guest := api.WithCaller(g.ctx, l.Caller)
 		must(t, g.addOwn(guest, "other", 1))
 		g.owns(guest, "guest")
-		if d, err := g.store.FindDevice("guest"); err != nil || d.Note != "n" || g.store.RemoveDevice(g.ctx, d.Key) != nil {
+		if d, err := g.store.FindDevice("guest"); err != nil || d.Note != "n" || g.store.DiscardDevice(g.ctx, d.Key) != nil {
 			t.Fatalf("%+v, %v", d, err)
 		}
 		refused(t, g.addOwn(guest, "", 2), api.Forbidden, "one device")

@@ -22,6 +22,7 @@ import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
 import { PersonPage } from "./people"
+import { RemovedDevices } from "./removed"
 import { link, route } from "./route"
 import { Rules } from "./rules"
 import { Settings } from "./settings"
@@ -60,6 +61,7 @@ function currentPage() {
   if (section == "alerts") return <Alerts />
   if (section == "history") return <HistoryPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
+  if (section == "removed") return <RemovedDevices />
   if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
   if (section == "invitations" && may.operate()) return <Invitations />
   if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
@@ -120,7 +122,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
   const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
-  let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
+  let section = ["invitations", "enrol-keys", "removed"].includes(route.value[0]) ? "devices" : route.value[0]
   if (section == "people") section = "users"
   if (section == "connect" || (!may.watch() && section != "account")) section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (

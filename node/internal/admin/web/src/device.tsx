@@ -130,7 +130,7 @@ const disable = (d: Device) =>
 const removeDevice = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
-    <p>It is disconnected, its file stops working, and its addresses become free. You can undo this right afterwards.</p>,
+    <p>It is disconnected, its file stops working, and its addresses become free. You can restore it for 30 days.</p>,
     {
       submit: "Remove device",
       danger: true,

@@ -53,7 +53,7 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
 export const progress = signal<Progress | undefined>(undefined)
 
 /** Waits for a change, and meanwhile polls its progress. */
-async function withProgress<T>(change: Promise<T>) {
+export async function withProgress<T>(change: Promise<T>) {
   let running = true
   async function poll() {
     const p = running && (await call("showProgress").catch(() => undefined))
@@ -70,7 +70,7 @@ async function withProgress<T>(change: Promise<T>) {
   }
 }
 
-function ProgressBar() {
+export function ProgressBar() {
   const p = progress.value
   if (!p) return null
   return (
@@ -187,9 +187,6 @@ function SetExpiry({ selection, what }: { selection: DeviceSelection; what: stri
   )
 }
 
-/** See api.MaxUndo. */
-const maxUndo = 1000
-
 const idsOf = (a: Affected) => (a.devices ?? []).map(d => d.id)
 
 /** Returns the devices that a selection has now, by a dry run of an empty change. */
@@ -199,8 +196,7 @@ const resolve = (selection: DeviceSelection) => call("setDetails", { devices: nu
 async function remove(selection: DeviceSelection) {
   const found = await resolve(selection)
   const devices = idsOf(found),
-    what = count(devices.length, "device"),
-    undoable = devices.length <= maxUndo
+    what = count(devices.length, "device")
   const restore = () => call("restoreDevices", { devices }).then(() => notify(`Restored ${what}.`))
   confirm(
     `Remove ${what}?`,
@@ -209,10 +205,8 @@ async function remove(selection: DeviceSelection) {
         <b>{names(found.devices!.map(d => d.name))}</b>
       </p>
       <p>
-        Removed devices are disconnected, their files stop working, and their addresses become free.{" "}
-        {undoable
-          ? "You can undo this right afterwards."
-          : `The removal of more than ${count(maxUndo, "device")} cannot be undone.`}
+        Removed devices are disconnected, their files stop working, and their addresses become free. You can restore them for 30
+        days.
       </p>
       <ProgressBar />
     </>,
@@ -224,7 +218,7 @@ async function remove(selection: DeviceSelection) {
         await withProgress(call("removeDevices", { devices, force: s.forced }))
         clear()
         if (s.form.isConnected) close()
-        notify(`Removed ${what}.`, undoable ? restore : undefined)
+        notify(`Removed ${what}.`, restore)
       },
     },
   )

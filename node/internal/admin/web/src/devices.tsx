@@ -13,7 +13,7 @@ import { deviceLink, route } from "./route"
 import type { Device } from "./types"
 import { type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Table, When } from "./ui"
 
-/** The shared header of the lists of devices, invitations and enrol keys. */
+/** The shared header of the lists of devices, invitations, enrol keys and removed devices. */
 export function DevicesHeading() {
   const status = overview.value.data?.status
   const tab = (to: string, label: string) => (
@@ -36,13 +36,12 @@ export function DevicesHeading() {
           </>
         )}
       </Heading>
-      {may.operate() && (
-        <nav class="tabs" aria-label="Devices">
-          {tab("devices", "All devices")}
-          {tab("invitations", "Invitations")}
-          {tab("enrol-keys", "Enrol keys")}
-        </nav>
-      )}
+      <nav class="tabs" aria-label="Devices">
+        {tab("devices", "All devices")}
+        {may.operate() && tab("invitations", "Invitations")}
+        {may.operate() && tab("enrol-keys", "Enrol keys")}
+        {tab("removed", "Removed")}
+      </nav>
     </>
   )
 }

@@ -16,6 +16,7 @@ const documents: Record<string, string> = {
   me: "admin.md#devices-of-ones-own",
   networks: "networks.md#networks-behind-gateways",
   people: "networks.md#people-in-rules",
+  removed: "operations.md#a-device-was-removed-by-mistake",
   rules: "networks.md#rules",
   "rules/access": "networks.md#what-can-a-device-reach",
   settings: "admin.md#settings",

@@ -168,6 +168,14 @@ export interface BackupGateway {
   endpoint: string
 }
 
+export interface BackupObject {
+  kind: string
+  id: string
+  name: string
+  details: string
+  disabled: boolean
+}
+
 export interface BatchDevice {
   where: string
   name: string
@@ -560,6 +568,8 @@ export interface DeviceRemoval {
 
 export interface DeviceRestoration {
   devices: Array<string> | null
+  except?: Array<string> | null
+  since?: string
   dry_run?: boolean
 }
 
@@ -1271,6 +1281,13 @@ export interface OIDC {
   groups: Record<string, string> | null
 }
 
+export interface ObjectRestore {
+  file: string
+  passphrase?: string
+  objects?: Array<string> | null
+  dry_run?: boolean
+}
+
 export interface OneTimeCode {
   code: string
 }
@@ -1335,6 +1352,7 @@ export interface Operations {
   listOwnDevices: { args: []; out: OwnDeviceList }
   listPeople: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Person> }
   listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
+  listRemovedDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<RemovedDevice> }
   listRules: { args: []; out: Rulebook }
   listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
   listSilences: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Silence> }
@@ -1374,6 +1392,7 @@ export interface Operations {
   restoreDevice: { args: [ref: string]; out: Device }
   restoreDevices: { args: [body: Input<DeviceRestoration>]; out: Affected }
   restoreEncrypted: { args: [body: Input<EncryptedRestore>]; out: Restored }
+  restoreObjects: { args: [body: Input<ObjectRestore>]; out: RestoredObjects }
   resync: { args: [ref: string]; out: Resynced }
   retireKey: { args: [ref: string, body: Input<Retirement>]; out: Array<Key> }
   revokeAPIToken: { args: [ref: string]; out: unknown }
@@ -1597,6 +1616,20 @@ export interface RecoveryCodes {
   codes: Array<string> | null
 }
 
+export interface RemovedDevice {
+  name: string
+  id: string
+  addresses: Array<string> | null
+  tags: Array<string> | null
+  owner: string
+  note: string
+  enabled: boolean
+  expires: string | null
+  removed: string
+  removed_by: string
+  enrolled_as?: string
+}
+
 export interface RemovedGateway {
   name: string
   id: string
@@ -1629,6 +1662,12 @@ export interface Restored {
   after: number
   replaced?: string
   former_on_host?: string
+}
+
+export interface RestoredObjects {
+  made: string
+  objects: Array<BackupObject> | null
+  dry_run: boolean
 }
 
 export interface Resynced {

@@ -32,6 +32,8 @@ const commands: [words: string, path: string][] = [
   ["device invitations", "Invitations"],
   ["device rekey", "Devices › New key"],
   ["device reset-clock", "Devices › Accept its clock"],
+  ["device restore", "Removed devices"],
+  ["device restore --list", "Removed devices"],
   ["device set", "Devices › Edit"],
   ["diagnostics", "Health › Collect diagnostics"],
   ["directory", "Directory"],
@@ -98,6 +100,7 @@ const views: Record<string, [route: string, allowed: () => boolean]> = {
   Networks: ["networks", may.watch],
   Overview: ["", may.watch],
   Receivers: ["alerts/receivers", may.watch],
+  "Removed devices": ["removed", may.watch],
   Settings: ["settings", may.view],
   Users: ["users", may.administer],
 }

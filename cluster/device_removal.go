@@ -1,0 +1,358 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster/crdt"
+)
+
+// A removal deletes the device, suspends the elements of its lasting sets, and writes a removal record with the device's state. A restore
+// takes the fields from the record. It takes the tags from the suspended elements, so that a tag stays removed if another gateway has
+// removed the tag concurrently. It takes the restrictions from both, so that it also applies those that only a concurrent removal has seen.
+
+// UndoTime is how long a removed device can be restored.
+const UndoTime = 30 * 24 * time.Hour
+
+// kindRemoval is the kind of a removal record. The ID is the DeviceID, so a later removal replaces the record of an earlier one.
+const kindRemoval = "removed-device"
+
+var removalKind = declare(kind{
+	name: kindRemoval, Kind: crdt.Kind{IDSize: len(DeviceID{}), NotSetAside: true}, flags: unaudited, silent: true, idText: keyID,
+	fields: []field{{name: fieldValue, flags: crdt.Unbounded}},
+	title: func(_ []byte, e *entity) string {
+		state, _ := decodeRemoval(e)
+		return string(state.Fields[fieldName])
+	},
+})
+
+// deviceState is a device without the history of its cells. In CBOR it is the value of a removal record.
+type deviceState struct {
+	Fields  map[string][]byte   `cbor:"1,keyasint"`
+	Sets    map[string][][]byte `cbor:"2,keyasint,omitempty"`
+	Removed int64               `cbor:"3,keyasint"` // Unix milliseconds
+	By      string              `cbor:"4,keyasint,omitempty"`
+}
+
+// stateOf returns the state of a device that has the given addresses. The device may have lost further addresses to an older device.
+func stateOf(e *entity, addresses []netip.Addr) deviceState {
+	state := deviceState{Fields: map[string][]byte{}, Sets: map[string][][]byte{}}
+	for _, c := range e.Cells {
+		lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(addresses, addressOf(e, c.Field))
+		if set := crdt.BaseField(c.Field); c.IsAddition() {
+			state.Sets[set] = append(state.Sets[set], c.Value)
+		} else if c.Field != existence && c.Field != fieldClockReset && !c.InSet() && !lost {
+			state.Fields[c.Field] = c.Value
+		}
+	}
+	return state
+}
+
+// elements returns the elements of a set.
+func (s deviceState) elements(set string) (all []string) {
+	for _, element := range s.Sets[set] {
+		all = append(all, string(element))
+	}
+	return all
+}
+
+// decodeRemoval reads a removal record. ok is false if the record is deleted or malformed.
+func decodeRemoval(e *entity) (state deviceState, ok bool) {
+	c := e.Get(fieldValue)
+	if !e.Alive() || !isWritable(e) || c == nil || c.Generation != e.Generation() || decoder.Unmarshal(c.Value, &state) != nil {
+		return deviceState{}, false
+	}
+	if !state.isValid() {
+		return deviceState{}, false
+	}
+	return state, true
+}
+
+// isValid reports whether a state, which is replicated unchecked, has a name and a key, and nothing but fields among its Fields.
+func (s deviceState) isValid() bool {
+	for name := range s.Fields {
+		if name == existence || crdt.BaseField(name) != name {
+			return false
+		}
+	}
+	key := s.Fields[fieldKey]
+	return len(key) == len(Key{}) && validKey(Key(key)) == nil && checkName(string(s.Fields[fieldName])) == nil && isPrintable(s.By)
+}
+
+// RemoveDevices removes devices, atomically like Apply. They can be restored for UndoTime. The keys must be distinct. If a device does
+// not exist, the error wraps ErrNotFound.
+func (s *Store) RemoveDevices(ctx context.Context, keys []Key) error {
+	return s.updateEach(ctx, keys, (*tx).removeDevice)
+}
+
+// DiscardDevice removes a device so that it cannot be restored. It returns an error that wraps ErrNotFound.
+func (s *Store) DiscardDevice(ctx context.Context, key Key) error {
+	return s.update(ctx, func(t *tx) error { return t.discardHolders(key) })
+}
+
+// discardHolders discards every device that has a key. If there is none, the error wraps ErrNotFound.
+func (t *tx) discardHolders(key Key) error {
+	ids, err := readIndex(t, keyIndexKey(key))
+	if err == nil && len(ids) == 0 {
+		return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+	}
+	for _, id := range ids {
+		err = cmp.Or(err, t.discardDevice(id.ref()))
+	}
+	return err
+}
+
+func (t *tx) discardDevice(r ref) error {
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	return cmp.Or(t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}), t.Delete(r), t.forgetRemoval(DeviceID(r.ID())))
+}
+
+// isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
+func isWritable(record *entity) bool { return record.Generation() < crdt.MaxCount/2 }
+
+// removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have written. So a device
+// whose record cannot be written is discarded. So are devices that share a key, because each may lack a restriction of the other.
+func (t *tx) removeDevice(key Key) error {
+	r, e, err := deviceWithKey(t, key)
+	if err != nil {
+		return err
+	}
+	at := removalKind.ref(r.ID())
+	record, err := t.Entity(at)
+	if err != nil {
+		return err
+	}
+	d, err := deviceOf(t, r, e)
+	if err != nil {
+		return err
+	}
+	state := stateOf(e, d.Addresses)
+	state.Removed = crdt.Stamp{Time: t.Time}.WallTime().UnixMilli()
+	if t.actor != nil && isPrintable(t.actor.Name) {
+		state.By = brief(t.actor.Name)
+	}
+	value := must(encoder.Marshal(state))
+	if !isWritable(record) || len(value) > MaxValue || t.checkKeyUnshared(key) != nil {
+		return t.discardHolders(key)
+	}
+	return cmp.Or(t.reindexKey(d.ID, key, Key{}), t.DeleteSuspending(r),
+		t.Write(at, cell{Generation: crdt.NextGeneration(record.Generation(), t.Time)}), t.Put(at, fieldValue, value))
+}
+
+// forgetRemoval deletes what was kept for a restore of a device.
+func (t *tx) forgetRemoval(id DeviceID) error {
+	at := removalKind.ref(id[:])
+	if record, err := t.Entity(at); err != nil || !isWritable(record) {
+		return err
+	}
+	return cmp.Or(t.DropSuspended(id.ref()), t.Delete(at))
+}
+
+// ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.
+func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
+	limit := s.now().Add(-UndoTime)
+	isOld := func(e *entity) bool {
+		state, _ := decodeRemoval(e)
+		return e.Alive() && time.UnixMilli(state.Removed).Before(limit)
+	}
+	var old []DeviceID
+	err := s.Each(kindRemoval, func(id []byte, e *entity) error {
+		if len(id) == len(DeviceID{}) && isOld(e) {
+			old = append(old, DeviceID(id))
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return s.updateAll(ctx, stepsFor(old, func(t *tx, id DeviceID) error {
+		if e, err := t.Entity(removalKind.ref(id[:])); err != nil || !isOld(e) {
+			return err
+		}
+		return t.forgetRemoval(id)
+	}))
+}
+
+// RemovedDevice is a removed device as a restore would bring it back.
+type RemovedDevice struct {
+	Device              // Key is the key at the removal
+	Removed   time.Time // zero: the device is known only from a backup
+	RemovedBy string    // Actor.Name; "": unknown
+	// EnrolledAs is the name of the device as which the machine with the removed device's identity has enrolled again; "": none. A restore
+	// changes that device, and leaves its keys.
+	EnrolledAs string
+
+	state      deviceState
+	presentKey Key // of the device EnrolledAs
+}
+
+// KeyAfterRestore returns the key that the device has once it is restored.
+func (d RemovedDevice) KeyAfterRestore() Key { return cmp.Or(d.presentKey, d.Key) }
+
+// RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal first.
+func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
+	limit := s.now().Add(-UndoTime)
+	err = s.View(func(txn snapshot) error {
+		return crdt.EachOf(txn, kindRemoval, func(id []byte, record *entity) error {
+			state, ok := decodeRemoval(record)
+			if !ok || len(id) != len(DeviceID{}) || time.UnixMilli(state.Removed).Before(limit) {
+				return nil
+			}
+			e, err := txn.Entity(DeviceID(id).ref())
+			if err == nil && (!e.Alive() || state.hasEnrolledAgain(e)) {
+				all = append(all, state.removedDevice(DeviceID(id), e))
+			}
+			return err
+		})
+	})
+	slices.SortFunc(all, func(a, b RemovedDevice) int { return cmp.Or(b.Removed.Compare(a.Removed), cmp.Compare(a.Name, b.Name)) })
+	return all, err
+}
+
+// hasEnrolledAgain reports whether the existing device e is a later enrolment of the machine that had state s. A machine's identifiers
+// prove that only with an enrol key of the same fleet; see KnownDevice.CheckEnrolKey.
+func (s deviceState) hasEnrolledAgain(e *entity) bool {
+	source, _ := identityOf(e)
+	sameMachine := source == IdentityTPM || (source != "" && slices.Equal(slices.Compact(s.elements(fieldIdentity)), e.Elements(fieldIdentity)))
+	return sameMachine && s.Sets[fieldIdentity] != nil && keyOf(e) != (Key{}) && string(s.Fields[fieldCreated]) != string(e.Value(fieldCreated))
+}
+
+// restrictionSets are the sets of a device that can take access away. The first two are all that administrators write.
+var restrictionSets = []string{fieldOff, DetailExpires, fieldReplacedKeys, fieldIdentity}
+
+// setsAfterRestore returns the sets of a device after a restore, given what is stored under the device's ID. For a machine that has
+// enrolled again, the result omits the sets that describe the enrolment.
+func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
+	sets, tags, restrictions := map[string][]string{}, e.Elements(DetailTags), restrictionSets
+	switch {
+	case e.Alive(): // the enrolment may have overwritten a suspended tag
+		tags, restrictions = filter(s.elements(DetailTags), func(tag string) bool { return e.Has(DetailTags, tag) }), restrictions[:2]
+	case s.Removed == 0:
+		tags = s.elements(DetailTags)
+		fallthrough
+	default:
+		sets[fieldEnrolKeys] = s.elements(fieldEnrolKeys)
+	}
+	sets[DetailTags] = append(tags, e.SuspendedElements(DetailTags)...)
+	for _, set := range restrictions {
+		sets[set] = slices.Concat(s.elements(set), e.SuspendedElements(set), e.Elements(set))
+	}
+	for set, elements := range sets {
+		slices.Sort(elements)
+		sets[set] = slices.Compact(elements)
+	}
+	return sets
+}
+
+// removedDevice returns the device that a restore of s makes, given what is stored under the device's ID.
+func (s deviceState) removedDevice(id DeviceID, stored *entity) RemovedDevice {
+	e := &entity{Cells: []cell{{Generation: 1}}}
+	for name, value := range s.Fields {
+		e.Merge(cell{Field: name, Generation: 1, Value: value})
+	}
+	for set, elements := range s.setsAfterRestore(stored) {
+		for i, element := range elements {
+			e.Merge(cell{Field: fmt.Sprint(set, "#", i), Rank: 1, Value: []byte(element)})
+		}
+	}
+	d := RemovedDevice{Device: claimedDevice(id.ref(), e), RemovedBy: s.By, state: s, presentKey: keyOf(stored)}
+	if s.Removed != 0 {
+		d.Removed = time.UnixMilli(s.Removed).UTC()
+	}
+	if stored.Alive() {
+		d.EnrolledAs = string(stored.Value(fieldName))
+	}
+	return d
+}
+
+// RestoreDevices brings removed devices back, atomically like Apply. The error is a *BatchError. It wraps an *ExistsError if the name, key
+// or identity of a device has been taken meanwhile, an *AddressError if an address has, and ErrNotFound if the argument is out of date.
+func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
+	return s.Apply(ctx, Change{Restore: removed})
+}
+
+func restoreSteps(removed []RemovedDevice) ([]step, error) {
+	steps, batch, renamed := make([]step, len(removed)), newBatchClaims(), map[Key]bool{}
+	for i, d := range removed {
+		if err := batch.claim(d.Name, d.KeyAfterRestore(), d.Addresses); err != nil {
+			return nil, &BatchError{i, err}
+		}
+		renamed[d.presentKey] = true
+		steps[i] = func(t *tx) error {
+			if err := t.checkRestore(d, renamed); err != nil {
+				return &BatchError{i, err}
+			}
+			return t.restoreDevice(d)
+		}
+	}
+	return steps, nil
+}
+
+// checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with the given keys.
+func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
+	e, err1 := t.Entity(d.ID.ref())
+	record, err2 := t.Entity(removalKind.ref(d.ID[:]))
+	holders, err3 := keysAt(t, nameKey(d.Name))
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return err
+	}
+	if state, _ := decodeRemoval(record); state.Removed != d.state.Removed || (e.Alive() && !d.state.hasEnrolledAgain(e)) {
+		return ErrNotFound
+	}
+	if i := slices.IndexFunc(holders, func(k Key) bool { return !renamed[k] && k != d.Key }); i >= 0 {
+		return &ExistsError{Field: "name", Value: d.Name, ID: KeyString(holders[i])}
+	}
+	wanted := Device{Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil })}
+	if e.Alive() {
+		return t.checkAddressesFree(wanted)
+	}
+	return cmp.Or(t.checkKeyFree(d.Key), t.checkAddressesFree(wanted))
+}
+
+// restoreDevice writes a device that has passed checkRestore.
+func (t *tx) restoreDevice(d RemovedDevice) (err error) {
+	r := d.ID.ref()
+	sets := d.state.setsAfterRestore(t.Stored(r))
+	if t.Stored(r).Alive() {
+		err = t.restoreOnto(r, d.state)
+	} else {
+		_, err = t.createDevice(d.ID, d.Key, maps.Clone(d.state.Fields))
+	}
+	err = cmp.Or(err, t.Resume(r, DetailTags), t.PutElements(r, DetailTags, sets[DetailTags]...))
+	delete(sets, DetailTags)
+	for _, set := range sortedKeys(sets) {
+		for _, element := range sets[set] { // a restriction must stay even if another gateway has replaced it, and then removed the device too
+			err = cmp.Or(err, t.Add(r, set, element))
+		}
+	}
+	owner, failed := readOwner(t, d.OwnerID)
+	if owner.Disabled { // the owner may have left since the removal
+		err = cmp.Or(err, t.Add(r, fieldOff, offOwner))
+	}
+	t.restored = append(t.restored, r)
+	return cmp.Or(err, failed, t.forgetRemoval(d.ID))
+}
+
+// restoreOnto gives an existing device the fields of state s that administrators write. Its keys and its enrolment stay.
+func (t *tx) restoreOnto(r ref, s deviceState) error {
+	fields := map[string][]byte{}
+	for _, name := range slices.Concat(detailNames, addressFields(t.Stored(r)), []string{fieldCreated, fieldNetworks, fieldRuleID}) {
+		if !slices.Contains(families[:], name) { // the device keeps its address if s has none
+			fields[name] = s.Fields[name]
+		}
+	}
+	for name, value := range s.Fields {
+		if isAddressField(name) {
+			fields[name] = value
+		}
+	}
+	return cmp.Or(t.PutChanged(r, fields), t.Put(r, fieldName, s.Fields[fieldName]), t.Put(r, fieldNamedBy, s.Fields[fieldNamedBy]))
+}

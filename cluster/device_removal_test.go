@@ -1,0 +1,188 @@
+package cluster
+
+import (
+	"bytes"
+	"errors"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/crdt"
+)
+
+func removingRestorably(t *testing.T, s *Store) {
+	check(t, s.RemoveDevices(t.Context(), []Key{testKey(0)}))
+}
+
+func restoringAll(t *testing.T, s *Store) {
+	check(t, s.RestoreDevices(t.Context(), must(s.RemovedDevices())))
+}
+
+// Two gateways remove a device during a split. A third gateway restores it weeks later, when all tombstones are purged.
+func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
+	for name, tt := range map[string]struct {
+		edit func(*testing.T, *Store)
+		want string
+	}{
+		"disabled": {changing(DeviceChange{Enabled: new(false)}), "phone key0 [a,b] disabled"},
+		"expiry":   {changing(DeviceChange{Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}}), "phone key0 [a,b] until 2030"},
+		"untag":    {changing(DeviceChange{Untag: []string{"a"}}), "phone key0 [b]"},
+	} {
+		c := newCrew(t, 3)
+		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+		converge(t, c.all...)
+		inTurn(tt.edit, removingRestorably)(t, c.all[0])
+		c.clock.move(time.Second)
+		removingRestorably(t, c.all[1]) // this record wins
+		converge(t, c.all...)
+		c.clock.move(UndoTime - time.Hour)
+		check(t, c.all[2].ForgetRemovedDevices(t.Context()))
+		acknowledgeAll(t, c.all...)
+		c.want(name, 0, 0, 0)
+		restoringAll(t, c.all[2])
+		if c.equal(); mergedState(t, c.all[0]) != tt.want {
+			t.Errorf("%s: got %q, want %q", name, mergedState(t, c.all[0]), tt.want)
+		}
+	}
+}
+
+func TestRemovalIsForgotten(t *testing.T) {
+	c := newCrew(t, 2)
+	a, b := c.all[0], c.all[1]
+	inTurn(adding("phone", 0), changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}}), removingRestorably)(t, a)
+	converge(t, a, b)
+	removed := must(b.RemovedDevices())
+	c.clock.move(UndoTime + time.Second)
+	if all := must(b.RemovedDevices()); len(removed) != 1 || len(all) != 0 {
+		t.Errorf("%d devices are listed at first, and %d in the end", len(removed), len(all))
+	}
+	check(t, b.ForgetRemovedDevices(t.Context()))
+	if err := b.RestoreDevices(t.Context(), removed); !errors.Is(err, ErrNotFound) {
+		t.Errorf("restored: %v", err)
+	}
+	converge(t, a, b)
+	c.clock.move(time.Hour)
+	acknowledgeAll(t, a, b)
+	c.equal()
+	for _, r := range []ref{deviceRef(testKey(0)), removalKind.ref(removed[0].ID[:])} {
+		if e := must(readEntityOf(a, r)); len(e.Cells) > 0 {
+			t.Errorf("%d cells of %s are left", len(e.Cells), r.Kind())
+		}
+	}
+}
+
+// A restore undoes the latest removal, and brings back no tag of an earlier device with that key.
+func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
+	a, _, _ := concurrently(t, inTurn(), inTurn(), time.Second)
+	inTurn(removingRestorably, adding("phone", 0))(t, a)
+	if all := must(a.RemovedDevices()); len(all) != 0 {
+		t.Errorf("listed although its key is in use: %+v", all)
+	}
+	if inTurn(changing(DeviceChange{Tag: []string{"c"}}), removingRestorably, restoringAll)(t, a); mergedState(t, a) != "phone key0 [c]" {
+		t.Errorf("got %q", mergedState(t, a))
+	}
+}
+
+func TestRestoredDeviceOfAFormerUserIsDisabled(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	check(t, s.AddUser(t.Context(), "anna", "user", "hash"))
+	owner := map[string]string{DetailOwner: PersonID(MethodPassword, must(s.User("anna")).ID) + " anna"}
+	inTurn(adding("phone", 0), changing(DeviceChange{Details: owner}), removingRestorably)(t, s)
+	check(t, s.RemoveUser(t.Context(), "anna"))
+	check(t, s.RestoreDevices(by("olga"), must(s.RemovedDevices())))
+	if must(s.Device(testKey(0))).Enabled {
+		t.Error("the device is enabled")
+	}
+	if all := must(s.SearchAudit(AuditQuery{})); len(all) != 1 || all[0].Action != "restore" || !strings.HasPrefix(all[0].Object, "device phone") {
+		t.Errorf("the audit log has %+v", all)
+	}
+}
+
+// A machine's identifiers are no secret. The holder of another fleet's enrol key must not become the removed device.
+func TestRestoreOntoAnotherEnrolment(t *testing.T) {
+	for _, tt := range []struct {
+		source string
+		tags   Tags
+		want   string
+	}{
+		{IdentityMachine, "till", "phone key1 [till] disabled"},
+		{IdentityTPM, "guest", "phone key1 [till] disabled"},
+		{IdentityMachine, "guest", "second key1 [guest]"},
+	} {
+		c := newCrew(t, 1)
+		s := c.all[0]
+		enrol := func(name string, key int, tags Tags) {
+			g := Grant{
+				Kind: GrantEnrolKey, ID: GrantIDOf(name), Name: name, Expires: wallStart.Add(time.Hour), Enrol: EnrolTerms{Uses: 1, Tags: tags, Stateless: true},
+			}
+			check(t, s.AddGrant(t.Context(), g))
+			must(s.EnrolDevice(t.Context(), g.ID, Applicant{Key: testKey(key), Client: Client{Hostname: name}, Identity: Identity{tt.source, DeviceID{7}}}))
+			c.clock.move(time.Second)
+		}
+		enrol("phone", 0, "till")
+		inTurn(changing(DeviceChange{Enabled: new(false)}), removingRestorably)(t, s)
+		enrol("second", 1, tt.tags)
+		if restoringAll(t, s); !strings.HasPrefix(mergedState(t, s), tt.want+" 1 uses") || must(s.Device(testKey(1))).NamedBy != NamedByDevice {
+			t.Errorf("%s with %s: got %q, want %q", tt.source, tt.tags, mergedState(t, s), tt.want)
+		}
+		sound(t, s)
+	}
+}
+
+func TestForgedRecordPreventsNoRemoval(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	id := add(t, s, "phone", testKey(0)).ID
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.Write(removalKind.ref(id[:]), cell{Generation: crdt.MaxCount - 1}) }))
+	removingRestorably(t, s)
+	if check(t, s.ForgetRemovedDevices(t.Context())); s.CountDevices() != 0 {
+		t.Error("the device is still there")
+	}
+}
+
+func FuzzRemovalRecord(f *testing.F) {
+	key := testKey(0)
+	f.Add(must(encoder.Marshal(deviceState{
+		Fields: map[string][]byte{fieldName: []byte("a"), fieldKey: key[:]}, Sets: map[string][][]byte{fieldOff: {[]byte(offDisabled)}}, Removed: 1,
+	})))
+	f.Fuzz(func(t *testing.T, value []byte) {
+		state, ok := decodeRemoval(&entity{Cells: []cell{{Generation: 1}, {Field: fieldValue, Generation: 1, Value: value}}})
+		if d := state.removedDevice(DeviceID{}, &entity{}); ok && (d.Name == "" || d.Key == Key{} || (d.Enabled && len(state.Sets[fieldOff]) > 0)) {
+			t.Errorf("got %+v", d.Device)
+		}
+	})
+}
+
+func TestMissingObjects(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	s := c.all[0]
+	rule := must(NewRule(Selector{Kind: SelectTag, Name: "a"}, Selector{Kind: SelectInternet}, "", ""))
+	lan := Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}
+	lan.Via = append(lan.Via, s.node)
+	inTurn(adding("phone", 0), adding("stays", 1), changing(DeviceChange{Tag: []string{"a", "b"}}))(t, s)
+	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Put: []Network{lan}}, Rules: RuleChange{Put: []Rule{rule}}}))
+	backup := backupOf(t, s)
+	missing := func() MissingObjects {
+		_, m, err := s.MissingObjects(bytes.NewReader(backup))
+		check(t, err)
+		return m
+	}
+	inTurn(changing(DeviceChange{Untag: []string{"b"}}), removingRestorably)(t, s)
+	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Remove: []string{"lan"}}, Rules: RuleChange{Remove: []string{rule.ID}}}))
+	check(t, s.Evict(ctx, memberNode(1)))
+	if m := missing(); len(m.Devices) != 1 || m.Devices[0].Tags != "a" || !m.Devices[0].Enabled {
+		t.Errorf("the removal record does not win over the backup: %+v", m.Devices)
+	}
+
+	c.clock.move(UndoTime + time.Hour)
+	check(t, s.ForgetRemovedDevices(ctx))
+	m := missing()
+	check(t, s.Apply(ctx, Change{Restore: m.Devices, Networks: NetworkEdits{Put: m.Networks}, Rules: RuleChange{Put: m.Rules}}))
+	if d := must(s.Device(testKey(0))); d.Enabled || d.Tags != "a,b" || len(must(s.Networks())) != 1 || len(must(s.Rulebook()).Rules) != 1 {
+		t.Errorf("restored %+v as %+v", m, d)
+	}
+	if m := missing(); len(m.Devices)+len(m.Networks)+len(m.Rules) > 0 {
+		t.Errorf("still missing: %+v", m)
+	}
+	sound(t, s)
+}
