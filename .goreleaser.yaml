@@ -65,6 +65,8 @@ nfpms:
       lintian_overrides: [statically-linked-binary]
     contents:
       - {src: packaging/systemd/gatemesh.service, dst: /usr/lib/systemd/system/gatemesh.service, file_info: &file {mode: 0644, mtime: "{{ .CommitDate }}"}}
+      - {src: packaging/systemd/gatemesh-backup.service, dst: /usr/lib/systemd/system/gatemesh-backup.service, file_info: *file}
+      - {src: packaging/systemd/gatemesh-backup.timer, dst: /usr/lib/systemd/system/gatemesh-backup.timer, file_info: *file}
       - {src: packaging/systemd/gatemesh.conf, dst: /usr/lib/sysusers.d/gatemesh.conf, file_info: *file}
       - {src: packaging/completions/gatemesh.bash, dst: /usr/share/bash-completion/completions/gatemesh, file_info: *file}
       - {src: packaging/completions/gatemesh.fish, dst: /usr/share/fish/vendor_completions.d/gatemesh.fish, file_info: *file}

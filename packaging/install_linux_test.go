@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"filippo.io/age"
+
 	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
 )
@@ -100,6 +102,30 @@ func TestDebianPackage(t *testing.T) {
 	for i, h := range hosts {
 		mustBeAsBefore(lab, h, before[i])
 	}
+}
+
+func TestDebianBackupTimer(t *testing.T) {
+	lab := debianLab(t)
+	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	h.receive(releaseOf(t, oldVersion), "gatemesh_*.deb")
+	key, err := age.GenerateX25519Identity()
+	if err != nil {
+		t.Fatal(err)
+	}
+	h.root("dpkg --install gatemesh_*.deb; gatemesh service install; gatemesh device add till; echo $1 >backup.key", key.String())
+	backUp := func(recipient string) (files []string, err error) {
+		_, err = h.try("root", "echo RECIPIENT=$1 >/etc/default/gatemesh-backup; systemctl start gatemesh-backup.service", recipient)
+		return strings.Fields(h.root("ls /var/lib/gatemesh-backup")), err
+	}
+	h.root("install -d -o gatemesh -g gatemesh /var/lib/gatemesh-backup; touch -d '100 days ago' /var/lib/gatemesh-backup/gatemesh-old.age")
+	files, err := backUp("mistyped")
+	lab.Must(err != nil && len(files) == 1, "a failed backup deletes no old backup: %v", files)
+	files, err = backUp(key.Recipient().String())
+	lab.Must(err == nil && len(files) == 1 && files[0] != "gatemesh-old.age", "a new backup replaces the old backup: %v, %v", files, err)
+	listed := h.root("gatemesh device remove till; gatemesh restore --list --identity-file backup.key /var/lib/gatemesh-backup/*.age")
+	lab.Must(strings.Contains(listed, "device:till"), "the backup has the device: %s", listed)
+	h.root(`systemctl enable --now gatemesh-backup.timer; systemctl list-timers | grep gatemesh-backup.service
+		dpkg --purge gatemesh; test -z "$(systemctl list-timers --all | grep gatemesh)"; ls /var/lib/gatemesh-backup/*.age`)
 }
 
 // Programs that run without a package use the same directories as the packages.
