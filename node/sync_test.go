@@ -1,10 +1,12 @@
 package node_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,6 +35,14 @@ func inStep(t *testing.T, gateways ...*nodetest.Gateway) bool {
 		}
 	}
 	return true
+}
+
+func objectsText(list *api.SyncObjects) string {
+	var all []string
+	for _, o := range cmp.Or(list, &api.SyncObjects{}).Objects {
+		all = append(all, fmt.Sprintf("%s %s %s %v at %s", o.Kind, o.Name, o.Change, o.Fields, o.Gateway))
+	}
+	return strings.Join(all, "; ")
 }
 
 // One of three gateways is offline: a change is reported to be on two, and the lag raises an alert that ends with it.
@@ -69,6 +79,9 @@ func TestSyncStatus(t *testing.T) {
 		s := syncOf(t, a)
 		if len(s.Peers) != 2 || s.Peers[1].Name != "c" || s.Peers[1].Linked || s.Peers[1].Behind == 0 || !s.Peers[0].InSync {
 			t.Errorf("peers %+v", s.Peers)
+		}
+		if got := objectsText(s.Peers[1].Lacks); got != "device phone added [] at a" || s.Peers[0].Lacks != nil {
+			t.Errorf("c lacks %q, and b %+v", got, s.Peers[0].Lacks)
 		}
 		if len(s.Alerts) != 1 || s.Alerts[0].Kind != api.AlertLag || s.Alerts[0].Gateway != "c" || s.Alerts[0].Resolved != nil {
 			t.Fatalf("alarms %+v", s.Alerts)

@@ -33,6 +33,31 @@ type SyncPeer struct {
 	Since       time.Time  `json:"since"`       // when InSync last changed
 	LastSeen    *time.Time `json:"last_seen"`   // time of the peer's last report; nil if it has sent none since this gateway started
 	Failed      uint64     `json:"failed"`      // failed exchanges since it connected
+
+	// Lacks names the objects of the changes that Behind counts; nil if Behind is 0.
+	Lacks *SyncObjects `json:"lacks,omitempty"`
+	// Has names the objects of the changes that Ahead counts; nil if Ahead is 0, or if the peer does not answer.
+	Has *SyncObjects `json:"has,omitempty"`
+}
+
+// MaxSyncObjects is the maximum length of SyncObjects.Objects.
+const MaxSyncObjects = 100
+
+// SyncObjects lists the objects that differ between two gateways. It omits the gateways' own records, such as the audit log.
+type SyncObjects struct {
+	Objects []SyncObject `json:"objects"` // first the revocations, and then the newest changes
+	Total   int          `json:"total"`   // the objects among the first 10,000 fields that differ
+}
+
+// SyncObject is an object with changes that a gateway lacks.
+type SyncObject struct {
+	Kind    string    `json:"kind"`             // "device", "rule", "setting", …
+	Name    string    `json:"name"`             // the ID if the object has no name
+	Change  string    `json:"change"`           // Added, Removed or Changed
+	Fields  []string  `json:"fields,omitempty"` // the changed fields
+	Revokes bool      `json:"revokes"`          // the change may take access away
+	Gateway string    `json:"gateway"`          // where the newest change was made
+	At      time.Time `json:"at"`               // by that gateway's clock
 }
 
 // Kinds of an [Alert].

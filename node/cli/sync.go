@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strconv"
@@ -20,8 +21,8 @@ func syncCommand() *cli.Command {
 			watchable(derive(api.SyncStatus, cli.Command{
 				Name: "status", Usage: "show the replication state of each other gateway",
 				Description: "BEHIND is the number of records that the listed gateway lacks. REVOCATIONS is how many of the missing changes\n" +
-					"revoke access. AHEAD is the number of changes that the listed gateway has and this gateway lacks. The alerts of the\n" +
-					"last day are shown below the table.",
+					"revoke access. AHEAD is the number of changes that the listed gateway has and this gateway lacks. Below the table\n" +
+					"follow the objects that differ, up to 100 for each gateway and direction, and the alerts of the last day.",
 			}, nil, toStdout(printSync))),
 		},
 	}
@@ -37,7 +38,10 @@ func printSync(w io.Writer, st api.Sync) error {
 		})
 	}
 	header := table.Row{"gateway", "state", "behind", "revocations", "ahead", "since", "last seen", "failed", "id"}
-	if err := printTable(w, header, rows); err != nil || len(st.Alerts) == 0 {
+	if err := printTable(w, header, rows); err != nil {
+		return err
+	}
+	if err := printDifferences(w, st, now); err != nil || len(st.Alerts) == 0 {
 		return err
 	}
 	rows = rows[:0]
@@ -46,6 +50,41 @@ func printSync(w io.Writer, st api.Sync) error {
 	}
 	fmt.Fprintln(w)
 	return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)
+}
+
+// printDifferences prints the objects that differ, if any.
+func printDifferences(w io.Writer, st api.Sync, now time.Time) error {
+	var rows []table.Row
+	add := func(missingAt string, list *api.SyncObjects) {
+		if list == nil {
+			return
+		}
+		for _, o := range list.Objects {
+			rows = append(rows, table.Row{missingAt, o.Kind + " " + o.Name, changeText(o), o.Gateway, ago(&o.At, now)})
+		}
+		if more := list.Total - len(list.Objects); more > 0 {
+			rows = append(rows, table.Row{missingAt, fmt.Sprintf("%d more", more), "-", "-", "-"})
+		} else if list.Total == 0 {
+			rows = append(rows, table.Row{missingAt, "only records such as the audit log", "-", "-", "-"})
+		}
+	}
+	for _, p := range st.Peers {
+		add(cmp.Or(p.Name, p.ID), p.Lacks)
+		add(st.Gateway, p.Has)
+	}
+	if rows == nil {
+		return nil
+	}
+	fmt.Fprintln(w)
+	return printTable(w, table.Row{"missing at", "object", "change", "made at", "when"}, rows)
+}
+
+func changeText(o api.SyncObject) string {
+	text := strings.TrimSpace(o.Change + " " + strings.Join(o.Fields, ", "))
+	if o.Revokes {
+		text += " (revocation)"
+	}
+	return text
 }
 
 // syncState returns a gateway's replication state for display.

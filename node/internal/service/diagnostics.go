@@ -41,7 +41,7 @@ func (s *Service) newCollector() *diagnostics.Collector {
 		part("status.json", s.Status),
 		part("gateways.json", s.ListGateways),
 		partAfterStart(s, "doctor.json", s.Doctor),
-		partAfterStart(s, "sync.json", s.SyncStatus),
+		partAfterStart(s, "sync.json", s.syncCounts),
 		partAfterStart(s, "networks.json", s.ListNetworks),
 		part("rules.json", s.ListRules),
 		partAfterStart(s, "engine.json", s.engineCounters),

@@ -134,7 +134,16 @@ const (
 )
 
 // SyncStatus implements [api.SyncStatus].
-func (s *Service) SyncStatus(context.Context) (api.Sync, error) {
+func (s *Service) SyncStatus(ctx context.Context) (api.Sync, error) {
+	out, err := s.syncCounts(ctx)
+	if err != nil {
+		return out, err
+	}
+	return out, s.running.Load().Replication.NameObjects(ctx, out.Peers)
+}
+
+// syncCounts is SyncStatus without the names of objects, which a diagnostics bundle could not replace by pseudonyms.
+func (s *Service) syncCounts(context.Context) (api.Sync, error) {
 	r := s.running.Load()
 	out, err := r.Replication.Status()
 	out.Gateway = s.membership.Self().Name

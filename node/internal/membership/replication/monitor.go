@@ -330,6 +330,7 @@ func (m *Monitor) fetch(ctx context.Context, peer gateway.ID) (differ, changed i
 // Attach registers the handlers for the calls of other gateways. The mesh must not be running yet.
 func (m *Monitor) Attach() {
 	kindBuckets.Handle(m.cfg.Mesh, m.onBuckets)
+	kindDifferences.Handle(m.cfg.Mesh, m.onDifferences)
 	kindPage.Handle(m.cfg.Mesh, m.onPage)
 	kindRepair.Handle(m.cfg.Mesh, m.onRepair)
 }

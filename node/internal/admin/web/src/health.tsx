@@ -6,8 +6,8 @@ import { download } from "./files"
 import { confirm, Form, FormDialog, More, Tick, type Values } from "./form"
 import { bytes, count, date, localTime } from "./format"
 import { overview, useRead } from "./live"
-import type { Check, SyncPeer } from "./types"
-import { Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } from "./ui"
+import type { Check, SyncObjects, SyncPeer } from "./types"
+import { Badge, Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } from "./ui"
 import { withoutGoErrors } from "./wording"
 
 const compare = (p: SyncPeer) =>
@@ -62,12 +62,49 @@ async function collect(v: Values) {
 function CopyState({ peer: p }: { peer: SyncPeer }) {
   if (!p.linked) return <State tone="fail">Not connected</State>
   if (p.differs) return <State tone="fail">Differs</State>
-  return p.in_sync ? <State tone="ok">Up to date</State> : <State tone="warn">Lacks {count(p.behind, "change")}</State>
+  if (p.in_sync) return <State tone="ok">Up to date</State>
+  return <State tone="warn">{p.behind || !p.ahead ? "Behind" : "Ahead"}</State>
+}
+
+/** The objects with changes that one gateway lacks. */
+function Differences({ title, list }: { title: string; list?: SyncObjects | null }) {
+  if (!list) return null
+  const objects = list.objects ?? []
+  return (
+    <Card
+      title={title}
+      lead={
+        list.total > objects.length
+          ? `${objects.length} of at least ${count(list.total, "object")}, revocations first.`
+          : list.total
+            ? count(list.total, "object") + "."
+            : "Only the gateways' own records, such as the audit log."
+      }>
+      <Table
+        rows={objects}
+        id={o => String(objects.indexOf(o))}
+        columns={[
+          { head: "Object", cell: o => `${o.kind} ${o.name}` },
+          {
+            head: "Change",
+            cell: o => (
+              <>
+                {o.change} {o.fields?.join(", ")} {o.revokes && <Badge tone="warn">revocation</Badge>}
+              </>
+            ),
+          },
+          { head: "Made at", class: "md", cell: o => o.gateway },
+          { head: "When", class: "md", cell: o => <When time={o.at} /> },
+        ]}
+      />
+    </Card>
+  )
 }
 
 export function Health() {
   const [checks, setChecks] = useState<Check[]>(),
     status = overview.value.data?.status
+  const replication = useRead(urlOf("syncStatus"), { on: ["gateways"], gap: 1000, every: 4000 })
   const issuers: Record<string, string> = { cluster: "the cluster", file: "a file", acme: "ACME" }
   const alone = (
     <Empty title="There is no other copy">
@@ -83,7 +120,7 @@ export function Health() {
         {checks && <Checks checks={checks} />}
       </Card>
       <Card title="Replication" lead="Every gateway keeps all data.">
-        <Loaded read={useRead(urlOf("syncStatus"), { on: ["gateways"], gap: 1000, every: 4000 })}>
+        <Loaded read={replication}>
           {sync => (
             <Table
               rows={sync.peers ?? []}
@@ -103,6 +140,12 @@ export function Health() {
           )}
         </Loaded>
       </Card>
+      {replication.data?.peers?.map(p => (
+        <>
+          <Differences title={`Changes that ${p.name || p.id} lacks`} list={p.lacks} />
+          <Differences title={`Changes of ${p.name || p.id} that this gateway lacks`} list={p.has} />
+        </>
+      ))}
       {may.administer() && (
         <Card
           title="Diagnostics"
