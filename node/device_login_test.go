@@ -41,6 +41,25 @@ func withLoginFleet(t *testing.T, name string, gateways int, devices string, tes
 	}, servePage)
 }
 
+// An invited device gets its owner and tags, and its file says where to unlock the device.
+func TestInvitedDeviceIsToldWhereToLogIn(t *testing.T) {
+	t.Parallel()
+	withLoginFleet(t, "by tag", 1, "tag:laptop", func(f loginFleet) {
+		g, ctx := f.last(), f.t.Context()
+		details := api.Details{Owner: new(annaAt(f.t, g).ID + " anna"), Tags: []string{"laptop"}}
+		_, code, _ := strings.Cut(succeeds(g.CreateInvitation(ctx, api.NewInvitation{Device: "new", Details: details})).URL, "/invite/")
+		guest := api.WithCaller(ctx, succeeds(g.LoginWithCode(ctx, api.LinkCode{Code: code})).Caller)
+		e := succeeds(g.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()}))
+		page := succeeds(g.ShowLoginPolicy(ctx)).URL
+		if e.Device.Owner != "anna" || page == "" || !strings.Contains(e.Text, "open "+page+"\n") {
+			f.t.Errorf("the owner is %q, the page is %q, and the file is\n%s", e.Device.Owner, page, e.Text)
+		}
+		if _, n, err := g.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
+			f.t.Errorf("%d devices are locked, want d1 and new: %v", n, err)
+		}
+	})
+}
+
 // isOpen sends a ping to the server. All pings of a client are one flow.
 func (f loginFleet) isOpen() bool { return f.laptop.Ping(f.server.Inner, 50*time.Millisecond) }
 

@@ -235,6 +235,8 @@ type NewInvitation struct {
 type Invitation struct {
 	ID        string    `json:"id"`
 	Device    string    `json:"device"`
+	Owner     string    `json:"owner"` // name of the person who will own the device; "": nobody
+	Tags      []string  `json:"tags"`  // those that the device gets
 	State     string    `json:"state"` // TokenOpen or TokenSuspended
 	CreatedBy string    `json:"created_by"`
 	Created   time.Time `json:"created"`
@@ -246,6 +248,14 @@ type Invitation struct {
 type Link struct {
 	URL     string    `json:"url"`
 	Expires time.Time `json:"expires"`
+	// Warnings say why an invitation may not work for its recipient. Other links have none.
+	Warnings []LinkWarning `json:"warnings,omitempty"`
+}
+
+// LinkWarning is an element of Link.Warnings.
+type LinkWarning struct {
+	Text string `json:"text"`
+	Hint string `json:"hint"`
 }
 
 func (Link) shownOnce() {}

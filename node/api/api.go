@@ -78,11 +78,12 @@ type DeviceQuery struct {
 }
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
-// devices await approval. "dependent" devices would or might be cut off if one gateway failed (see [Loss]). "stranded" devices
+// devices await approval. "locked" devices need a login of their owner, and have none.
+// "dependent" devices would or might be cut off if one gateway failed (see [Loss]). "stranded" devices
 // have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
 // devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
 var DeviceStates = []string{
-	"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems", "silent", "branch", "always-on",
+	"connected", "offline", "pending", "disabled", "expired", "locked", "dependent", "stranded", "problems", "silent", "branch", "always-on",
 }
 
 // DeviceSorts are the values of DeviceQuery.Sort.

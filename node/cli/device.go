@@ -140,6 +140,9 @@ func printDeviceList(o *output, devices []api.Device) error {
 	if slices.ContainsFunc(devices, needsFile) {
 		o.notef("hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices\n")
 	}
+	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Login.Locked() }) {
+		o.notef("hint: a locked device needs a login of its owner; `gatemesh device show NAME` says where\n")
+	}
 	return err
 }
 
@@ -394,6 +397,9 @@ func failureText(f api.Failure, d api.Device) string {
 // deviceMarks returns the device's problems in parentheses, to be appended to its gateway's name.
 func deviceMarks(d api.Device) string {
 	var marks []string
+	if d.Login.Locked() {
+		marks = append(marks, "locked")
+	}
 	if d.Silent && d.SilentSince == nil {
 		marks = append(marks, "silent")
 	}

@@ -123,6 +123,9 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
 		} else if added {
 			warnOfAddress(c, s, e.Endpoint)
+			if e.Device.Login.Locked() {
+				fmt.Fprintf(c.App.ErrWriter, "note: a login is %s\n", deviceLoginText(e.Device))
+			}
 			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
 		if err == nil && len(d.Networks) > 0 {

@@ -86,5 +86,9 @@ func deviceLoginText(d api.Device) string {
 	case d.Owner == "":
 		return "required; the device is locked, and has no owner who could log in"
 	}
-	return fmt.Sprintf("required every %s; the device is locked until %s logs in", lifetimeText(d.Login.Lifetime), d.Owner)
+	text := fmt.Sprintf("required every %s; the device is locked until %s logs in", lifetimeText(d.Login.Lifetime), d.Owner)
+	if d.Login.URL != "" {
+		text += " at " + d.Login.URL
+	}
+	return text
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -269,12 +270,19 @@ func invitationCommands() []*cli.Command {
 	return []*cli.Command{
 		derive(api.CreateInvitation, cli.Command{
 			Name: "invite", Usage: "print a link that lets somebody add one device", ArgsUsage: "NAME",
-			Description: "The link needs no account. The device's private key is generated in the browser that opens it.",
-			Flags:       []cli.Flag{&cli.StringFlag{Name: "note", Usage: "`TEXT` note about the device"}},
-		}, func(c *cli.Context, i *api.NewInvitation) error {
-			i.Details = api.Details{Note: new(c.String("note"))}
-			return nil
+			Description: "The link needs no account. The device's private key is generated in the browser that opens it.\n" +
+				"The device gets the given owner, tags and expiry. A warning says if the link or the device will not work from the internet.",
+			Flags: slices.Concat([]cli.Flag{ownerFlag, tagFlag}, detailFlags("add")),
+		}, func(c *cli.Context, i *api.NewInvitation) (err error) {
+			if i.Details, err = parseDetails(c); err != nil {
+				return err
+			}
+			i.Tags = c.StringSlice(tagFlag.Name)
+			return readOwner(c, &i.Details)
 		}, func(o *output, link api.Link) error {
+			for _, w := range link.Warnings {
+				fmt.Fprintf(o.App.ErrWriter, "warning: %s\nhint: %s\n", w.Text, w.Hint)
+			}
 			return printLink(o, link, "Send this link to the user of "+o.Args().First())
 		}),
 		derive(api.ListInvitations, cli.Command{Name: "invitations", Usage: "list open invitations"}, nil, invitationTable),
@@ -282,7 +290,7 @@ func invitationCommands() []*cli.Command {
 	}
 }
 
-var invitationTable = asTable(table.Row{"device", "id", "state", "expires", "created by"},
+var invitationTable = asTable(table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
 	func(i api.Invitation) table.Row {
-		return table.Row{i.Device, i.ID[:8], i.State, localTime(i.Expires), i.CreatedBy}
+		return table.Row{i.Device, i.ID[:8], dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State, localTime(i.Expires), i.CreatedBy}
 	})

@@ -22,6 +22,7 @@ import (
 const (
 	keyComment    = "# PrivateKey = the private key of "
 	branchComment = "# branch: "
+	loginComment  = "# login: "
 )
 
 // File is a device's configuration without its backup gateways.
@@ -99,7 +100,7 @@ func Parse(text string) (f File, err error) {
 		switch key, _ := wgconf.Split(line).Setting(); {
 		case begins(branchComment):
 			f.branch = true
-		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(wgconf.BackupComment):
+		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(loginComment) || begins(wgconf.BackupComment):
 		case key == "[interface]":
 			current = &f.Interface
 		case key == "[peer]":
@@ -127,7 +128,11 @@ func Text(e api.Enrolment, old File) string {
 	if write := routerFormats[kind.Format]; write != nil {
 		return write(newRouter(e, f))
 	}
-	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), branchAdvice(e.Device.Networks), f.Interface)
+	advice := branchAdvice(e.Device.Networks)
+	if l := e.Device.Login; l != nil && l.URL != "" {
+		advice += loginComment + "this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
+	}
+	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), advice, f.Interface)
 	for i, b := range e.Backups {
 		peer := Section{}.With("PublicKey", b.PublicKey).With("PresharedKey", e.PresharedKey)
 		if kind.Format != clientkind.App {

@@ -73,7 +73,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	}
 	defer srv.Close() // closes the remaining connections, even if the listener has failed
 	served := make(chan error, 1)
-	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
+	go func() { served <- srv.ServeTLS(redirectingListener{limitConnections(l)}, "", "") }()
 	select {
 	case err := <-served:
 		return fmt.Errorf("admin port: %w", err)

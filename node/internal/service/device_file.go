@@ -172,6 +172,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways, err := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)
+	e.Device.Login = s.loginWithURL(d.Key)
 	e.Text = wgquick.Template(e)
 	return e, err
 }

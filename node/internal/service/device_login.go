@@ -195,6 +195,22 @@ func (s *Service) latestLogin(key cluster.Key) *api.DeviceLogin {
 	return nil
 }
 
+// loginWithURL is deviceLogin for a single device, which may just have been added. The result has a URL.
+func (s *Service) loginWithURL(key cluster.Key) *api.DeviceLogin {
+	if policy, err := s.store.LoginPolicy(); err != nil || len(policy.Requirements) == 0 {
+		return nil
+	}
+	c, err := s.rules()
+	if err != nil { // checkRules reports the error
+		return s.latestLogin(key)
+	}
+	login := deviceLogin(c, key)
+	if login != nil {
+		login.URL, _ = s.loginURL(c) // "" after an error
+	}
+	return login
+}
+
 // describeOwnLogins sets the fields of list that help the caller to log in for their devices.
 func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []cluster.Device) {
 	c, err := s.rules()

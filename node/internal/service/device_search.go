@@ -169,6 +169,8 @@ func (s *Service) stateFilter(
 		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
 		return func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
+	case "locked":
+		return func(d *cluster.DeviceRecord) bool { return s.latestLogin(d.Key).Locked() }, nil
 	case "stranded":
 		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) && !isConnected(d) }, nil
 	case "expired":

@@ -46,6 +46,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	}
 	record := &cluster.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
 	out := s.devices(ctx, []*cluster.DeviceRecord{record}, v)[0]
+	out.Login = s.loginWithURL(d.Key)
 	out.Preference, err = s.preferenceOf(ctx, record)
 	return out, err
 }

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -209,30 +208,6 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 		}
 		return deviceError(ref, err)
 	})
-}
-
-// CreateInvitation implements [api.CreateInvitation].
-func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
-	origin, err := s.pageOrigin(ctx)
-	if err == nil {
-		err = cmp.Or(deviceError(i.Device, cluster.CheckDeviceName(i.Device)),
-			s.checkAhead(ctx, "add", plannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})))
-	}
-	if err != nil {
-		return api.Link{}, err
-	}
-	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
-	return link, deviceError(i.Device, err)
-}
-
-// ListInvitations implements [api.ListInvitations].
-func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error) {
-	return s.cfg.Access.ListInvitations(ctx)
-}
-
-// RevokeInvitation implements [api.RevokeInvitation].
-func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
 }
 
 // Directory implements [api.ShowDirectory].

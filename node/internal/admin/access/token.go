@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -252,6 +253,8 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 		i := api.Invitation{
 			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
+		_, i.Owner, _ = strings.Cut(g.Details[cluster.DetailOwner], " ")
+		i.Tags = append([]string{}, cluster.Tags(g.Details[cluster.DetailTags]).List()...)
 		if _, err := m.roleOf(g); err != nil {
 			i.State = api.TokenSuspended
 		}

@@ -44,6 +44,7 @@ const states = [
   ["pending", "Awaiting approval"],
   ["disabled", "Disabled"],
   ["expired", "Expired"],
+  ["locked", "Locked"],
   ["dependent", "At risk"],
   ["stranded", "No running gateway"],
   ["problems", "With problems"],

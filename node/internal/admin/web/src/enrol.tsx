@@ -20,7 +20,7 @@ import {
 } from "./form"
 import { count, endOfDay, lastDay } from "./format"
 import { KindField, kindOf } from "./kinds"
-import { useRead } from "./live"
+import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, Enrolment, FileOptions } from "./types"
 import { Copy, Icon, Note, QR, Trouble } from "./ui"
@@ -118,20 +118,20 @@ const fileOptionsOf = (v: Values): FileOptions => ({
 export const useOnline = (id?: string) =>
   !!useRead(!!id && urlOf("showDevice", id), { on: ["sessions"], gap: 1000, every: 2000 }).data?.gateway
 
-const emailText = (name: string) => `Hello,
+const emailText = (name: string, loginURL?: string) => `Hello,
 
 here is the VPN access for ${name}.
 
 1. Install WireGuard from wireguard.com/install or your app store.
 2. In WireGuard, choose "Import tunnel from file" and open the attached ${fileName(name)}.
-3. Switch the tunnel on.
+3. Switch the tunnel on.${loginURL ? `\n4. Open ${loginURL}, log in, and unlock the device. Until then it reaches nothing else.` : ""}
 
 The file is your key. Use it on this one device, do not share it, and delete this message afterwards.
 `
 
 /** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
 export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
-  const { name, addresses, networks } = enrolment.device,
+  const { name, addresses, networks, login } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
   useUnsaved(saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again.")
@@ -178,12 +178,21 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
             Replace <code>{"<private key>"}</code> with the device's private key, then load the file on the device.
           </p>
         )}
+        {login?.url && !login.until && (
+          <Note>
+            This device is locked until its owner logs in. With the tunnel on, open{" "}
+            <a href={pageOf({ admin: login.url }) || undefined} target="_blank">
+              {login.url}
+            </a>
+            , log in, and choose <b>Unlock</b>.
+          </Note>
+        )}
         <div class="actions">
           <button class={online ? "" : "primary"} onClick={() => (download(fileName(name), text), setSaved(true))}>
             <Icon name="download" />
             Download file
           </button>
-          {!own && !branch && use != "paste" && <Copy text={emailText(name)} label="Copy e-mail text" />}
+          {!own && !branch && use != "paste" && <Copy text={emailText(name, login?.url)} label="Copy e-mail text" />}
         </div>
         {online !== undefined && (
           <p class={online ? "watch ok" : "watch"} role="status">

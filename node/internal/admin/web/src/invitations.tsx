@@ -30,7 +30,15 @@ export function Invitations() {
               id={i => i.id}
               empty={empty}
               columns={[
-                { head: "Device", cell: i => i.device },
+                {
+                  head: "Device",
+                  cell: i => (
+                    <>
+                      {i.device} {i.tags?.map(t => <Badge>{t}</Badge>)}
+                      {i.owner && <small>for {i.owner}</small>}
+                    </>
+                  ),
+                },
                 { head: "Invited by", class: "md", cell: i => i.created_by },
                 {
                   head: "Expires",

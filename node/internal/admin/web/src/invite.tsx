@@ -1,11 +1,12 @@
 // The dialog that creates an invitation.
-import { call } from "./api"
+import { call, may } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { DetailFields, detailsOf, TagsField } from "./enrol"
 import { Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
+import { OwnerSelect } from "./owner"
 import type { Link } from "./types"
-import { Copy, Copyable } from "./ui"
+import { Copy, Copyable, Note, Said } from "./ui"
 
 const emailText = (device: string, link: Link) => `Hello,
 
@@ -18,12 +19,22 @@ It works once, until ${moment(link.expires)}. You need the WireGuard app, from w
 
 export function Invite() {
   async function create(v: Values) {
-    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), ttl: +v.ttl })
+    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), owner: v.owner || undefined, ttl: +v.ttl })
     show(
       <Dialog title={"Invitation for " + v.name}>
         <p>
           Whoever opens this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.
         </p>
+        {link.warnings?.map(w => (
+          <Note tone="warn" alert>
+            <b>
+              <Said text={w.text} />
+            </b>
+            <p>
+              <Said text={w.hint} />
+            </p>
+          </Note>
+        ))}
         <Copyable text={link.url} what="link" />
         <div class="actions">
           <Copy text={emailText(v.name, link)} label="Copy e-mail text" />
@@ -36,6 +47,7 @@ export function Invite() {
     <FormDialog title="Invite somebody" submit="Create link" run={create}>
       <p>You get a link with which somebody adds one device, without an account. The key is generated in their browser.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
+      {may.administer() && <OwnerSelect />}
       <TagsField />
       <DetailFields />
       <Select
