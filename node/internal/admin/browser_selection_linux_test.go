@@ -3,7 +3,9 @@
 package admin_test
 
 import (
+	"archive/zip"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -98,6 +100,33 @@ func TestBrowserSelection(t *testing.T) {
 	p.see("No device matches")
 	p.click("Undo")
 	p.see("Restored 10 devices.", "till-009")
+}
+
+func TestBrowserSelectionRenewsFilesAndSetsOwner(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	dir := t.TempDir()
+	g.CLI("device", "add", "--csv", s.file("tills.csv", tills(3)), "--out", dir)
+	g.CLI("cluster", "set", "device-mtu", "1300")
+	p := s.user(g, "anna", api.RoleAdmin)
+	p.click("Devices", "Select all 3", "More actions for the selection", "Renew files")
+	p.upload("Their current files", filepath.Join(dir, "till-001.conf"))
+	p.inspect("Renew the files of 3 devices")
+	p.click("Renew files")
+	p.inspect("Renewed the files of 3 devices", "till-000 and till-002")
+	archive, err := zip.OpenReader(p.download("Download files", "devices.zip"))
+	check(t, err)
+	defer archive.Close()
+	file, err := fs.ReadFile(archive, "till-001.conf")
+	check(t, err)
+	s.Must(strings.Contains(string(file), "MTU = 1300"), "the file is new")
+	s.connect("till", string(file))
+
+	p.click("Close", "More actions for the selection", "Set owner")
+	p.choose("Owner", "anna (Local user)")
+	p.inspect("Set the owner of 3 devices")
+	p.click("Save owner")
+	p.see("Changed the owner of 3 devices.")
 }
 
 func TestBrowserRestore(t *testing.T) {

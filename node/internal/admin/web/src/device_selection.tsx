@@ -9,6 +9,8 @@ import { TagsField } from "./enrol"
 import { download } from "./files"
 import { Choice, confirm, Field, FormDialog, listOf, type Submission } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
+import { nobody, OwnerSelect } from "./owner"
+import { renewFiles } from "./renew_files"
 import type { Affected, DetailChange, Device, DeviceSelection, Progress } from "./types"
 import { Icon } from "./ui"
 
@@ -155,6 +157,20 @@ const approve = (selection: DeviceSelection, what: string) =>
     { submit: `Approve ${what}`, run: (_, s) => change(selection, "Approved", { approve: true }, s) },
   )
 
+const setOwner = (selection: DeviceSelection, what: string) =>
+  confirm(
+    `Set the owner of ${what}`,
+    <>
+      <OwnerSelect required />
+      <ProgressBar />
+    </>,
+    {
+      submit: "Save owner",
+      force: "Save anyway",
+      run: async (v, s) => v.owner && change(selection, "Changed the owner of", { owner: v.owner == nobody ? "" : v.owner }, s),
+    },
+  )
+
 function SetExpiry({ selection, what }: { selection: DeviceSelection; what: string }) {
   const [ends, setEnds] = useState(true)
   return (
@@ -254,6 +270,7 @@ export function SelectionBar({ filter, total }: { filter: Filter; total: number 
         ["Remove", () => attempt(() => remove(selection)), true],
       ]
     : [exporting]
+  const more: (MenuItem | false)[] = [may.administer() && ["Set owner", opening(setOwner)], ["Renew files", opening(renewFiles)]]
   return (
     <div class={n ? "selected some" : "selected"} role="group" aria-label="Selection">
       <span role="status">{n ? <b>{number(n)} selected</b> : count(total, "device")}</span>
@@ -269,8 +286,13 @@ export function SelectionBar({ filter, total }: { filter: Filter; total: number 
               {label}
             </button>
           ))}
+          {may.operate() && (
+            <div class="md">
+              <Menu label="More actions for the selection" items={more} />
+            </div>
+          )}
           <div class="sm">
-            <Menu label="Actions for the selection" items={actions} />
+            <Menu label="Actions for the selection" items={may.operate() ? [...more, ...actions] : actions} />
           </div>
           <button class="quiet square" aria-label="Clear selection" onClick={clear}>
             <Icon name="close" />

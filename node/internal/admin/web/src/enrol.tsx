@@ -3,7 +3,7 @@ import { useId, useRef, useState } from "preact/hooks"
 import { asRefusal, call, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
 import { Dialog, Done, show, useUnsaved } from "./dialog"
-import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
+import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathInArchive, withKey, zip } from "./files"
 import {
   Choice,
   chosenFile,
@@ -377,7 +377,7 @@ export function AddDevices() {
     const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
       named.map(({ name }, i) => ({
-        name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // truncated names may collide
+        name: pathInArchive(name),
         text: withKey(plan.texts![i], keys[i].privateKey),
       })),
     )

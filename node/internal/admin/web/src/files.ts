@@ -47,6 +47,9 @@ export const fileName = (device: string) =>
     .slice(0, 15)
     .replace(/[-_.]+$/, "") + ".conf"
 
+/** The path of a device's file in an archive. Truncated names may collide, so a long name gets a directory. */
+export const pathInArchive = (device: string) => (device.length > 15 ? device.replace(/[^\w.-]/g, "-") + "/" : "") + fileName(device)
+
 export function download(name: string, content: BlobPart) {
   const a = document.createElement("a")
   a.href = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" })) // or Android appends .txt

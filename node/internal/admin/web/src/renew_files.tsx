@@ -1,0 +1,83 @@
+// Renewing the files of many devices.
+import { useState } from "preact/hooks"
+import { asRefusal, call, Refusal } from "./api"
+import { progress, ProgressBar } from "./device_selection"
+import { Dialog, show, useUnsaved } from "./dialog"
+import { download, keyPairIn, pathInArchive, withKey, zip } from "./files"
+import { confirm, Field } from "./form"
+import { count, names } from "./format"
+import type { DeviceSelection } from "./types"
+import { Icon, Note, Trouble } from "./ui"
+
+/** Returns the private keys in the chosen files, by public key. */
+async function privateKeysIn(files: File[]) {
+  const keys = new Map<string, string>()
+  for (const file of files) {
+    const pair = await keyPairIn(await file.slice(0, 1 << 20).text()).catch(() => {
+      throw new Refusal(`${file.name} has no private key`, "choose the files that the devices use now; unpack an archive first")
+    })
+    keys.set(pair.publicKey, pair.privateKey)
+  }
+  return keys
+}
+
+export const renewFiles = (selection: DeviceSelection, what: string) =>
+  confirm(
+    `Renew the files of ${what}`,
+    <>
+      <p>The new files list the current gateways and networks. The devices keep their keys and stay connected.</p>
+      <Field
+        label="Their current files"
+        name="files"
+        type="file"
+        multiple
+        hint="Only the private keys are copied, within this browser. Without a device's file, you insert its key by hand."
+      />
+      <ProgressBar />
+    </>,
+    {
+      submit: "Renew files",
+      async run(_, s) {
+        const keys = await privateKeysIn([...s.form.querySelector<HTMLInputElement>("[type=file]")!.files!])
+        const devices = (await call("checkFiles", selection)).devices ?? []
+        if (keys.size && !devices.some(d => keys.has(d.id)))
+          throw new Refusal("none of these files belongs to a selected device", "choose the files that the devices use now")
+        const files = []
+        let failure: Refusal | undefined
+        for (const d of devices) {
+          progress.value = { done: files.length, total: devices.length }
+          const renewed = await call("renewDeviceFile", d.id, {}).catch(e => void (failure = asRefusal(e)))
+          if (!renewed) break
+          files.push({ name: pathInArchive(d.name), text: withKey(renewed.text ?? "", keys.get(d.id) ?? "") })
+        }
+        progress.value = undefined
+        if (failure && !files.length) throw failure
+        const keyless = devices.slice(0, files.length).flatMap(d => (keys.has(d.id) ? [] : [d.name]))
+        const rest = devices.slice(files.length).map(d => d.name)
+        show(<RenewedFiles archive={zip(files)} done={files.length} {...{ keyless, rest, failure }} />)
+      },
+    },
+  )
+
+function RenewedFiles(p: { archive: Blob; done: number; keyless: string[]; rest: string[]; failure?: Refusal }) {
+  const [saved, setSaved] = useState(false)
+  useUnsaved(saved ? "" : "The new files have not been saved.")
+  return (
+    <Dialog title={`Renewed the files of ${count(p.done, "device")}`}>
+      <Trouble error={p.failure} />
+      {p.failure && <p>Not renewed: {names(p.rest)}.</p>}
+      <p>Download the archive, and load each file on its device.</p>
+      {p.keyless.length > 0 && (
+        <Note tone="warn">
+          Replace <code>{"<private key>"}</code> with the device's private key in the files of {names(p.keyless)}.
+        </Note>
+      )}
+      <div class="buttons">
+        <button class={saved ? "" : "primary"} onClick={() => (download("devices.zip", p.archive), setSaved(true))}>
+          <Icon name="download" />
+          Download files
+        </button>
+      </div>
+    </Dialog>
+  )
+}
