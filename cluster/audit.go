@@ -215,7 +215,7 @@ func (t *tx) audit(by Actor) error {
 	}
 	for _, r := range t.Changed() {
 		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
-		if slices.Contains(t.restored, r) {
+		if t.restored[r] {
 			rec.Action, rec.Level = "restore", AuditSecurity
 		}
 		if rec.Action == "" || (level == AuditSecurity && rec.Level != AuditSecurity) {

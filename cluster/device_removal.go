@@ -61,13 +61,16 @@ func (s deviceState) elements(set string) (all []string) {
 	return all
 }
 
+// maxRemoved bounds deviceState.Removed. JSON has no time after the year 9999.
+const maxRemoved = 1 << 47
+
 // decodeRemoval reads a removal record. ok is false if the record is deleted or malformed.
 func decodeRemoval(e *entity) (state deviceState, ok bool) {
 	c := e.Get(fieldValue)
 	if !e.Alive() || !isWritable(e) || c == nil || c.Generation != e.Generation() || decoder.Unmarshal(c.Value, &state) != nil {
 		return deviceState{}, false
 	}
-	if !state.isValid() {
+	if !state.isValid() || state.Removed <= 0 || state.Removed > maxRemoved {
 		return deviceState{}, false
 	}
 	return state, true
@@ -159,9 +162,8 @@ func (t *tx) forgetRemoval(id DeviceID) error {
 // ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.
 func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
 	limit := s.now().Add(-UndoTime)
-	isOld := func(e *entity) bool {
-		state, _ := decodeRemoval(e)
-		return e.Alive() && time.UnixMilli(state.Removed).Before(limit)
+	isOld := func(e *entity) bool { // not by the record's value, which may arrive in a later part of a delta
+		return e.Alive() && e.Get(existence).Stamp.WallTime().Before(limit)
 	}
 	var old []DeviceID
 	err := s.Each(kindRemoval, func(id []byte, e *entity) error {
@@ -337,7 +339,10 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	if owner.Disabled { // the owner may have left since the removal
 		err = cmp.Or(err, t.Add(r, fieldOff, offOwner))
 	}
-	t.restored = append(t.restored, r)
+	if t.restored == nil {
+		t.restored = map[ref]bool{}
+	}
+	t.restored[r] = true
 	return cmp.Or(err, failed, t.forgetRemoval(d.ID))
 }
 

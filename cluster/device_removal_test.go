@@ -72,6 +72,74 @@ func TestRemovalIsForgotten(t *testing.T) {
 	}
 }
 
+// A record can be replicated in parts, and anybody with a member's disk can write one.
+func TestIncompleteAndForgedRecords(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	key := testKey(0)
+	at := removalKind.ref(key[:])
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.Create(at) }))
+	if check(t, s.ForgetRemovedDevices(t.Context())); !must(readEntityOf(s, at)).Alive() {
+		t.Error("a record was deleted before its value arrived")
+	}
+	state := deviceState{Fields: map[string][]byte{fieldName: []byte("a"), fieldKey: key[:]}, Removed: 1 << 60}
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.Put(at, fieldValue, must(encoder.Marshal(state))) }))
+	if all := must(s.RemovedDevices()); all != nil {
+		t.Errorf("listed with the time %v", all[0].Removed)
+	}
+}
+
+// Both sides of a split restore a device. What one side restricts afterwards holds, whichever restore wins.
+func TestConcurrentRestores(t *testing.T) {
+	restrict := changing(DeviceChange{Enabled: new(false), Untag: []string{"a"}})
+	for restricting := range 2 {
+		c := newCrew(t, 2)
+		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+		removingRestorably(t, c.all[0])
+		converge(t, c.all...)
+		for _, s := range c.all {
+			c.clock.move(time.Second)
+			restoringAll(t, s)
+		}
+		restrict(t, c.all[restricting])
+		if c.equal(); mergedState(t, c.all[0]) != "phone key0 [b] disabled" || must(c.all[0].RemovedDevices()) != nil {
+			t.Errorf("restricted at gateway %d: got %q", restricting, mergedState(t, c.all[0]))
+		}
+	}
+}
+
+// A plain restore of a backup revives neither a removed device, nor the record of a removal that was forgotten.
+func TestBackupRevivesNoRemoval(t *testing.T) {
+	c := newCrew(t, 1)
+	s := c.all[0]
+	adding("phone", 0)(t, s)
+	withDevice := backupOf(t, s)
+	removingRestorably(t, s)
+	withRecord := backupOf(t, s)
+	merge := func(wantRemoved int) {
+		t.Helper()
+		acknowledgeAll(t, s)
+		for _, backup := range [][]byte{withDevice, withRecord} {
+			must(ReadBackup(bytes.NewReader(backup), s.RestorePart))
+		}
+		records := 0
+		check(t, s.Each(kindRemoval, func(_ []byte, e *entity) error {
+			if e.Alive() {
+				records++
+			}
+			return nil
+		}))
+		if s.CountDevices() != 0 || records != wantRemoved {
+			t.Errorf("%d devices and %d records, want 0 and %d", s.CountDevices(), records, wantRemoved)
+		}
+	}
+	c.clock.move(time.Hour)
+	merge(1)
+	c.clock.move(UndoTime)
+	check(t, s.ForgetRemovedDevices(t.Context()))
+	c.clock.move(time.Hour)
+	merge(0)
+}
+
 // A restore undoes the latest removal, and brings back no tag of an earlier device with that key.
 func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
 	a, _, _ := concurrently(t, inTurn(), inTurn(), time.Second)

@@ -76,15 +76,20 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 			_, err := s.AddDevice(ctx, name, k)
 			return err
 		}
-	case 3, 4:
-		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevice(ctx, k) }
+	case 3:
+		return fmt.Sprint("discards ", i), []want{life(false)}, func() error { return s.DiscardDevice(ctx, k) }
+	case 4:
+		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevices(ctx, []Key{k}) }
 	case 13:
-		return fmt.Sprint("removes and restores ", i), nil, func() error {
-			removed, err := s.TakeDevices(ctx, []Key{k})
-			if err == nil {
-				_ = s.RestoreDevices(ctx, removed) // another device may have the name or an address too
+		return fmt.Sprint("removes ", i, ", and restores it and ", j), nil, func() error {
+			err1 := s.RemoveDevices(ctx, []Key{k})
+			removed, err2 := s.RemovedDevices()
+			for _, d := range removed {
+				if d.Key == k || d.Key == other {
+					_ = s.RestoreDevices(ctx, []RemovedDevice{d}) // another device may have the name or an address too
+				}
 			}
-			return err
+			return cmp.Or(err2, err1)
 		}
 	case 5:
 		return fmt.Sprint("renames ", i, " to ", name), []want{has(fieldName, []byte(name))}, func() error { return s.RenameDevice(ctx, k, name) }

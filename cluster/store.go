@@ -254,7 +254,7 @@ type tx struct {
 	hostReservations reservations            // cached result of tx.reservations; nil if not read yet
 	allocatesIn      *Pool                   // the pool at the first allocation; nil before that
 	actor            *Actor                  // nil: none
-	restored         []ref                   // the devices that the transaction has restored
+	restored         map[ref]bool            // the devices that the transaction has restored
 }
 
 // newTx extends a transaction of package crdt.

@@ -242,7 +242,7 @@ func restoreError(devices []cluster.RemovedDevice, err error) error {
 			"cannot restore %s: another device has its %s now", name, exists.Field)
 	}
 	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
-		return api.Errorf(api.Exists, hint+"`gatemesh device add` makes a new device, with a new file",
+		return api.Errorf(api.Exists, hint+"first free the address, or make a new device with `gatemesh device add`",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)
 	}
 	if errors.Is(err, cluster.ErrNotFound) {
