@@ -17,7 +17,7 @@ const (
 	ChangeEdited  = "changed"
 )
 
-// Difference is an object with changes that another replica lacks. It has no value of any field. Gateways exchange it in CBOR.
+// Difference is an object with changes that another replica lacks. It has no secret. Gateways exchange it in CBOR.
 type Difference struct {
 	Kind    string     `cbor:"1,keyasint"`
 	Name    string     `cbor:"2,keyasint"` // the ID if the object has no name
@@ -26,6 +26,28 @@ type Difference struct {
 	Revokes bool       `cbor:"5,keyasint,omitempty"` // see MissingRevocations
 	By      gateway.ID `cbor:"6,keyasint"`           // the writer of the newest change
 	At      time.Time  `cbor:"7,keyasint"`           // by that writer's clock
+}
+
+const (
+	maxDifferenceFields = 16
+	maxDifferenceText   = 255 // bytes
+)
+
+// Valid reports whether a Difference from another gateway is within the bounds of those that Differences returns.
+func (d Difference) Valid() bool {
+	unfit := func(text string) bool { return !isShortLine(text) }
+	return len(d.Fields) <= maxDifferenceFields && !slices.ContainsFunc(append([]string{d.Kind, d.Name, d.Change}, d.Fields...), unfit) &&
+		d.At.Year() >= 0 && d.At.Year() <= 9999 // JSON has no other time
+}
+
+func isShortLine(text string) bool { return len(text) <= maxDifferenceText && isPrintable(text) }
+
+// shortLine returns a text from a cell, which is replicated unchecked, if the text can be shown.
+func shortLine(text string) string {
+	if !isShortLine(text) {
+		return "?"
+	}
+	return text
 }
 
 // Differences returns the objects with changes that a replica with the given digest lacks: first the revocations, and then the newest.
@@ -70,19 +92,20 @@ func differenceOf(txn snapshot, r ref, fields []string) (Difference, error) {
 	if err != nil {
 		return Difference{}, err
 	}
-	d := Difference{Kind: r.Kind(), Change: ChangeEdited}
+	d := Difference{Kind: shortLine(r.Kind()), Change: ChangeEdited}
 	for _, field := range fields {
 		c := e.Get(field)
 		if c == nil {
 			continue
 		}
-		d.Fields, d.Revokes = append(d.Fields, labelOf(r, field)), d.Revokes || (hasFlag(r, field, revokes) && isRevocation(r, e, c))
+		d.Fields, d.Revokes = append(d.Fields, changeLabel(r, e, field)), d.Revokes || (hasFlag(r, field, revokes) && isRevocation(r, e, c))
 		if !c.Stamp.WallTime().Before(d.At) {
 			d.By, d.At = c.Stamp.Replica.Node(), c.Stamp.WallTime()
 		}
 	}
 	slices.Sort(d.Fields)
 	d.Fields = slices.Compact(d.Fields)
+	d.Fields = d.Fields[:min(len(d.Fields), maxDifferenceFields)]
 	if slices.Contains(fields, existence) {
 		d.Change, d.Fields = ChangeRemoved, nil
 		if e.Alive() {
@@ -91,6 +114,14 @@ func differenceOf(txn snapshot, r ref, fields []string) (Difference, error) {
 	}
 	d.Name, err = displayName(txn, r, e)
 	return d, err
+}
+
+// changeLabel names a changed field. The label "enabled" would suggest the opposite for a device that has been disabled.
+func changeLabel(r ref, e *entity, field string) string {
+	if isDevice(r) && crdt.BaseField(field) == fieldOff && !enabled(e) {
+		return "disabled"
+	}
+	return shortLine(labelOf(r, field))
 }
 
 // displayName returns the name by which administrators know an entity, or else its ID. The result is one short line.
@@ -106,8 +137,5 @@ func displayName(txn snapshot, r ref, e *entity) (name string, err error) {
 		}
 		name = titleOf(at, record)
 	}
-	if name = cmp.Or(name, currentRef(r, e).ID); !isPrintable(name) {
-		name = "?"
-	}
-	return brief(name), nil
+	return shortLine(cmp.Or(name, currentRef(r, e).ID)), nil
 }

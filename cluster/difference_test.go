@@ -28,7 +28,7 @@ func TestDifferences(t *testing.T) {
 		got = append(got, fmt.Sprint(d.Kind, " ", d.Name, " ", d.Change, " ", d.Fields, " ", d.Revokes, d.By == a.node))
 	}
 	want := []string{
-		"device blocked changed [enabled] true true", "device gone removed [] true true",
+		"device blocked changed [disabled] true true", "device gone removed [] true true",
 		"device new added [] false true", "device noted changed [keepalive note] false true",
 	}
 	if !slices.Equal(got, want) {
@@ -36,5 +36,22 @@ func TestDifferences(t *testing.T) {
 	}
 	if all := must(b.Differences(a.Digest())); all != nil {
 		t.Errorf("a lacks %+v", all)
+	}
+}
+
+// Cells are replicated unchecked, and the result is printed on terminals.
+func TestDifferencesArePrintable(t *testing.T) {
+	s, key := openReplica(t, 0), testKey(0)
+	before := s.Digest()
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.Create(deviceRef(key)) }))
+	created := s.Digest()
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.Put(deviceRef(key), "two\nlines", nil) }))
+	for _, digest := range [][]byte{before, created} {
+		if all := must(s.Differences(digest)); len(all) != 1 || !all[0].Valid() {
+			t.Errorf("got %+v", all)
+		}
+	}
+	if (Difference{Name: "two\nlines"}).Valid() {
+		t.Error("a name with a control character is valid")
 	}
 }

@@ -72,6 +72,7 @@ func TestSyncStatus(t *testing.T) {
 			t.Error("exchange with itself")
 		}
 
+		w.Wait("c has reported the laptop", 10*time.Second, func() bool { return inStep(t, a) })
 		c.Disconnect()
 		time.Sleep(5 * time.Second)
 		w.Enrol(a, "phone")

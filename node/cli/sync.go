@@ -80,7 +80,10 @@ func printDifferences(w io.Writer, st api.Sync, now time.Time) error {
 }
 
 func changeText(o api.SyncObject) string {
-	text := strings.TrimSpace(o.Change + " " + strings.Join(o.Fields, ", "))
+	text := o.Change
+	if len(o.Fields) > 0 {
+		text += ": " + strings.Join(o.Fields, ", ")
+	}
 	if o.Revokes {
 		text += " (revocation)"
 	}

@@ -17,11 +17,7 @@ import (
 // kindDifferences is the call that returns the objects with changes that the caller lacks. The request is the caller's digest.
 const kindDifferences mesh.Method[[]byte, differences] = "differences"
 
-const (
-	differencesWait = 2 * time.Second
-	maxFields       = 16  // of one object
-	maxText         = 255 // bytes of a kind, a name or a field
-)
+const differencesWait = 2 * time.Second
 
 // differences is the beginning of a result of [cluster.Store.Differences].
 type differences struct {
@@ -30,21 +26,13 @@ type differences struct {
 }
 
 func (d *differences) Valid() bool {
-	tooLong := func(text string) bool { return len(text) > maxText }
-	return len(d.First) <= min(d.Total, api.MaxSyncObjects) && !slices.ContainsFunc(d.First, func(x cluster.Difference) bool {
-		return len(x.Fields) > maxFields || slices.ContainsFunc(append([]string{x.Kind, x.Name, x.Change}, x.Fields...), tooLong) ||
-			x.At.Year() < 0 || x.At.Year() > 9999 // JSON has no such time
-	})
+	return len(d.First) <= min(d.Total, api.MaxSyncObjects) && !slices.ContainsFunc(d.First, func(x cluster.Difference) bool { return !x.Valid() })
 }
 
 // lackedBy returns the objects with changes that this gateway has, and a replica with the given digest lacks.
 func (m *Monitor) lackedBy(digest []byte) (differences, error) {
 	all, err := m.cfg.Store.Differences(digest)
-	d := differences{all[:min(len(all), api.MaxSyncObjects)], len(all)}
-	for i, x := range d.First {
-		d.First[i].Fields = x.Fields[:min(len(x.Fields), maxFields)]
-	}
-	return d, err
+	return differences{all[:min(len(all), api.MaxSyncObjects)], len(all)}, err
 }
 
 func (m *Monitor) onDifferences(_ context.Context, _ gateway.ID, digest []byte) (differences, error) {
