@@ -53,3 +53,30 @@ func TestBrowserPeople(t *testing.T) {
 	anna.click("bob")
 	anna.inspect("This user is disabled")
 }
+
+func TestBrowserInvitationWithOwner(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin", "--public", "192.168.77.1:51820")
+	anna := s.user(g, "anna", "admin")
+	g.CLI("rule", "login", "set", "tag:laptop", "--require-login", "12h", "--force")
+	anna.click("Devices", "Invitations", "Invite")
+	anna.fill("Device name", "anna-laptop")
+	anna.choose("Owner", "anna (Local user)")
+	anna.fill("Tags", "laptop")
+	anna.inspect("Invite somebody")
+	anna.click("Create link")
+	anna.inspect("Invitation for anna-laptop", "192.168.77.1:51820, which cannot be reached from the internet")
+	link := anna.copyable("Copy link")
+	anna.click("Done")
+	anna.inspect("for anna", "laptop")
+
+	guest := s.person("guest", g)
+	guest.open(link)
+	guest.choose("Kind of device", "Android")
+	guest.click("Get my configuration")
+	guest.inspect("Connect anna-laptop", "locked until its owner logs in")
+	anna.click("All devices")
+	anna.inspect("anna-laptop", "locked")
+	anna.click("anna-laptop")
+	anna.inspect("locked until anna logs in at https://")
+}

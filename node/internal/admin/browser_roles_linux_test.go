@@ -71,6 +71,21 @@ func TestBrowserRoles(t *testing.T) {
 	}
 }
 
+func TestBrowserDifferences(t *testing.T) {
+	s := newSite(t)
+	berlin := s.gateway("berlin")
+	paris := s.gateway("paris", "--key", berlin.Key(), "--join", berlin.Addr.String())
+	p := s.user(berlin, "anna", "admin")
+	berlin.AddDevice("till-7")
+	s.Eventually(patience, "paris has the device", func() bool { return len(paris.Devices()) == 1 })
+	p.click("Settings", "Health")
+	p.see("Up to date")
+	paris.Kill()
+	berlin.CLI("device", "disable", "till-7")
+	berlin.AddDevice("the-laptop-of-somebody-with-a-long-name-in-the-accounts-office")
+	p.inspect("Changes that paris lacks", "device till-7", "changed: disabled", "revocation", "accounts-office")
+}
+
 // TestBrowserTour inspects the pages and dialogs that no other test comes to.
 func TestBrowserTour(t *testing.T) {
 	s := newSite(t)

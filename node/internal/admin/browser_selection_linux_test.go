@@ -137,7 +137,7 @@ func TestBrowserRestore(t *testing.T) {
 	g.CLI("device", "disable", "till-002")
 	backup := filepath.Join(t.TempDir(), "backup.age")
 	g.CLI("backup", "--passphrase-file", s.file("passphrase", []byte(password)), backup)
-	g.CLI("config", "apply", "--remove", s.file("empty.toml", []byte("format = 1\ndevice = []\n[rules]\nrule = []\n")))
+	g.CLI("config", "apply", "--remove", s.file("empty.toml", []byte("format = 1\ndevice = []\n[rules]\nallow = []\n")))
 	p := s.user(g, "anna", api.RoleAdmin)
 	p.click("Devices", "Removed")
 	p.inspect("300 removed devices", "till-049")

@@ -28,7 +28,9 @@ const canUnlock = (d: Device) => !!d.login && d.enabled && !d.expired
 export function loginText({ login, owner }: Device) {
   if (!login) return undefined
   if (login.until) return "until " + moment(login.until)
-  return owner ? `required; locked until ${owner} logs in${login.url ? " at " + login.url : ""}` : "required; locked, because it has no owner"
+  return owner
+    ? `required; locked until ${owner} logs in${login.url ? " at " + login.url : ""}`
+    : "required; locked, because it has no owner"
 }
 
 /** Shows the login page, and then the page at the given address. */

@@ -376,10 +376,7 @@ export function AddDevices() {
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
     const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
-      named.map(({ name }, i) => ({
-        name: pathInArchive(name),
-        text: withKey(plan.texts![i], keys[i].privateKey),
-      })),
+      named.map(({ name }, i) => ({ name: pathInArchive(name), text: withKey(plan.texts![i], keys[i].privateKey) })),
     )
     const failure = await call("addDevices", plan.batch).then(() => undefined, asRefusal)
     show(<BatchFiles plan={plan} files={files} keyless={keys.filter(k => !k.privateKey).length} failure={failure} />)

@@ -48,7 +48,8 @@ export const fileName = (device: string) =>
     .replace(/[-_.]+$/, "") + ".conf"
 
 /** The path of a device's file in an archive. Truncated names may collide, so a long name gets a directory. */
-export const pathInArchive = (device: string) => (device.length > 15 ? device.replace(/[^\w.-]/g, "-") + "/" : "") + fileName(device)
+export const pathInArchive = (device: string) =>
+  (device.length > 15 ? device.replace(/[^\w.-]/g, "-") + "/" : "") + fileName(device)
 
 export function download(name: string, content: BlobPart) {
   const a = document.createElement("a")

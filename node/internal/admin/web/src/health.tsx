@@ -89,7 +89,7 @@ function Differences({ title, list }: { title: string; list?: SyncObjects | null
             head: "Change",
             cell: o => (
               <>
-                {o.change} {o.fields?.join(", ")} {o.revokes && <Badge tone="warn">revocation</Badge>}
+                {o.fields ? `${o.change}: ${o.fields.join(", ")}` : o.change} {o.revokes && <Badge tone="warn">revocation</Badge>}
               </>
             ),
           },

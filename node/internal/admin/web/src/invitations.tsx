@@ -34,7 +34,10 @@ export function Invitations() {
                   head: "Device",
                   cell: i => (
                     <>
-                      {i.device} {i.tags?.map(t => <Badge>{t}</Badge>)}
+                      {i.device}{" "}
+                      {i.tags?.map(t => (
+                        <Badge>{t}</Badge>
+                      ))}
                       {i.owner && <small>for {i.owner}</small>}
                     </>
                   ),

@@ -21,7 +21,8 @@ export function OwnerSelect({ device: d, required }: { device?: Device; required
         if (current) options.push([current, `${d!.owner} (current owner)`])
         for (const p of people)
           if (p.id != d?.owner_id && !p.disabled) options.push([`${p.id} ${p.name}`, `${p.name} (${sources[p.source]})`])
-        const hint = "A device gets the access that rules give to this person and their groups. It is disabled when the person is."
+        const hint =
+          "A device gets the access that rules give to this person and their groups. It is disabled when the person is."
         return <Select label="Owner" name="owner" initial={current} {...{ options, hint, required }} />
       }}
     </Loaded>

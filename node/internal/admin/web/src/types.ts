@@ -537,6 +537,7 @@ export interface DeviceLogin {
   lifetime: number
   until: string | null
   id: string
+  url?: string
 }
 
 export interface DevicePlan {
@@ -913,6 +914,8 @@ export interface ImportPlan {
 export interface Invitation {
   id: string
   device: string
+  owner: string
+  tags: Array<string> | null
   state: string
   created_by: string
   created: string
@@ -1011,10 +1014,16 @@ export interface Line {
 export interface Link {
   url: string
   expires: string
+  warnings?: Array<LinkWarning> | null
 }
 
 export interface LinkCode {
   code: string
+}
+
+export interface LinkWarning {
+  text: string
+  hint: string
 }
 
 export interface LoadSample {
@@ -1845,6 +1854,21 @@ export interface Sync {
   deletions: number
 }
 
+export interface SyncObject {
+  kind: string
+  name: string
+  change: string
+  fields?: Array<string> | null
+  revokes: boolean
+  gateway: string
+  at: string
+}
+
+export interface SyncObjects {
+  objects: Array<SyncObject> | null
+  total: number
+}
+
 export interface SyncPeer {
   name: string
   id: string
@@ -1857,6 +1881,8 @@ export interface SyncPeer {
   since: string
   last_seen: string | null
   failed: number
+  lacks?: SyncObjects | null
+  has?: SyncObjects | null
 }
 
 export interface TOTPChange {
