@@ -191,6 +191,27 @@ func ownerOfAddress(r reader, a netip.Addr) (keeper DeviceID, err error) {
 	return keeper, err
 }
 
+// DeviceBehind returns the device that has an address, or the branch whose networks contain it. If there is none, the error wraps
+// ErrNotFound.
+func (s *Store) DeviceBehind(a netip.Addr) (*DeviceRecord, error) {
+	key, _ := s.BranchAt(a)
+	err := s.View(func(txn snapshot) error {
+		id, err := ownerOfAddress(txn, a)
+		if err != nil || id == (DeviceID{}) {
+			return err
+		}
+		e, err := crdt.ReadEntity(txn, id.ref())
+		if err == nil {
+			key = keyOf(e)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return s.DeviceRecord(key)
+}
+
 // FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing matches,
 // the error wraps ErrNotFound. If several devices match, the error is an *AmbiguousError that lists some of their keys.
 func (s *Store) FindDevice(nameOrKey string) (Device, error) {

@@ -29,7 +29,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
 		flags |= public
 	}
-	if isDefault(name) || isLoginDirectory(name) || name == SettingTagRoles || name == SettingTOTPRoles || isLoginPolicy(name) {
+	if isDefault(name) || isLoginDirectory(name) || name == SettingTagRoles || name == SettingTOTPRoles || name == SettingFlowLogRoles || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags
@@ -169,6 +169,11 @@ var AdminSettings = []AdminSetting{
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
 	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
 	{SettingDownloadLimits, "", "none", "speed limit towards each device with a tag, in bits per second: TAG=20M, …", atMost(maxTagLimits, tagLimitEntries)},
+	{SettingFlowLog, "off", "", "whether gateways record who connects to what: on or off; see `gatemesh history flows`", oneOf("on", "off")},
+	{SettingFlowLogDays, "30", "", "days for which the flow log is kept", between(1, 3650)},
+	{SettingFlowLogMB, "1000", "", "maximum size of the flow log on each gateway, in MB; the oldest records are deleted first", between(100, 100_000)},
+	{SettingFlowLogRoles, "", "none", "roles that may read the flow log besides admin: operator, viewer", checkFlowLogRoles},
+	{SettingFlowLogSyslog, "", "none", "name of the syslog receiver to which gateways send the flow log; see `gatemesh alert`", orNone(checkReceiverName)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
 	{SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent", orNone(oneOf(NATOneToOne, NATAbsent))},
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},

@@ -24,6 +24,7 @@ var listSettings = map[string]listSetting{
 	SettingPreferences:     {split: splitList, separator: ", ", key: tagOfEntry},
 	SettingRequireLogin:    {split: selectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
 	SettingTagRoles:        {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
+	SettingFlowLogRoles:    {split: splitList, separator: ",", key: strings.Clone, unordered: true},
 	SettingTOTPRoles:       {split: splitList, separator: ",", key: strings.Clone, unordered: true},
 	SettingDownloadLimits:  {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
 	SettingUploadLimits:    {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},

@@ -45,7 +45,8 @@ type dataplane struct {
 	userspace atomic.Pointer[netstack.Stack]   // the current userspace stack; nil: none
 	reported  kernel.Status                    // the state last passed to onHost
 
-	hostChanged atomic.Bool // onHost has been called since the prober of paths last asked
+	translated  netstack.TranslationFunc // see reportTranslations
+	hostChanged atomic.Bool              // onHost has been called since the prober of paths last asked
 }
 
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
@@ -80,8 +81,17 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)
 	}
+	dev.ReportTranslations(d.translated)
 	d.userspace.Store(dev)
 	return dev, nil
+}
+
+// reportTranslations has each userspace stack report its translations. It must be called before the run method.
+func (d *dataplane) reportTranslations(report netstack.TranslationFunc) {
+	d.translated = report
+	if u := d.userspace.Load(); u != nil {
+		u.ReportTranslations(report)
+	}
 }
 
 // deviceBehind implements admin.Proxy.DeviceBehind.

@@ -47,19 +47,20 @@ func (n *Node) openHistory() {
 	})
 }
 
-// historyLimits returns the retention limits. An unreadable setting counts as unlimited, because deletion is irreversible.
-func (n *Node) historyLimits() history.Limits {
-	number := func(name string) int {
-		text, err := n.store.AdminSetting(name)
-		v, err2 := strconv.Atoi(text)
-		if err != nil || err2 != nil || v < 0 {
-			return 1 << 20
-		}
-		return min(v, 1<<20)
+// retention returns a setting that limits what is kept. An unreadable setting counts as unlimited, because deletion is irreversible.
+func (n *Node) retention(setting string) int {
+	text, err := n.store.AdminSetting(setting)
+	v, err2 := strconv.Atoi(text)
+	if err != nil || err2 != nil || v < 0 {
+		return 1 << 20
 	}
+	return min(v, 1<<20)
+}
+
+func (n *Node) historyLimits() history.Limits {
 	return history.Limits{
-		Days: number(cluster.SettingHistoryDays), FineDays: number(cluster.SettingHistoryDetailDays),
-		Bytes: int64(number(cluster.SettingHistoryMB)) * 1e6,
+		Days: n.retention(cluster.SettingHistoryDays), FineDays: n.retention(cluster.SettingHistoryDetailDays),
+		Bytes: int64(n.retention(cluster.SettingHistoryMB)) * 1e6,
 	}
 }
 

@@ -394,18 +394,19 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	n.alerts = n.newAlerts(joined, peers)
+	flows := n.newFlowLog(engine)
 	n.doctor.Attach(engine, peers, doctor.Parts{
 		Dataplane: plane.kind, MTU: setup.mtu, Host: plane.host, CheckEcho: plane.checkEcho, Replication: replicas, Paths: n.paths,
 		ProbeDNS: names.Probe, Threshold: n.alerts.Threshold, FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck, n.uplink.Check, n.paths.Check,
 		n.host.Check, n.natSync.Check, names.Check, web.check, tcp.check, n.access.CheckDirectories, n.alerts.Checks, n.history.Check,
-		n.host.CheckAnnounced, n.membership.CheckCopies, func() []api.Check { return n.checkRestart(setup) })
+		n.host.CheckAnnounced, n.membership.CheckCopies, flows.Check, func() []api.Check { return n.checkRestart(setup) })
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
-		CheckPool: n.checkPool, Exits: n.exits.Describe,
+		CheckPool: n.checkPool, Exits: n.exits.Describe, FlowLog: flows,
 		CheckImport: func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		Admin:       web.describe, Authority: web.authority,
 	})
@@ -437,6 +438,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })
 	g.Go(func() error { return n.history.Run(ctx) })
+	g.Go(func() error { return flows.Run(ctx) })
 	g.Go(func() error { return n.restartAfterImport(ctx, imports, setup) })
 	g.Go(func() error { return web.follow(ctx) })
 	g.Go(func() error { return web.serve(ctx, n.serveAdmin) })

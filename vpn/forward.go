@@ -201,6 +201,7 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		}
 		last.peer, last.trunk, last.packet = from, nil, p
 		last.hop = g.fromDevice(from, &last.packet, now)
+		r.tally.begin(&g.routes, ofDevice, &last.packet, last.hop.kind, now)
 	}
 	switch h, pkt := last.hop, m[headerSize:][:n]; {
 	case h.kind == toTUN && p.Src.Is6() && g.refuses(pkt), h.kind == unreachable && !g.wanted(pkt):
@@ -215,6 +216,7 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		from.noteDenial(&last.packet, h.kind == badSource, now)
 		g.countDropped(h)
 	default:
+		r.tally.add(n)
 		r.forward(h, m, n, now)
 	}
 }
@@ -232,6 +234,7 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 	if last.trunk != from || last.packet != p {
 		last.peer, last.trunk, last.packet = nil, from, p
 		last.hop = g.fromGateway(from, &last.packet, now)
+		r.tally.begin(&g.routes, ofTrunk, &last.packet, last.hop.kind, now)
 	}
 	h, pkt := last.hop, m[headerSize:][:n]
 	if h.kind == toTrunk && !packet.DecrementTTL(pkt) { // three gateways can form a routing loop
@@ -241,6 +244,7 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 		r.refuseByTrunk(from, pkt, now)
 		return
 	}
+	r.tally.add(n)
 	r.forward(h, m, n, now)
 }
 

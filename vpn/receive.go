@@ -34,6 +34,7 @@ type receiver struct {
 	fair     fairness
 
 	last    decision
+	tally   tally
 	onward  onward
 	answers []byte // buffer for answers from the resolver and Config.Control while they wait in receiver.onward
 
@@ -259,6 +260,7 @@ func (r *receiver) heardDevice(now time.Duration) {
 func (r *receiver) flush(now time.Duration) {
 	r.finishRun(now)
 	r.sendOnward(now)
+	r.tally.end(now)
 	r.last, r.answers = decision{}, r.answers[:0]
 	r.sendPassed()
 	r.proxy = proxying{passed: r.proxy.passed}

@@ -18,6 +18,7 @@ type routes struct {
 	owners   prefixTable[trunk] // addresses of devices at other gateways
 	exits    atomic.Pointer[exitTable]
 	resolver atomic.Pointer[resolver]
+	count    atomic.Pointer[CountFunc] // nil: flows are not counted
 
 	mu sync.Mutex // serializes writers of owners
 }

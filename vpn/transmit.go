@@ -27,6 +27,7 @@ type transmitter struct {
 	unreachables
 
 	outbox outbox
+	tally  tally
 }
 
 // transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently; an error
@@ -77,14 +78,19 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 			continue
 		}
 		if p == last {
+			t.tally.add(sizes[i])
 			continue
 		}
 		last = p
-		if h := t.g.fromHost(&p, now); h != next {
+		h := t.g.fromHost(&p, now)
+		t.tally.begin(&t.g.routes, ofHost, &p, h.kind, now)
+		t.tally.add(sizes[i])
+		if h != next {
 			t.sendHop(next, buffers[begin:i], sizes[begin:i], now)
 			next, begin = h, i
 		}
 	}
+	t.tally.end(now)
 	t.sendHop(next, buffers[begin:], sizes[begin:], now)
 	t.fair.endBatch(len(buffers))
 	t.writeUnreachables()

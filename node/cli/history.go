@@ -34,6 +34,7 @@ func historyCommand() *cli.Command {
 			&cli.StringFlag{Name: "step", Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)"},
 			&cli.IntFlag{Name: "top", Usage: "`N` list the N devices with the most traffic (default: 5 for a period of up to two days)"},
 		},
+		Subcommands: flowCommands(),
 	}, readHistoryQuery, toStdout(printHistory))
 }
 

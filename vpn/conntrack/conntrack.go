@@ -67,5 +67,6 @@ type Change struct {
 var ErrFull = errors.New("the connection tracking table is nearly full")
 
 // Table is the connection tracking table of the calling thread's network namespace. Its methods need CAP_NET_ADMIN, and are safe
-// for concurrent use. They ignore DNS by UDP. On other systems than Linux they return [errors.ErrUnsupported].
+// for concurrent use. Except for Translate, they ignore DNS by UDP. On other systems than Linux they return
+// [errors.ErrUnsupported].
 type Table struct{}

@@ -155,6 +155,26 @@ func (c conn) apply(changes []Change, holds func(netip.Addr) bool, room int) (fi
 	return first
 }
 
+// Translate sets the NAT field of each mapping to the source that the host has given to its flow. The field stays zero if the flow
+// is not tracked or not translated.
+func (Table) Translate(flows []Mapping) error {
+	c, err := dial(0)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	for i, m := range flows {
+		e, err := c.get(m.original())
+		if ignoreMissing(err) != nil {
+			return fmt.Errorf("read a tracked connection: %w", err)
+		}
+		if err == nil && e.original == m.original() && e.reply.dst != m.Device { // the kernel also finds an entry by its reply tuple
+			flows[i].NAT = e.reply.dst
+		}
+	}
+	return nil
+}
+
 // HasTranslated reports whether a connection with the label Translated is open.
 func (Table) HasTranslated() (found bool, err error) {
 	c, err := dial(0)

@@ -18,3 +18,6 @@ func (Table) Dump(netip.Addr, bool) ([]Mapping, error) { return nil, errors.ErrU
 
 // Apply returns errors.ErrUnsupported.
 func (Table) Apply([]Change, func(netip.Addr) bool) error { return errors.ErrUnsupported }
+
+// Translate returns errors.ErrUnsupported.
+func (Table) Translate([]Mapping) error { return errors.ErrUnsupported }

@@ -63,6 +63,7 @@ type translator struct {
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
 	sockets, flows *Quota
+	began          func(device, peer netip.AddrPort, s socket) // is called after the first packet of a flow was sent; may be nil
 
 	wg       sync.WaitGroup // one goroutine for each mapping
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
@@ -107,10 +108,12 @@ func (f *natFlow) expired(peer netip.AddrPort, now time.Time) bool {
 // forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute or a
 // socket error.
 func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8) error {
-	m, err := n.outbound(device, peer)
+	m, first, err := n.outbound(device, peer)
 	if err == nil {
 		if err = m.socket.send(data, peer, ttl); err == errNoRoute {
 			n.drop(m, func(p netip.AddrPort, _ *natFlow) bool { return p == peer })
+		} else if first && n.began != nil {
+			n.began(device, peer, m.socket)
 		}
 	}
 	if err == errNoRoute {
@@ -120,20 +123,19 @@ func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8
 }
 
 // outbound records an outgoing packet in its flow, creating the flow and its mapping if necessary.
-func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
+func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, first bool, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	m := n.mappings[device]
-	if m == nil || m.flows[peer] == nil {
+	m = n.mappings[device]
+	if first = m == nil || m.flows[peer] == nil; first {
 		release := n.flows.Take(device.Addr())
 		if release == nil {
-			return nil, errQuota
+			return nil, false, errQuota
 		}
 		if m == nil {
-			var err error
 			if m, err = n.addMapping(device, peer); err != nil {
 				release()
-				return nil, err
+				return nil, false, err
 			}
 		}
 		m.flows[peer] = &natFlow{release: release}
@@ -141,7 +143,7 @@ func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
 	f := m.flows[peer]
 	f.last = time.Now()
 	f.pending++
-	return m, nil
+	return m, first, nil
 }
 
 // addMapping opens a socket for a device port. n.mu must be held.
@@ -464,6 +466,12 @@ func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
 		deliver(inboundMessage{peer: from, data: b[:n]})
 	}
 	return err
+}
+
+func (s *portableSocket) port() uint16 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return uint16(s.conn.LocalAddr().(*net.UDPAddr).Port)
 }
 
 func (s *portableSocket) close() {

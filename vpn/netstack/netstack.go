@@ -123,6 +123,8 @@ type Stack struct {
 
 	sources sync.Map // the device's netip.AddrPort, by the hostEnds of each open TCP connection
 
+	translated TranslationFunc // see ReportTranslations
+
 	dialed, refused, failed atomic.Uint64
 }
 
@@ -196,7 +198,7 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 	flows := NewQuota(maxFlows, flowsEach, branch)
 	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(maxMappings, mappingsEach, branch), flows)
 	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(maxPings, pingsEach, branch), flows)
-	u.echo.echo = true
+	u.echo.echo, u.udp.began = true, u.reportDatagrams
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 

@@ -96,6 +96,19 @@ func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error)
 	return routeError(cmp.Or(failed, err))
 }
 
+// port returns the local port, or 0 if the socket is closed or has not sent yet.
+func (s *unixSocket) port() (port uint16) {
+	_ = s.raw.Control(func(fd uintptr) {
+		switch a, _ := unix.Getsockname(int(fd)); a := a.(type) {
+		case *unix.SockaddrInet4:
+			port = uint16(a.Port)
+		case *unix.SockaddrInet6:
+			port = uint16(a.Port)
+		}
+	})
+	return port
+}
+
 func (s *unixSocket) receive(deliver func(inboundMessage)) {
 	for {
 		var b *[1 << 16]byte

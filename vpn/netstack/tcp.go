@@ -48,6 +48,7 @@ func (u *Stack) handleSYN(r *tcp.ForwarderRequest) {
 	u.dialed.Add(1)
 	ends, source := endsOf(c.host.LocalAddr(), c.host.RemoteAddr()), netip.AddrPortFrom(device, id.RemotePort)
 	u.sources.Store(ends, source)
+	u.reportConnection(source, destination, c.host)
 	defer u.sources.CompareAndDelete(ends, source) // a new connection may have the same ends by then
 	up := u.buffers.open(device, receiveSizes, newReceiveQueue(c.endpoint, c.host))
 	defer up.close()

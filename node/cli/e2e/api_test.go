@@ -414,6 +414,9 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	if err := cmp.Or(err1, err2, err3, api.Backup.Call(ctx, socket, nil, &backup)); err != nil {
 		g.t.Fatal(err)
 	}
+	if err := api.ChangeSettings.Do(ctx, socket, "", map[string]string{"flow-log-roles": "operator,viewer"}); err != nil {
+		g.t.Fatal(err)
+	}
 	kept := api.NewNetwork{Name: "kept", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}, Via: []string{"gwa"}}
 	_, _ = api.AddNetwork.Call(ctx, socket, "", kept) // it exists after the first role
 	device := func(name string) string {

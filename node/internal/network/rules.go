@@ -483,6 +483,20 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
+// Grant names what allows a new flow: a rule, a default or "built in". It returns "" if the flow is denied.
+func (c *CompiledRules) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) string {
+	switch d := c.filter.Explain(from, to.Addr(), protocol, to.Port()); {
+	case !d.Allowed:
+		return ""
+	case d.Reason == filter.ByRule && d.Rule < len(c.origins):
+		r := c.Rules[c.origins[d.Rule]]
+		return fmt.Sprintf("%.8s: %s to %s", r.ID, c.Text(r.From), c.Text(r.To))
+	case d.Reason == filter.ByDevices, d.Reason == filter.ByNetworks:
+		return "default"
+	}
+	return "built in"
+}
+
 // Peers returns a function that reports whether a flow may be opened between a device and a branch's prefix, in either
 // direction. The function is not safe for concurrent use.
 func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {

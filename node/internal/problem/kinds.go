@@ -356,6 +356,10 @@ var (
 		Code: "history", Scope: Gateway, Category: "disk", AlertAfter: 5 * time.Minute,
 		Summary: "a gateway cannot store its history",
 	})
+	FlowLog = declare(Kind{
+		Code: "flow-log", Scope: Gateway, Category: "disk", AlertAfter: time.Minute,
+		Summary: "a gateway drops records of the flow log, or cannot send them to syslog",
+	})
 	ClockDiffers = declare(Kind{
 		Code: "clock-differs", Scope: Gateway, Category: "clock", AlertAfter: 5 * time.Minute,
 		Summary: "the clocks of gateways differ by more than a second",

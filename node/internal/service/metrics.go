@@ -67,6 +67,7 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	}
 	m.State, _ = s.sessions.State()
 	m.Alerts = metrics.Alerts(r.Alerts.Stats())
+	m.FlowLog = metrics.FlowLog(r.FlowLog.Stats())
 	m.Dependent = s.cfg.Assessor.CertainDependents()
 	if admin := r.Admin(); admin != nil {
 		m.Certificate = admin.Expires

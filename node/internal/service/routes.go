@@ -168,6 +168,7 @@ func (s *Service) monitorRoutes(r *api.Router) {
 	api.Monitor.Serve(r, s.Monitor)
 	api.Watch.Serve(r, s.Watch)
 	api.ShowHistory.Serve(r, byInput(s.History))
+	api.ListFlows.Serve(r, byInput(s.ListFlows))
 	api.ListAudit.Serve(r, byInput(s.ListAudit))
 	api.VerifyAudit.Serve(r, noInput(s.VerifyAudit))
 	api.ListAlerts.Serve(r, byInput(s.ListAlerts))

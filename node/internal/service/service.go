@@ -26,6 +26,7 @@ import (
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/monitor/diagnostics"
+	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/monitor/silence"
@@ -93,6 +94,7 @@ type Running struct {
 	Uplink      *network.Uplink
 	DNS         *dns.Server
 	Alerts      *alert.Manager
+	FlowLog     *flowlog.Log
 
 	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
 
@@ -119,18 +121,19 @@ type Service struct {
 
 	enrolledHere sync.Map // maps a device's cluster.Key to the cluster.GrantID of its enrol key, if this process counted the use
 
-	running       atomic.Pointer[Running]   // nil until Start
-	waiting       atomic.Pointer[api.Error] // see SetWaiting
-	resetting     sync.Mutex                // held while this gateway leaves its cluster, and until it stops
-	demoting      sync.Mutex                // held while counting the administrators and then demoting one of them
-	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
-	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
-	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
-	pinging       chan struct{}             // semaphore: one element for each device that is being pinged
-	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
-	logins        loginCounts
-	deviceWrites  deviceWrites
-	collector     *diagnostics.Collector
+	running        atomic.Pointer[Running]   // nil until Start
+	waiting        atomic.Pointer[api.Error] // see SetWaiting
+	resetting      sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+	demoting       sync.Mutex                // held while counting the administrators and then demoting one of them
+	adding         chan struct{}             // lock (capacity 1), held during AddDevices and Import
+	changingRules  chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
+	listingAccess  chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
+	pinging        chan struct{}             // semaphore: one element for each device that is being pinged
+	scraping       chan struct{}             // lock (capacity 1), held while metrics are gathered
+	searchingFlows chan struct{}             // capacity 1: held during a search of the flow log
+	logins         loginCounts
+	deviceWrites   deviceWrites
+	collector      *diagnostics.Collector
 
 	hostNames         hostNames
 	stranded          faultyDevices
@@ -164,6 +167,7 @@ func New(cfg Config) *Service {
 	s.traffic.expensive, s.busiest.expensive = true, true
 	cfg.Store.SetAuthors(s.authorOf)
 	cfg.Store.Subscribe(s.changes.count)
+	s.searchingFlows = make(chan struct{}, 1)
 	s.hostNames.changed = make(chan struct{}, 1)
 	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
 	return s
@@ -180,6 +184,7 @@ func (s *Service) Start(r Running) {
 	kindPing.Handle(r.Mesh, s.onPing)
 	kindTrace.Handle(r.Mesh, s.onTrace)
 	kindDenials.Handle(r.Mesh, s.onDenials)
+	kindFlows.Handle(r.Mesh, s.onFlows)
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 

@@ -273,6 +273,7 @@ const (
 	IdentityFile = "node.key"      // the gateway's Ed25519 seed, in hex
 	StoreDir     = "store"         // replicated data
 	HistoryDir   = "history"       // events and traffic
+	FlowsDir     = "flows"         // the flow log
 	FlagsFile    = "flags.json"    // flags of the last start that succeeded
 	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
 )

@@ -300,7 +300,7 @@ func (d *Dir) replace(r Reset, saved string) error {
 	if err := d.state.beforeReset().write(saved); err != nil {
 		return err
 	}
-	for _, name := range []string{StoreDir, HistoryDir} {
+	for _, name := range []string{StoreDir, HistoryDir, FlowsDir} {
 		if err := moveStore(filepath.Join(d.path, name), filepath.Join(saved, name)); err != nil {
 			return err
 		}
@@ -354,7 +354,7 @@ func (d *Dir) revert(r Reset, saved string) error {
 
 // restoreSaved moves the data from the saved directory back into the data directory. The reset stays pending.
 func (d *Dir) restoreSaved(saved string) error {
-	for _, name := range []string{StoreDir, HistoryDir} {
+	for _, name := range []string{StoreDir, HistoryDir, FlowsDir} {
 		if from, to := filepath.Join(saved, name), filepath.Join(d.path, name); exists(from) {
 			if err := errors.Join(os.RemoveAll(to), os.Rename(from, to)); err != nil {
 				return err

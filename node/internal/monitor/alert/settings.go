@@ -270,6 +270,21 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 	return all, nil
 }
 
+// SyslogReceiver returns the syslog receiver with the given name, including its secrets.
+func (m *Manager) SyslogReceiver(name string) (api.NewReceiver, error) {
+	s, err := m.current()
+	if err != nil {
+		return api.NewReceiver{}, err
+	}
+	for _, r := range s.receivers {
+		if r.Name == name && r.Kind == api.ToSyslog {
+			return r.NewReceiver, nil
+		}
+	}
+	return api.NewReceiver{}, api.Errorf(api.NotFound, "add the receiver with `gatemesh alert`, or change the setting flow-log-syslog",
+		"no syslog receiver is called %.80q", name)
+}
+
 func checkCategory(name string) error {
 	return oneOf("category", name, api.AlertCategories, "use one of "+strings.Join(api.AlertCategories, ", "))
 }

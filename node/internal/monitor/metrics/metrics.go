@@ -139,9 +139,17 @@ type Snapshot struct {
 	DNS      dns.Counters
 	Store    Store
 	Alerts   Alerts
+	FlowLog  FlowLog
 	Peers    []Peer // all other members, alive or not
 	Networks []api.Network
 	Devices  []Device // nil unless requested
+}
+
+// FlowLog describes this gateway's flow log. The counters are totals since the start.
+type FlowLog struct {
+	Open                     int
+	Size                     int64 // bytes on disk
+	Written, Dropped, Unsent uint64
 }
 
 // Alerts counts the cluster's firing alerts, and this gateway's delivery attempts.
@@ -207,6 +215,11 @@ func (out sink) gateway(s *Snapshot) {
 	firing(float64(s.Alerts.Critical), api.SeverityCritical)
 	out.countBy("alert_deliveries_total", "Attempts of this gateway to send a message to a receiver.", "outcome",
 		map[string]uint64{"sent": s.Alerts.Sent, "failed": s.Alerts.Failed})
+
+	out.gauge("flow_log_open_flows", "Open flows that the flow log follows.")(float64(s.FlowLog.Open))
+	out.gauge("flow_log_size_bytes", "Disk space used by the flow log.")(float64(s.FlowLog.Size))
+	out.countBy("flow_log_records_total", "Records of the flow log: written to disk, dropped, or given up unsent to syslog.", "outcome",
+		map[string]uint64{"written": s.FlowLog.Written, "dropped": s.FlowLog.Dropped, "unsent": s.FlowLog.Unsent})
 }
 
 // problems emits the number of problems of each kind. A problem's text would be a bad label, because it contains device names and

@@ -13,6 +13,7 @@ import { close, Overlays, unsaved } from "./dialog"
 import { EnrolKeys } from "./enrol_keys"
 import { names, number, seconds } from "./format"
 import { Gateways } from "./gateways"
+import { FlowsPage } from "./flows"
 import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
 import { Invitations } from "./invitations"
@@ -60,6 +61,7 @@ function currentPage() {
   if (section == "") return <OverviewPage />
   if (section == "alerts") return <Alerts />
   if (section == "history") return <HistoryPage />
+  if (section == "flows") return <FlowsPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
   if (section == "removed") return <RemovedDevices />
   if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
@@ -124,6 +126,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
   let section = ["invitations", "enrol-keys", "removed"].includes(route.value[0]) ? "devices" : route.value[0]
   if (section == "people") section = "users"
+  if (section == "flows") section = "history"
   if (section == "connect" || (!may.watch() && section != "account")) section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
     <a href={"#/" + to} aria-current={section == to ? "page" : undefined} onClick={() => setExpanded(false)}>

@@ -11,6 +11,7 @@ const documents: Record<string, string> = {
   devices: "operations.md#many-devices-at-once",
   "enrol-keys": "enrolment.md",
   gateways: "operations.md#ways-to-join-a-cluster",
+  flows: "flow-log.md",
   history: "admin.md#history-and-alerts",
   invitations: "admin.md#devices-of-ones-own",
   me: "admin.md#devices-of-ones-own",

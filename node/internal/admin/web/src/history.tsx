@@ -2,6 +2,7 @@
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { may, urlOf } from "./api"
 import { What } from "./audit"
+import { flowsLink } from "./flows"
 import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
 import { gateways, useRead } from "./live"
@@ -40,7 +41,13 @@ export function HistoryPage() {
   const read = useRead(urlOf("showHistory", { of, since, until }), { on: ["gateways"], gap: 2000, every: 10_000 })
   return (
     <>
-      <Heading title="History" lead={`What all gateways have recorded. Time zone: ${timeZone()}.`} />
+      <Heading title="History" lead={`What all gateways have recorded. Time zone: ${timeZone()}.`}>
+        <a
+          class="button"
+          href={flowsLink({ device: of.startsWith("device/") && of.slice("device/".length), since: params.value.since, until })}>
+          Flow log
+        </a>
+      </Heading>
       <Selection {...{ of, span, since, until }} />
       {read.error && read.error.code != "unreachable" ? (
         <Trouble error={read.error} />

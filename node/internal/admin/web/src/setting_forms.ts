@@ -286,6 +286,41 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       warning: "With fewer days, older records are deleted permanently.",
     },
   },
+  "Flow log": {
+    "flow-log": {
+      label: "Record who connects to what",
+      help: "Each gateway records the device, person, destination and times of each connection. That is personal data.",
+      input: onOff,
+    },
+    "flow-log-days": {
+      label: "Keep the flow log for",
+      help: "Older records are deleted.",
+      input: days,
+      warning: "With fewer days, older records are deleted permanently.",
+    },
+    "flow-log-mb": {
+      label: "Maximum size of the flow log",
+      help: "Applies to each gateway. The oldest records are deleted first.",
+      input: { number: [100, 100_000], unit: "MB" },
+    },
+    "flow-log-roles": {
+      label: "Other roles that may read the flow log",
+      help: "Administrators always may. The audit log records each search.",
+      input: {
+        ticks: [
+          ["operator", "Operator"],
+          ["viewer", "Viewer"],
+        ],
+      },
+      empty: "None",
+    },
+    "flow-log-syslog": {
+      label: "Send the flow log to",
+      help: "The name of a syslog receiver. Add the receiver under Alerts.",
+      input: { text: "siem" },
+      empty: "Nobody",
+    },
+  },
 }
 
 export const settingForms: Record<string, SettingForm> = Object.assign({}, ...Object.values(settingGroups))

@@ -783,6 +783,28 @@ export interface FileOptions {
   allow_cluster?: boolean
 }
 
+export interface Flow {
+  id: string
+  gateway: string
+  start: string
+  end: string
+  state: string
+  protocol: string
+  from: FlowEnd
+  to: FlowEnd
+  translated?: string
+  rule: string
+}
+
+export interface FlowEnd {
+  address: string
+  port?: number
+  device?: string
+  person?: string
+  packets: number
+  bytes: number
+}
+
 export interface FlowVerdict {
   from: string
   to: string
@@ -790,6 +812,14 @@ export interface FlowVerdict {
   why: string
   rule: string
   alike: number
+}
+
+export interface Flows {
+  on: boolean
+  flows: Array<Flow> | null
+  next?: string
+  missing: Array<string> | null
+  warnings: Array<string> | null
 }
 
 export interface Gateway {
@@ -1351,6 +1381,7 @@ export interface Operations {
   listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string }]; out: Array<Device> }
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
+  listFlows: { args: [query?: { from?: string; to?: string; device?: string; person?: string; since?: string; until?: string; limit?: number; after?: string }]; out: Flows }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
   listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }

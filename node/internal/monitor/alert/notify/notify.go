@@ -47,7 +47,7 @@ func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	case api.ToEmail:
 		err = s.mail(ctx, r, u, m)
 	case api.ToSyslog:
-		err = s.syslog(ctx, r, u, m)
+		err = s.syslog(ctx, r, u, syslogLine(m))
 	default:
 		err = s.post(ctx, r, u, m)
 	}

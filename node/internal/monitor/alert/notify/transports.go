@@ -97,15 +97,25 @@ const maxSyslog = 2048
 // A syslog sender waits for a refusal for refusalWait plus a few round trips, and at most for maxRefusalWait.
 const refusalWait, maxRefusalWait = 300 * time.Millisecond, 3 * time.Second
 
-func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
-	network, line := "tcp", syslogLine(m)
-	switch {
-	case u.Scheme == "udp":
+// SendSyslog sends RFC 5424 messages to a syslog receiver, over one connection. nil means only that the receiver has not refused
+// them. After an error, some of the messages may have arrived.
+func (s Sender) SendSyslog(ctx context.Context, r api.NewReceiver, lines []string) error {
+	u, err := parseURL(r)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	if err := s.syslog(ctx, r, u, lines...); err != nil {
+		return explain(cmp.Or(ctx.Err(), err), r, u)
+	}
+	return nil
+}
+
+func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines ...string) error {
+	network := "tcp"
+	if u.Scheme == "udp" {
 		network = "udp"
-	case r.Framing == api.FramingNewline:
-		line += "\n" // RFC 6587 section 3.4.2
-	default:
-		line = fmt.Sprintf("%d %s", len(line), line) // RFC 5425 section 4.3, RFC 6587 section 3.4.1
 	}
 	began := time.Now()
 	c, err := s.dial(ctx, network, u.Host)
@@ -117,8 +127,17 @@ func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, m Mes
 		c = tls.Client(c, tlsConfig(r, u))
 	}
 	defer c.Close()
-	if _, err := c.Write([]byte(line)); err != nil {
-		return err
+	for _, line := range lines {
+		switch {
+		case network == "udp":
+		case r.Framing == api.FramingNewline:
+			line += "\n" // RFC 6587 section 3.4.2
+		default:
+			line = fmt.Sprintf("%d %s", len(line), line) // RFC 5425 section 4.3, RFC 6587 section 3.4.1
+		}
+		if _, err := c.Write([]byte(line)); err != nil {
+			return err
+		}
 	}
 	return awaitRefusal(c, u.Scheme, wait)
 }

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"context"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/monitor/flowlog"
+	"gatemesh/vpn"
+	"gatemesh/vpn/conntrack"
+)
+
+// flowLogMargin is the free space, in bytes, that the flow log leaves to the history. So the flow log stops first.
+const flowLogMargin = 32 << 20
+
+// newFlowLog creates the flow log, and connects it to the engine and the data plane, which must not be running yet.
+func (n *Node) newFlowLog(engine *vpn.Gateway) *flowlog.Log {
+	l := flowlog.New(flowlog.Config{
+		Dir: filepath.Join(n.cfg.Data, datadir.FlowsDir), Engine: engine, Settings: n.flowLogSettings,
+		Spare: func() int64 { return n.spareForHistory() - flowLogMargin },
+		Name:  func() string { return n.membership.Self().Name }, Identify: n.identify,
+		Grant: func(from netip.Addr, to netip.AddrPort, protocol uint8) string {
+			return n.rules.Latest().Grant(from, to, protocol)
+		},
+		Translate: func(flows []conntrack.Mapping) error {
+			if n.plane.kernel.Load() == nil {
+				return nil
+			}
+			return conntrack.Table{}.Translate(flows)
+		},
+		Send: func(ctx context.Context, receiver string, lines []string) error {
+			r, err := n.alerts.SyslogReceiver(receiver)
+			if err != nil {
+				return err
+			}
+			return notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.SendSyslog(ctx, r, lines)
+		},
+		Now: n.cfg.Now, Log: n.log,
+	})
+	n.store.Subscribe(func(refs []cluster.Ref) {
+		if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
+			return r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.SettingFlowLog)
+		}) {
+			l.SettingsChanged()
+		}
+	})
+	n.plane.reportTranslations(l.Translated)
+	l.Start()
+	return l
+}
+
+// flowLogSettings returns the settings. The log is off while they cannot be read.
+func (n *Node) flowLogSettings() flowlog.Settings {
+	on, _ := n.store.AdminSetting(cluster.SettingFlowLog)
+	receiver, _ := n.store.AdminSetting(cluster.SettingFlowLogSyslog)
+	return flowlog.Settings{
+		On: on == "on", Syslog: receiver,
+		MaxAge: time.Duration(min(n.retention(cluster.SettingFlowLogDays), 100*365)) * 24 * time.Hour,
+		Bytes:  int64(n.retention(cluster.SettingFlowLogMB)) * 1e6,
+	}
+}
+
+// identify implements [flowlog.Config.Identify].
+func (n *Node) identify(a netip.Addr) flowlog.Identity {
+	d, err := n.store.DeviceBehind(a)
+	if err != nil {
+		return flowlog.Identity{}
+	}
+	return flowlog.Identity{DeviceID: flowlog.ShortID(d.ID), Device: d.Name, Person: d.Owner}
+}

@@ -1,0 +1,33 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestBrowserFlowLog has an operator search the flow log, once an administrator has opened it.
+func TestBrowserFlowLog(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	client := s.connect("till", g.CLI("device", "add", "till"))
+	client.Ping(inner, 100*time.Millisecond)
+	p := s.user(g, "anna", "operator")
+
+	p.click("History", "Flow log")
+	p.inspect("may not read the flow log")
+	g.CLI("cluster", "set", "flow-log-roles", "operator")
+	p.click("Search")
+	p.inspect("The flow log is off", "No flows found")
+
+	g.CLI("cluster", "set", "flow-log", "on")
+	s.Eventually(time.Minute, "the pings are recorded", func() bool { return strings.Contains(g.CLI("history", "flows"), "till") })
+	p.fill("Device", "till")
+	p.click("Search")
+	p.inspect("ICMP", "built in", "open")
+	p.fill("Source", "nonsense")
+	p.click("Search")
+	p.see("is not an address")
+}

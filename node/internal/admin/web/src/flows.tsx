@@ -1,0 +1,166 @@
+// The flow log. The URL holds the search. Each request is audited, so the page does not repeat it by itself.
+import { useEffect, useState } from "preact/hooks"
+import { asRefusal, call, may, query, type Refusal } from "./api"
+import { download } from "./files"
+import { valuesOf } from "./form"
+import { bytes, count, date, duration, localTime, names, seconds } from "./format"
+import { go, params } from "./route"
+import type { Flow, FlowEnd, Flows } from "./types"
+import { Card, Empty, Heading, Note, Said, Table, Trouble } from "./ui"
+
+export const flowsLink = (search: object) => "#/flows" + query(search).replace(/^\?$/, "")
+
+/** The most flows in a file that the page makes. It holds the whole file in memory. */
+const maxExported = 100_000
+
+const missingText = (gateways: string[]) => `${names(gateways)} did not answer, so the flows recorded there are missing.`
+
+export function FlowsPage() {
+  const { from = "", to = "", device = "", person = "", since = "", until = "" } = params.value
+  const search = { from, to, device, person, since, until }
+  const [run, setRun] = useState(0)
+  function submit(e: SubmitEvent) {
+    e.preventDefault()
+    const v = valuesOf(e.currentTarget as HTMLFormElement)
+    const utc = (local: string, ms: number) => local && new Date(Date.parse(local) + ms).toISOString()
+    const link = flowsLink({ ...v, since: utc(v.since, 0), until: utc(v.until, 59_999) })
+    if (link == location.hash) setRun(run + 1)
+    else go(link)
+  }
+  const field = (label: string, name: keyof typeof search, placeholder: string) => (
+    <label class="field">
+      {label}
+      <input type="search" autocapitalize="none" spellcheck={false} {...{ name, placeholder }} defaultValue={search[name]} />
+    </label>
+  )
+  const time = (label: string, name: "since" | "until") => (
+    <label class="field">
+      {label}
+      <input type="datetime-local" name={name} max="9999-12-31T23:59" defaultValue={localTime(search[name])} />
+    </label>
+  )
+  const zone = new Intl.DateTimeFormat().resolvedOptions().timeZone
+  return (
+    <>
+      <Heading title="Flow log" lead={`Who connected to what. The source is the one in the server's log. Time zone: ${zone}.`} />
+      <form key={query(search)} class="selection" onSubmit={submit}>
+        {field("Source", "from", "Address:port")}
+        {field("Destination", "to", "Address:port")}
+        {field("Device", "device", "All")}
+        {field("Person", "person", "All")}
+        {time("From", "since")}
+        {time("Until", "until")}
+        <button class="primary">Search</button>
+      </form>
+      <Results key={run + query(search)} search={search} />
+    </>
+  )
+}
+
+function Results({ search }: { search: Record<string, string> }) {
+  const [found, setFound] = useState<Flows>(),
+    [error, setError] = useState<Refusal | { message: string; hint: string }>(),
+    [busy, setBusy] = useState(true)
+  async function attempt(work: () => Promise<void>) {
+    setBusy(true)
+    setError(undefined)
+    await work().catch(e => setError(asRefusal(e)))
+    setBusy(false)
+  }
+  async function more() {
+    const page = await call("listFlows", { ...search, after: found?.next })
+    const missing = [...new Set([...(found?.missing ?? []), ...(page.missing ?? [])])]
+    setFound({ ...page, missing, flows: [...(found?.flows ?? []), ...(page.flows ?? [])] })
+  }
+  async function exportAll() {
+    const lines: string[] = [],
+      missing = new Set<string>()
+    let after: string | undefined
+    do {
+      const page = await call("listFlows", { ...search, after, limit: 1000 })
+      for (const f of page.flows ?? []) lines.push(JSON.stringify(f) + "\n")
+      for (const name of page.missing ?? []) missing.add(name)
+      after = page.next
+    } while (after && lines.length < maxExported)
+    download("flows.jsonl", lines.join(""))
+    if (missing.size) setError({ message: "the file is incomplete", hint: missingText([...missing]) })
+    else if (after)
+      setError({ message: `the file has only the newest ${count(lines.length, "flow")}`, hint: "narrow the search" })
+  }
+  useEffect(() => void attempt(more), [])
+  const rows = found?.flows ?? []
+  return (
+    <div class="stack">
+      <Trouble error={error} />
+      {!found && busy && (
+        <p class="loading" role="status">
+          Loading…
+        </p>
+      )}
+      {found && !found.on && (
+        <Note>
+          The flow log is off.{" "}
+          {may.administer() ? <a href="#/settings">Switch it on in the settings.</a> : "An administrator can switch it on."}
+        </Note>
+      )}
+      {!!found?.missing?.length && <Note tone="warn">{missingText(found.missing)}</Note>}
+      {found?.warnings?.map(text => (
+        <Note tone="warn">
+          <Said text={text} />
+        </Note>
+      ))}
+      {found && (
+        <Card
+          title="Flows"
+          lead={`${count(rows.length, "flow")}${found.next ? " so far" : ""}. The newest is first.`}
+          actions={
+            <>
+              {found.next && (
+                <button disabled={busy} onClick={() => attempt(more)}>
+                  Show more
+                </button>
+              )}
+              <button disabled={busy || !rows.length} onClick={() => attempt(exportAll)}>
+                Export
+              </button>
+            </>
+          }>
+          <FlowTable rows={rows} />
+        </Card>
+      )}
+    </div>
+  )
+}
+
+const addressOf = (e: FlowEnd) => (!e.port ? e.address : `${e.address.includes(":") ? `[${e.address}]` : e.address}:${e.port}`)
+
+const lasted = (f: Flow) =>
+  duration(Math.max(1, Date.parse(f.end) - Date.parse(f.start))) + (f.state == "ended" ? "" : ", " + f.state)
+
+const lines = (first: string, ...rest: (string | undefined)[]) => (
+  <>
+    {first}
+    {rest.map(text => text && <small>{text}</small>)}
+  </>
+)
+
+const FlowTable = ({ rows }: { rows: Flow[] }) => (
+  <div class="flows">
+    <Table
+      rows={rows}
+      id={f => f.id}
+      empty={<Empty title="No flows found" />}
+      columns={[
+        { head: "Start", cell: f => lines(seconds(f.start), date(f.start), lasted(f)) },
+        {
+          head: "Source",
+          class: "prose",
+          cell: f => lines(f.from.device || f.from.address, f.from.person, "as " + (f.translated || addressOf(f.from))),
+        },
+        { head: "Destination", class: "prose", cell: f => lines(addressOf(f.to), f.to.device, f.protocol.toUpperCase()) },
+        { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },
+        { head: "Allowed by", class: "md prose", cell: f => lines(f.rule || "–", "at " + f.gateway) },
+      ]}
+    />
+  </div>
+)

@@ -1,0 +1,170 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/flowlog"
+)
+
+// kindFlows is the mesh call that searches a gateway's flow log.
+const kindFlows mesh.Method[flowlog.Query, flowlog.Answer] = "flows"
+
+const defaultFlows = 100
+
+// ListFlows implements [api.ListFlows].
+func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows, error) {
+	if role := api.CallerOf(ctx).Role; role != "" { // "": the control socket
+		if may, err := s.store.MayReadFlowLog(role); !may {
+			return api.Flows{}, cmp.Or[error](err, api.Errorf(api.Forbidden, "an administrator can open it with the setting flow-log-roles",
+				"the role %s may not read the flow log", role))
+		}
+	}
+	q, err := s.flowQuery(want)
+	if err != nil {
+		return api.Flows{}, err
+	}
+	r, err1 := s.started()
+	gateways, err2 := s.store.AdmittedGateways()
+	on, err3 := s.store.AdminSetting(cluster.SettingFlowLog)
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return api.Flows{}, err
+	}
+	s.audit(ctx, "search", describeFlowQuery(want))
+
+	type found struct {
+		flowlog.Record
+		gateway string
+	}
+	var all []found
+	out, names := api.Flows{On: on == "on", Flows: []api.Flow{}, Missing: []string{}, Warnings: []string{}}, distinctNames(gateways)
+	answers := s.askForFlows(ctx, r, gateways, q)
+	for _, g := range gateways {
+		a, name := answers[g.Node], names[g.Node]
+		if a == nil {
+			out.Missing = append(out.Missing, name)
+			continue
+		}
+		for _, record := range a.Records() {
+			all = append(all, found{record, name})
+		}
+		for _, w := range a.Warnings {
+			out.Warnings = append(out.Warnings, fmt.Sprintf("%s: %.400s", name, printable(w)))
+		}
+	}
+	slices.SortFunc(all, func(a, b found) int { return a.Compare(b.Position) })
+	if limit := q.Limit - 1; len(all) > limit {
+		all, out.Next = all[:limit], all[limit-1].Position.String()
+	}
+	for _, f := range all {
+		out.Flows = append(out.Flows, f.Flow(f.gateway))
+	}
+	slices.Sort(out.Missing)
+	return out, nil
+}
+
+// askForFlows searches at all gateways at once, and returns the answers that arrive in time.
+func (s *Service) askForFlows(ctx context.Context, r *Running, gateways []cluster.Gateway, q flowlog.Query) map[gateway.ID]*flowlog.Answer {
+	ctx, cancel := context.WithTimeout(ctx, api.FlowTimeout)
+	defer cancel()
+	type result struct {
+		from   gateway.ID
+		answer flowlog.Answer
+		err    error
+	}
+	results := make(chan result, len(gateways))
+	for _, g := range gateways {
+		go func() { // not waited for, because a disk that hangs ignores ctx
+			x := result{from: g.Node}
+			if g.Node == s.self {
+				x.answer, x.err = s.onFlows(ctx, s.self, q)
+			} else {
+				x.answer, x.err = kindFlows.Call(ctx, r.Mesh, g.Node, q)
+			}
+			results <- x
+		}()
+	}
+	answers := map[gateway.ID]*flowlog.Answer{}
+	for range gateways {
+		select {
+		case x := <-results:
+			if x.err == nil {
+				answers[x.from] = &x.answer
+			}
+		case <-ctx.Done():
+			return answers
+		}
+	}
+	return answers
+}
+
+// onFlows searches this gateway's log. Searches are serialized to use at most one core.
+func (s *Service) onFlows(ctx context.Context, _ gateway.ID, q flowlog.Query) (flowlog.Answer, error) {
+	select {
+	case s.searchingFlows <- struct{}{}:
+		defer func() { <-s.searchingFlows }()
+	case <-ctx.Done():
+		return flowlog.Answer{}, context.Cause(ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, api.FlowTimeout) // a call from another gateway has no deadline
+	defer cancel()
+	return s.running.Load().FlowLog.Search(ctx, q)
+}
+
+// flowQuery validates a query. The result asks for one more record than wanted, which shows whether there is a next page.
+func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
+	const addressHint = "write 192.0.2.7, 192.0.2.7:443, [2001:db8::7]:443, 192.0.2.0/24 or :443"
+	milliseconds := func(t time.Time) int64 {
+		if t.IsZero() {
+			return 0
+		}
+		return max(t.UnixMilli(), 1)
+	}
+	q = flowlog.Query{
+		Device: want.Device, Person: want.Person, Since: milliseconds(want.Since), Until: milliseconds(want.Until),
+		Limit: cmp.Or(want.Limit, defaultFlows) + 1,
+	}
+	var fromOK, toOK, afterOK bool
+	q.From, fromOK = flowlog.ParseAddress(want.From)
+	q.To, toOK = flowlog.ParseAddress(want.To)
+	q.After, afterOK = flowlog.ParsePosition(want.After)
+	switch {
+	case !fromOK:
+		return q, api.Errorf(api.Invalid, addressHint, "the source %.80q is not an address", want.From)
+	case !toOK:
+		return q, api.Errorf(api.Invalid, addressHint, "the destination %.80q is not an address", want.To)
+	case !afterOK && want.After != "":
+		return q, api.Errorf(api.Invalid, "use the field next of the previous page", "%.80q is not a position in the flow log", want.After)
+	case want.Limit < 0 || want.Limit > api.MaxFlows:
+		return q, api.Errorf(api.Invalid, fmt.Sprintf("ask for at most %d flows at a time", api.MaxFlows), "cannot list %d flows", want.Limit)
+	case q.Until != 0 && q.Since > q.Until:
+		return q, api.Errorf(api.Invalid, "use an earlier start time", "the start time is after the end time")
+	case len(want.Device) > 256 || len(want.Person) > 256 || strings.ToValidUTF8(want.Device+" "+want.Person, "") != want.Device+" "+want.Person:
+		return q, api.Errorf(api.Invalid, "check the name", "the name of the device or person is too long, or is not UTF-8")
+	}
+	if want.Device != "" {
+		if d, err := s.store.FindDevice(want.Device); err == nil { // a removed device is found by its name alone
+			q.DeviceID = flowlog.ShortID(d.ID)
+		}
+	}
+	return q, nil
+}
+
+// describeFlowQuery returns the object of a search, for the audit log.
+func describeFlowQuery(q api.FlowQuery) string {
+	text := "flow log"
+	for _, field := range [][2]string{{"from", q.From}, {"to", q.To}, {"device", q.Device}, {"person", q.Person}} {
+		if field[1] != "" {
+			text += fmt.Sprintf(" %s %.64s", field[0], printable(field[1]))
+		}
+	}
+	return text
+}
