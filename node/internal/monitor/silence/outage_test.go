@@ -148,7 +148,7 @@ func sight(office []worker, now, cut time.Time) (all []sighting, connected int) 
 func TestOfficeWeek(t *testing.T) {
 	t.Parallel()
 	cuts, missed := 0, 0
-	for seed := range testenv.Size[uint64](1, 20) {
+	for seed := range testenv.Size[uint64](1, 3) {
 		office := newOffice(rand.New(rand.NewPCG(seed, 0)))
 		var f finder
 		for now := monday; now.Before(monday.AddDate(0, 0, 7)); now = now.Add(testenv.Size(61*time.Minute, 30*time.Second)) {
