@@ -80,6 +80,9 @@ func newRightsWorld(f *fleet, withGroup bool) *rightsWorld {
 	w.store, _ = node.Inside(w.g.Node)
 	w.handler = api.RemoteHandler(w.g.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
+		if op == api.TraceDevice.Operation { // it writes only an audit record
+			continue
+		}
 		if op.Method != http.MethodGet && op.Audience != api.Anybody && (op.Audience.Has(api.RoleOperator) || op.Audience.Has(api.RoleUser)) {
 			w.operations = append(w.operations, op)
 		}
