@@ -10,8 +10,9 @@ import { download } from "./files"
 import { Choice, confirm, Field, FormDialog, listOf, type Submission } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
 import { nobody, OwnerSelect } from "./owner"
+import { ProgressBar, withProgress } from "./progress"
 import { renewFiles } from "./renew_files"
-import type { Affected, DetailChange, Device, DeviceSelection, Progress } from "./types"
+import type { Affected, DetailChange, Device, DeviceSelection } from "./types"
 import { Icon } from "./ui"
 
 /** If all is set, the selection is every device that matches the filter except those in ids. Otherwise it is those in ids. */
@@ -47,38 +48,6 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
         indeterminate={n > 0 && n < devices.length}
         onChange={e => pick(devices, e.currentTarget.checked)}
       />
-    </label>
-  )
-}
-
-/** The progress of the running change; undefined if there is none. */
-export const progress = signal<Progress | undefined>(undefined)
-
-/** Waits for a change, and meanwhile polls its progress. */
-export async function withProgress<T>(change: Promise<T>) {
-  let running = true
-  async function poll() {
-    const p = running && (await call("showProgress").catch(() => undefined))
-    if (!running) return
-    if (p && p.total) progress.value = p
-    setTimeout(poll, 250)
-  }
-  setTimeout(poll, 150) // a quick change shows no progress
-  try {
-    return await change
-  } finally {
-    running = false
-    progress.value = undefined
-  }
-}
-
-export function ProgressBar() {
-  const p = progress.value
-  if (!p) return null
-  return (
-    <label class="progress">
-      {p.done ? <progress value={p.done} max={p.total} /> : <progress />}
-      <small>{p.done ? `${number(p.done)} of ${count(p.total, "device")}` : `Checking ${count(p.total, "device")}…`}</small>
     </label>
   )
 }

@@ -2,11 +2,11 @@
 import { useMemo, useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { Chooser } from "./chooser"
-import { ProgressBar, withProgress } from "./device_selection"
 import { DevicesHeading } from "./devices"
 import { confirm } from "./form"
 import { count, moment, names } from "./format"
 import { useRead } from "./live"
+import { ProgressBar, withProgress } from "./progress"
 import type { RemovedDevice } from "./types"
 import { Badge, Empty, Loaded, Note, When } from "./ui"
 
@@ -18,10 +18,20 @@ const periods: [hours: number, label: string][] = [
   [168, "In the last 7 days"],
 ]
 
-/** The devices have the latest removal first. */
+/** Sorts the devices of each removal by name. A large removal takes several transactions, so its devices have different times. */
+function byRemovalAndName(latestFirst: RemovedDevice[]) {
+  const removals: RemovedDevice[][] = []
+  latestFirst.forEach((d, i) => {
+    if (!i || Date.parse(latestFirst[i - 1].removed) - Date.parse(d.removed) > 10_000) removals.push([])
+    removals[removals.length - 1].push(d)
+  })
+  const { compare } = new Intl.Collator("en", { numeric: true })
+  return removals.flatMap(devices => devices.sort((a, b) => compare(a.name, b.name)))
+}
+
 function restore(devices: RemovedDevice[]) {
   const what = devices.length == 1 ? devices[0].name : count(devices.length, "device"),
-    latest = devices[0].removed
+    latest = devices.reduce((a, b) => (Date.parse(b.removed) > Date.parse(a.removed) ? b : a)).removed
   const earlier = devices.filter(d => Date.parse(latest) - Date.parse(d.removed) > hour),
     enrolled = devices.filter(d => d.enrolled_as)
   confirm(
@@ -61,7 +71,7 @@ export function RemovedDevices() {
   const read = useRead(urlOf("listRemovedDevices"), { on: ["devices"], gap: 2000 }),
     [hours, setHours] = useState(0)
   const rows = useMemo(
-    () => (read.data ?? []).filter(d => !hours || Date.now() - Date.parse(d.removed) < hours * hour),
+    () => byRemovalAndName(read.data ?? []).filter(d => !hours || Date.now() - Date.parse(d.removed) < hours * hour),
     [read.data, hours],
   )
   return (

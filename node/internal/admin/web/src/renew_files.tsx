@@ -1,11 +1,11 @@
 // Renewing the files of many devices.
 import { useState } from "preact/hooks"
 import { asRefusal, call, Refusal } from "./api"
-import { progress, ProgressBar } from "./device_selection"
 import { Dialog, show, useUnsaved } from "./dialog"
 import { download, keyPairIn, pathInArchive, withKey, zip } from "./files"
 import { confirm, Field } from "./form"
 import { count, names } from "./format"
+import { progress, ProgressBar } from "./progress"
 import type { DeviceSelection } from "./types"
 import { Icon, Note, Trouble } from "./ui"
 
