@@ -27,7 +27,7 @@ type standbyCopy struct {
 	holder      gateway.ID // zero: no successor has the keys
 	incarnation uint64
 	sentTo      gateway.ID // the receiver of the last Copy that is in flight; zero: none
-	failedAt    gateway.ID // the receiver of the last failed attempt
+	failedAt    uint64     // the incarnation that has failed the last attempt
 	tries       uint8      // failed attempts in a row
 }
 
@@ -45,7 +45,7 @@ func (s *standbyCopy) redirect(to Successor) {
 // reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer, unless the timer is the
 // backoff for a former successor.
 func (c *Core) reviewCopy(d *device) {
-	if d.standby.tries > 0 && c.firstOf(c.own(d), c.reviewed.successors).Node != d.standby.failedAt {
+	if d.standby.tries > 0 && c.firstOf(c.own(d), Successors(c.world.Peers)).Incarnation != d.standby.failedAt {
 		d.standby.tries = 0
 		c.stop(&d.timers, timerCopy)
 	}
@@ -105,7 +105,7 @@ func (c *Core) onCopied(in Copied) {
 			c.reviewCopy(d)           // also, a NAT mapping may have opened meanwhile
 			continue
 		}
-		d.standby.sentTo, d.standby.failedAt, d.standby.tries = gateway.ID{}, in.To.Node, (d.standby.tries+1)%copyTries
+		d.standby.sentTo, d.standby.failedAt, d.standby.tries = gateway.ID{}, in.To.Incarnation, (d.standby.tries+1)%copyTries
 		if d.standby.tries > 0 {
 			c.setDeviceTimer(d, timerCopy, copyRetry*time.Duration(1<<(d.standby.tries-1)))
 			c.reviewCopy(d) // the successor may have changed meanwhile

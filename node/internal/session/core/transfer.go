@@ -127,7 +127,7 @@ func (c *Core) onTransferEnded(in TransferEnded) {
 			c.emit(Unpause(d.key))
 			c.enter(d.device, d.sendingPhase(), TransferRefused, p.id)
 			c.applyRow(d.device)
-			d.standby.holder = gateway.ID{} // the last flows were in the transfer, which may not have arrived
+			d.standby.redirect(Successor{}) // the last flows were in the transfer, which may not have arrived
 			c.reviewCopy(d.device)
 		}
 	}
