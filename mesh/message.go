@@ -48,8 +48,13 @@ func (e *RemoteError) Error() string { return e.Text }
 // process was suspended is not handled.
 type Handler func(ctx context.Context, from gateway.ID, payload []byte) ([]byte, error)
 
-// Handle sets the handler for a kind of message. It must be called before Run.
-func (m *Mesh) Handle(kind string, fn Handler) { m.handlers[kind] = fn }
+// Handle sets the handler for a kind of message. It must be called before Run. It panics if the kind has a handler already.
+func (m *Mesh) Handle(kind string, fn Handler) {
+	if m.handlers[kind] != nil {
+		panic("mesh: two handlers for " + kind)
+	}
+	m.handlers[kind] = fn
+}
 
 // Send queues a message for a member. It never blocks and does not keep payload. A nil error does
 // not mean that the message arrives. Errors are ErrNotLinked, ErrBusy and ErrTooLong.
