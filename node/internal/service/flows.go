@@ -16,7 +16,7 @@ import (
 )
 
 // kindFlows is the mesh call that searches a gateway's flow log.
-const kindFlows mesh.Method[flowlog.Query, flowlog.Answer] = "flows"
+const kindFlows mesh.Method[flowlog.Query, flowlog.Answer] = "search-flows"
 
 const defaultFlows = 100
 
