@@ -188,6 +188,7 @@ export interface BatchDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
@@ -306,6 +307,7 @@ export interface ConfigDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
 }
@@ -418,6 +420,7 @@ export interface DetailChange {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   tag?: Array<string> | null
@@ -452,10 +455,13 @@ export interface Device {
   quality?: Quality | null
   speed_limits?: SpeedLimits | null
   silent?: boolean
+  watched?: boolean
+  silent_since?: string | null
   note?: string | null
   call_at?: string | null
   keepalive?: number | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   owner: string
@@ -479,6 +485,7 @@ export interface DeviceBatch {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   file?: FileOptions
@@ -496,6 +503,7 @@ export interface DeviceChange {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
@@ -1203,6 +1211,7 @@ export interface NewDevice {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
@@ -1230,6 +1239,7 @@ export interface NewInvitation {
   keepalive?: number | null
   owner?: string | null
   tags?: Array<string> | null
+  always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   ttl: number
@@ -1490,6 +1500,9 @@ export interface Overview {
   moves: Array<Move> | null
   problems: Array<GatewayProblem> | null
   conflicts: number
+  alerts: number
+  branches: Presence
+  always_on: Presence
   now: LoadSample
   traffic: Array<Traffic> | null
 }
@@ -1577,6 +1590,12 @@ export interface Preference {
   prefer: string
   gateways: Array<string> | null
   problem: string
+}
+
+export interface Presence {
+  total: number
+  connected: number
+  offline: number
 }
 
 export interface Problem {
