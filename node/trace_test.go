@@ -79,5 +79,9 @@ func TestTrace(t *testing.T) {
 				f.t.Errorf("%+v is accepted: %+v", bad, trace)
 			}
 		}
+		f.ok(g.RemoveDevice(ctx, to.Name))
+		if _, err := g.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name}); !refused(err, "was removed") {
+			f.t.Errorf("the trace of a removed device: %v", err)
+		}
 	})
 }

@@ -36,7 +36,7 @@ func (s *Service) checkSilence() (all []api.Check) {
 		}
 		all = append(all, problem.DeviceOffline.About(d.Name,
 			fmt.Sprintf("%s is offline: it was last heard at %s", what, timeText(report.Offline[d.Key])),
-			fmt.Sprintf("check its power and its internet connection; if it may be off, run `gatemesh device set %s --always-on no`", d.Name)))
+			fmt.Sprintf("check its power and its internet connection; if it is allowed to be off, run `gatemesh device set %s --always-on no`", d.Name)))
 	}
 	return all
 }

@@ -121,7 +121,13 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 }
 
 func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice, err error) {
-	if d.stored, err = s.store.FindDevice(ref); err != nil {
+	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, cluster.ErrNotFound) {
+		removed, _ := s.store.RemovedDevices() // only for the message
+		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
+			return d, api.Errorf(api.NotFound, "`gatemesh device restore --list` says by whom", "%s was removed at %s", ref, timeText(removed[i].Removed))
+		}
+	}
+	if err != nil {
 		return d, deviceError(ref, err)
 	}
 	d.file = s.store.DeviceFile(d.stored.Key)
