@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// ListFlows searches the flow logs of all gateways. Roles other than admin need the setting flow-log-roles. Each search is audited.
+// ListFlows searches the flow logs of all gateways. Roles other than admin need the setting flow-log-roles.
 var ListFlows = op[FlowQuery, Flows]("GET /v1/flows", staff, "Search the flow log; other roles than admin need the setting flow-log-roles",
 	timeout(FlowTimeout+answerTimeout))
 
@@ -36,6 +36,7 @@ type Flows struct {
 	Next     string   `json:"next,omitempty"` // FlowQuery.After for the next page; "" on the last page
 	Missing  []string `json:"missing"`        // the gateways that did not answer, and whose flows are therefore missing
 	Warnings []string `json:"warnings"`       // other reasons for which flows may be missing
+	Damaged  bool     `json:"damaged"`        // a gateway could not read part of its log; Warnings has the details
 }
 
 // Values of Flow.State.

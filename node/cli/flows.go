@@ -56,6 +56,10 @@ func readFlowQuery(c *cli.Context, q *api.FlowQuery) (err error) {
 		if c.IsSet("since") || c.IsSet("until") {
 			return usagef("--at cannot be used with --since or --until")
 		}
+		if day, err := time.ParseInLocation(time.DateOnly, c.String("at"), time.Local); err == nil {
+			q.Since, q.Until = day, day.AddDate(0, 0, 1)
+			return nil
+		}
 		at, err := timeFlag(c, "at", now, now)
 		q.Since, q.Until = at.Add(-flowTolerance), at.Add(flowTolerance)
 		return err
@@ -85,12 +89,16 @@ func printFlows(o *output, found api.Flows) error {
 		if f.To.Device != "" {
 			to += " (" + f.To.Device + ")"
 		}
+		from := cmp.Or(f.From.Device, f.From.String())
+		if f.From.Device != "" && f.Translated == "" {
+			from = f.From.String() + " (" + from + ")"
+		}
 		rows[i] = table.Row{
-			localTime(f.Start), cmp.Or(f.From.Device, f.From.Address.String()), dash(f.From.Person), to, cmp.Or(f.Translated, f.From.String()),
+			localTime(f.Start), from, dash(f.From.Person), to, dash(f.Translated),
 			lasted, bytesText(f.From.Bytes), bytesText(f.To.Bytes), f.Gateway, dash(f.Rule),
 		}
 	}
-	err := printTable(o.stdout, table.Row{"start", "from", "person", "to", "source", "duration", "sent", "received", "gateway", "rule"}, rows)
+	err := printTable(o.stdout, table.Row{"start", "from", "person", "to", "translated", "duration", "sent", "received", "gateway", "rule"}, rows)
 	if found.Next != "" {
 		o.notef("Older flows are left out; narrow the search, or use `gatemesh history export-flows`.\n")
 	}
@@ -111,8 +119,7 @@ func missingFlows(gateways []string) string {
 }
 
 func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
-	warnOfFlows(o, page)
-	var missing []string
+	all := api.Flows{On: page.On} // what any page has reported
 	err := o.export(func(w io.Writer) (err error) {
 		buffer := bufio.NewWriter(w)
 		for e := json.NewEncoder(buffer); ; {
@@ -121,7 +128,8 @@ func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
 					return err
 				}
 			}
-			if missing = append(missing, page.Missing...); page.Next == "" {
+			all.Missing, all.Warnings = union(all.Missing, page.Missing), union(all.Warnings, page.Warnings)
+			if all.Damaged = all.Damaged || page.Damaged; page.Next == "" {
 				return buffer.Flush()
 			}
 			q.After = page.Next
@@ -130,8 +138,15 @@ func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
 			}
 		}
 	})
-	if slices.Sort(missing); err == nil && len(missing) > 0 {
-		return api.Hintf("export again when `gatemesh status` shows all gateways", "%s", missingFlows(slices.Compact(missing)))
+	switch warnOfFlows(o, all); {
+	case err == nil && len(all.Missing) > 0:
+		return api.Hintf("export again when `gatemesh status` shows all gateways", "%s", missingFlows(all.Missing))
+	case err == nil && all.Damaged:
+		return api.Hintf("check the disk of the gateway that the warning names", "the export is incomplete, because part of the flow log cannot be read")
 	}
 	return err
+}
+
+func union(a, b []string) []string {
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
 }

@@ -94,12 +94,7 @@ func (s *serverSite) visitOften(n int, before func(i int)) error {
 	for i := range n {
 		before(i)
 		g.Go(func() error {
-			client := s.clients[i/2%len(s.clients)]
-			c, err := s.visit(client, i)
-			if err != nil { // its device may have moved during the handshake
-				s.t.Logf("connection %d is repeated: %v", i, err)
-				c, err = s.visit(client, i)
-			}
+			c, err := s.visit(s.clients[i/2%len(s.clients)], i)
 			if err == nil {
 				c.Close()
 			}
@@ -109,13 +104,18 @@ func (s *serverSite) visitOften(n int, before func(i int)) error {
 	return g.Wait()
 }
 
-// explains reports whether a flow answers who made a visit.
-func explains(f api.Flow, v visit) bool {
+// explains reports whether some flow has the source and the time of a visit, and all such flows name the right device.
+func explains(flows []api.Flow, v visit) bool {
+	flows = slices.DeleteFunc(slices.Clone(flows), func(f api.Flow) bool { return !covers(f, v) })
+	return len(flows) > 0 && !slices.ContainsFunc(flows, func(f api.Flow) bool { return f.From.Device != v.client })
+}
+
+func covers(f api.Flow, v visit) bool {
 	source := f.Translated
 	if source == "" {
 		source = f.From.String()
 	}
-	return source == v.source && !v.at.Before(f.Start.Add(-time.Second)) && !v.at.After(f.End.Add(time.Second)) && f.From.Device == v.client
+	return source == v.source && !v.at.Before(f.Start.Add(-time.Second)) && !v.at.After(f.End.Add(time.Second))
 }
 
 // unexplained returns the visits for which the export at g has no flow with the right device.
@@ -129,7 +129,7 @@ func (s *serverSite) unexplained(g *labtest.Gateway, visits []visit) []visit {
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(visits), func(v visit) bool {
-		return slices.ContainsFunc(bySource[v.source], func(f api.Flow) bool { return explains(f, v) })
+		return explains(bySource[v.source], v)
 	})
 }
 
@@ -175,11 +175,10 @@ func TestLabFlowLog(t *testing.T) {
 			v := visits[i]
 			found, err := api.ListFlows.Call(t.Context(), client, "", api.FlowQuery{From: v.source, Since: v.at.Add(-time.Second), Until: v.at.Add(time.Second)})
 			s.must(err)
-			j := slices.IndexFunc(found.Flows, func(f api.Flow) bool { return explains(f, v) })
-			if j < 0 || (i == 0 && found.Flows[j].State != api.FlowOpen) {
+			if !explains(found.Flows, v) || (i == 0 && found.Flows[0].State != api.FlowOpen) {
 				t.Fatalf("search for %v: %+v", v, found)
 			}
-			exits[found.Flows[j].Gateway]++
+			exits[found.Flows[0].Gateway]++
 		}
 		s.lab.Must(len(exits) == 2, "searches find connections at both exits: %v", exits)
 		t.Log("\n" + second.CLI("history", "flows", "--from", visits[0].source, "--at", visits[0].at.Format(time.DateTime)))
@@ -213,6 +212,24 @@ func TestLabFlowLog(t *testing.T) {
 		visits := server.take()
 		s.lab.Must(!slices.Contains(s.sources[g], netip.MustParseAddrPort(visits[0].source).Addr()), "the server sees the device: %v", visits[0].source)
 		s.mustExplain(g, "routed", visits)
+	})
+	t.Run("syslog", func(t *testing.T) {
+		s := newServerSite(t, 1, false)
+		g, siem := s.gws[0], netip.AddrPortFrom(s.servers[0].addrs[0], 514)
+		receiver := s.servers[0].ListenUDP(siem)
+		g.CLI("alert", "receiver", "add", "siem", "syslog", "--url", "udp://"+siem.String())
+		g.CLI("cluster", "set", "flow-log-syslog", "siem")
+		server := s.startFlowLog()
+		s.must(s.visitOften(1, func(int) {}))
+		s.must(receiver.SetReadDeadline(time.Now().Add(recoverLimit)))
+		for b, v := make([]byte, 4096), server.take()[0]; ; {
+			n, err := receiver.Read(b)
+			s.must(err)
+			var f api.Flow
+			if _, text, _ := strings.Cut(string(b[:n]), " gatemesh - flow - "); json.Unmarshal([]byte(text), &f) == nil && explains([]api.Flow{f}, v) {
+				break
+			}
+		}
 	})
 	t.Run("full disk", func(t *testing.T) {
 		s := newServerSite(t, 1, false)

@@ -63,7 +63,7 @@ type translator struct {
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
 	sockets, flows *Quota
-	began          func(device, peer netip.AddrPort, s socket) // is called after the first packet of a flow was sent; may be nil
+	sent           func(device, peer netip.AddrPort, s socket) // is called after a packet was sent, once in reportInterval for each flow; may be nil
 
 	wg       sync.WaitGroup // one goroutine for each mapping
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
@@ -89,6 +89,7 @@ type mapping struct {
 
 type natFlow struct {
 	last     time.Time
+	reported time.Time // see translator.sent
 	answered bool
 	pending  int // packets sent minus packets received
 	release  func()
@@ -108,12 +109,12 @@ func (f *natFlow) expired(peer netip.AddrPort, now time.Time) bool {
 // forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute or a
 // socket error.
 func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8) error {
-	m, first, err := n.outbound(device, peer)
+	m, report, err := n.outbound(device, peer)
 	if err == nil {
 		if err = m.socket.send(data, peer, ttl); err == errNoRoute {
 			n.drop(m, func(p netip.AddrPort, _ *natFlow) bool { return p == peer })
-		} else if first && n.began != nil {
-			n.began(device, peer, m.socket)
+		} else if report && n.sent != nil {
+			n.sent(device, peer, m.socket)
 		}
 	}
 	if err == errNoRoute {
@@ -123,11 +124,11 @@ func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8
 }
 
 // outbound records an outgoing packet in its flow, creating the flow and its mapping if necessary.
-func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, first bool, err error) {
+func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report bool, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	m = n.mappings[device]
-	if first = m == nil || m.flows[peer] == nil; first {
+	if m == nil || m.flows[peer] == nil {
 		release := n.flows.Take(device.Addr())
 		if release == nil {
 			return nil, false, errQuota
@@ -143,7 +144,10 @@ func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, first bo
 	f := m.flows[peer]
 	f.last = time.Now()
 	f.pending++
-	return m, first, nil
+	if report = f.last.Sub(f.reported) >= reportInterval; report {
+		f.reported = f.last
+	}
+	return m, report, nil
 }
 
 // addMapping opens a socket for a device port. n.mu must be held.

@@ -198,7 +198,7 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 	flows := NewQuota(maxFlows, flowsEach, branch)
 	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(maxMappings, mappingsEach, branch), flows)
 	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(maxPings, pingsEach, branch), flows)
-	u.echo.echo, u.udp.began = true, u.reportDatagrams
+	u.echo.echo, u.udp.sent = true, u.reportDatagrams
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 

@@ -3,11 +3,15 @@ package netstack
 import (
 	"net"
 	"net/netip"
+	"time"
 
 	"gatemesh/vpn/packet"
 )
 
-// TranslationFunc is told about a new TCP connection or UDP flow of a device. If it wants to know from which address and port the
+// reportInterval is the time after which a UDP flow that sends is reported again. The receiver may have forgotten the flow in a pause.
+const reportInterval = 5 * time.Second
+
+// TranslationFunc is told about a new TCP connection of a device, and repeatedly about a UDP flow. If it wants to know from which address and port the
 // host sends the flow, it calls source before it returns. That may take a few system calls, and returns zero if it fails. The
 // function must not block.
 type TranslationFunc func(protocol uint8, device, remote netip.AddrPort, source func() netip.AddrPort)

@@ -18,6 +18,7 @@ func TestBrowserFlowLog(t *testing.T) {
 
 	p.click("History", "Flow log")
 	p.inspect("may not read the flow log")
+	p.expect("status 403: " + pageOf(g) + "/api/v1/flows")
 	g.CLI("cluster", "set", "flow-log-roles", "operator")
 	p.click("Search")
 	p.inspect("The flow log is off", "No flows found")

@@ -38,7 +38,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	if err := cmp.Or(err1, err2, err3); err != nil {
 		return api.Flows{}, err
 	}
-	s.audit(ctx, "search", describeFlowQuery(want))
+	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
 
 	type found struct {
 		flowlog.Record
@@ -53,6 +53,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 			out.Missing = append(out.Missing, name)
 			continue
 		}
+		out.Damaged = out.Damaged || a.Damaged
 		for _, record := range a.Records() {
 			all = append(all, found{record, name})
 		}
@@ -156,15 +157,4 @@ func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 		}
 	}
 	return q, nil
-}
-
-// describeFlowQuery returns the object of a search, for the audit log.
-func describeFlowQuery(q api.FlowQuery) string {
-	text := "flow log"
-	for _, field := range [][2]string{{"from", q.From}, {"to", q.To}, {"device", q.Device}, {"person", q.Person}} {
-		if field[1] != "" {
-			text += fmt.Sprintf(" %s %.64s", field[0], printable(field[1]))
-		}
-	}
-	return text
 }

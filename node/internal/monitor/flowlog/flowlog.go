@@ -83,14 +83,17 @@ type Log struct {
 	settings           Settings
 	checkpoint, pruned time.Time // when the journal was last rewritten, and the segments were pruned; zero: due
 	checkpointSize     int64
+	recovered          []Record // from the journal of an earlier process, which stays untouched until they are stored
+	gap                Record   // the dropped records that no segment mentions yet
 
 	written, dropped atomic.Uint64
 	size             atomic.Int64
 
-	mu          sync.Mutex       // guards the fields below; never held during I/O
-	open        map[*flow]Record // the flows that have a record, until the final record is on disk
-	failure     error            // of the last write
-	untranslate error            // of the last call of Config.Translate
+	mu          sync.Mutex              // guards the fields below; never held during I/O
+	open        map[*flow]Record        // the flows that have a record, until the final record is on disk
+	earliest    map[string]segmentStart // by path; lets a search skip a segment
+	failure     error                   // of the last write
+	untranslate error                   // of the last call of Config.Translate
 	lastDrop    time.Time
 	lastWarning time.Time
 }
@@ -107,7 +110,7 @@ type entry struct {
 
 // New returns a log that does nothing before Run.
 func New(cfg Config) *Log {
-	l := &Log{cfg: cfg, files: files{dir: cfg.Dir}, changed: make(chan struct{}, 1), open: map[*flow]Record{}}
+	l := &Log{cfg: cfg, files: files{dir: cfg.Dir}, changed: make(chan struct{}, 1), open: map[*flow]Record{}, earliest: map[string]segmentStart{}}
 	l.export = exporter{cfg: &l.cfg, wake: make(chan struct{}, 1)}
 	return l
 }
@@ -116,9 +119,9 @@ func New(cfg Config) *Log {
 func (l *Log) SettingsChanged() { loop.Wake(l.changed) }
 
 // Translated tells the log the source that an open flow has outside the gateway, for a data plane that Config.Translate cannot ask.
-// It does not block, and calls source only for a flow that the log follows.
+// It does not block, and calls source only for a flow that the log follows and that has no translation yet.
 func (l *Log) Translated(protocol uint8, device, remote netip.AddrPort, source func() netip.AddrPort) {
-	if f := l.table.find(keyOf(protocol, device, remote)); f != nil {
+	if f := l.table.untranslated(keyOf(protocol, device, remote)); f != nil {
 		l.table.translate(f, source())
 	}
 }
@@ -163,7 +166,7 @@ func (l *Log) apply(s Settings) {
 	}
 }
 
-// recover stores the flows that were open when an earlier process was killed.
+// recover reads the flows that were open when an earlier process was killed.
 func (l *Log) recover() {
 	now := l.cfg.Now()
 	all, err := l.files.abandoned(now)
@@ -171,7 +174,28 @@ func (l *Log) recover() {
 		l.cfg.Log.Warn("part of the flow log's journal cannot be read", "err", err)
 	}
 	l.export.add(all...)
-	l.report(cmp.Or(l.store(all, now), l.files.replaceJournal(nil)))
+	l.recovered = all
+	l.report(l.storeRecovered(now))
+}
+
+// storeRecovered ignores Config.Spare, because the records then take the place of the journal.
+func (l *Log) storeRecovered(now time.Time) error {
+	if len(l.recovered) == 0 {
+		return nil
+	}
+	if err := l.files.store(framesOf(l.recovered), now); err != nil {
+		return err
+	}
+	l.written.Add(uint64(len(l.recovered)))
+	l.recovered = nil
+	return l.files.replaceJournal(nil)
+}
+
+func framesOf(all []Record) (frames []byte) {
+	for i := range all {
+		frames = all[i].appendTo(frames)
+	}
+	return frames
 }
 
 // pass records the flows that have begun, changed or ended. If the log is off, all flows end.
@@ -186,7 +210,7 @@ func (l *Log) pass() {
 	var journal []byte
 	l.mu.Lock()
 	for _, s := range samples {
-		r, was := s.record, *s.record
+		r, was := s.record, l.open[s.flow]
 		r.update(s.from, &s.seen, now, clock)
 		if s.over && r.State == Open {
 			r.finish(!l.settings.On && !s.seen.expired(s.protocol, clock), &s.seen, now, clock)
@@ -227,8 +251,8 @@ func (f *flow) isDue() bool {
 	return f.lookups < maxLookups || f.isClosed() != (f.record.State == Ended) || (f.translated.IsValid() && f.translated != f.record.Translated)
 }
 
-// describe gives new flows a record, and returns the samples that have one. A flow that the rules deny gets no record unless the
-// device has sent: an exit counts such packets on their way to the gateway that drops them.
+// describe gives new flows a record, and returns the samples that have one. Until the device has sent, only a flow that the rules allow
+// towards the device gets a record: an exit also counts packets that are unsolicited, or that the device's gateway drops.
 func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []sample {
 	known := map[netip.Addr]Identity{}
 	endOf := func(a netip.AddrPort) End {
@@ -243,7 +267,7 @@ func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []s
 		if s.record == nil {
 			s.tried = s.seen.packets[0] + s.seen.packets[1]
 			from, rule := l.orient(&s)
-			if rule == "" && s.seen.packets[filter.FromDevice] == 0 {
+			if !s.seen.spoke && (rule == "" || from == filter.FromDevice) {
 				continue
 			}
 			s.from, s.record = from, &Record{
@@ -314,12 +338,17 @@ func (r *Record) finish(interrupted bool, m *meter, now time.Time, clock time.Du
 
 // write writes the result of a pass, and keeps the files within their limits.
 func (l *Log) write(final []Record, journal []byte, rewrite bool, now time.Time) {
+	before := l.gap.From.Packets
 	if n := l.table.refused.Swap(0); n > 0 {
-		l.drop(n, now)
+		l.drop(n, now.Add(-passPeriod).UnixMilli(), now)
 	}
 	err := l.store(final, now) // before the journal forgets these flows
-	var unjournaled error
+	if before > 0 && (l.gap.From.Packets == before || !l.settings.On) && l.cfg.Spare() > 0 && l.files.store(l.gap.appendTo(nil), now) == nil {
+		l.gap = Record{}
+	}
+	unjournaled := l.storeRecovered(now)
 	switch {
+	case unjournaled != nil:
 	case l.settings.On && l.cfg.Spare() < int64(len(journal)):
 		unjournaled = errDiskFull
 	case rewrite:
@@ -344,24 +373,28 @@ func (l *Log) store(final []Record, now time.Time) error {
 	if len(final) == 0 {
 		return nil
 	}
-	var frames []byte
-	for i := range final {
-		frames = final[i].appendTo(frames)
-	}
-	err := errDiskFull
+	frames, err := framesOf(final), errDiskFull
 	if l.cfg.Spare() >= int64(len(frames)) {
 		err = l.files.store(frames, now)
 	}
 	if err != nil {
-		l.drop(uint64(len(final)), now)
+		for i := range final {
+			l.drop(1, final[i].Start, now)
+		}
 		return err
 	}
 	l.written.Add(uint64(len(final)))
 	return nil
 }
 
-func (l *Log) drop(n uint64, now time.Time) {
+// drop counts n flows without a record. since is their start, in Unix milliseconds.
+func (l *Log) drop(n uint64, since int64, now time.Time) {
 	l.dropped.Add(n)
+	if l.gap.State != lost {
+		nobody := End{Addr: netip.AddrPortFrom(netip.IPv4Unspecified(), 0)}
+		l.gap = Record{Position: Position{Start: since}, State: lost, From: nobody, To: nobody}
+	}
+	l.gap.Start, l.gap.End, l.gap.From.Packets = min(l.gap.Start, since), now.UnixMilli(), l.gap.From.Packets+n
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastDrop = now
@@ -406,7 +439,7 @@ func (l *Log) gaps() (all []api.Check) {
 			"free space on the volume of "+l.cfg.Dir+", or lower the setting flow-log-mb; traffic is not affected"))
 	case l.cfg.Now().Sub(l.lastDrop) < reportFor:
 		all = append(all, problem.FlowLog.New(fmt.Sprintf("the flow log dropped records until %s UTC; %s", l.lastDrop.UTC().Format(time.TimeOnly), dropped),
-			"the disk was full, or there were too many open flows; `gatemesh history flows` shows whose they are"))
+			"the disk was full, or there were too many open flows; `gatemesh history flows --since 1m` shows who has many flows"))
 	}
 	if l.untranslate != nil {
 		all = append(all, problem.FlowLog.About("translation", fmt.Sprintf("the flow log lacks translated addresses: %v", l.untranslate),

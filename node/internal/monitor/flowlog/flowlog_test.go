@@ -275,6 +275,9 @@ func TestLimitsOfAgeAndSize(t *testing.T) {
 	if n := len(w.find(Query{})); n < 24 || n > 26 {
 		t.Errorf("%d hours are kept", n)
 	}
+	if a, _ := w.Search(t.Context(), Query{Since: 1, Limit: 1}); len(a.Warnings) != 1 || !strings.Contains(a.Warnings[0], "goes back only to") {
+		t.Errorf("warnings: %q", a.Warnings)
+	}
 	w.settings.Bytes = w.Stats().Size / 2
 	w.apply(w.settings)
 	w.pass()
@@ -301,11 +304,50 @@ func TestFailingDisk(t *testing.T) {
 		}
 		set(w, false)
 		w.after(time.Second)
-		if a, _ := w.Search(t.Context(), Query{Limit: 1}); len(a.Warnings) != 1 || !strings.Contains(a.Warnings[0], "dropped records until") {
+		if a, _ := w.Search(t.Context(), Query{Limit: 1}); len(a.Warnings) != 2 || !strings.Contains(a.Warnings[1], "dropped records until") {
 			t.Errorf("%s, repaired: %q", name, a.Warnings)
 		}
+		w.clock += time.Second
 		w.start(w.cfg.Dir)
 		w.only(Interrupted)
+		if a, _ := w.Search(t.Context(), Query{Limit: 1}); len(a.Warnings) != 1 || !strings.HasSuffix(a.Warnings[0], "UTC: 1") {
+			t.Errorf("%s, after a restart: %q", name, a.Warnings)
+		}
+	}
+}
+
+func TestUnsolicitedSegmentNamesNobody(t *testing.T) {
+	const rst = 0x04
+	w := newWorld(t)
+	w.send(filter.ToDevice, 5000, syn|ack)
+	w.send(filter.ToDevice, 5001, ack)
+	w.send(filter.FromDevice, 5001, rst)
+	if w.after(time.Hour); len(w.find(Query{})) != 0 {
+		t.Errorf("recorded: %+v", w.find(Query{}))
+	}
+}
+
+func TestPortReusedAfterPowerCut(t *testing.T) {
+	w := newWorld(t)
+	w.connect(5000)
+	w.after(time.Minute)
+	w.connect(5000)
+	if w.pass(); len(w.find(Query{})) != 2 {
+		t.Errorf("%+v", w.find(Query{}))
+	}
+}
+
+func TestLateTranslationSurvivesCrashOnFullDisk(t *testing.T) {
+	w := newWorld(t)
+	translate := w.cfg.Translate
+	w.cfg.Translate = func([]conntrack.Mapping) error { return nil }
+	w.connect(5000)
+	w.after(time.Second)
+	w.cfg.Translate = translate
+	w.after(time.Second)
+	w.spare = -1
+	if w.start(w.cfg.Dir); w.only(Interrupted).Translated.Port() != 6000 {
+		t.Errorf("%+v", w.only(Interrupted))
 	}
 }
 

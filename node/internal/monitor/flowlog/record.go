@@ -72,6 +72,7 @@ const (
 	Ended
 	Interrupted
 	stored // only in the journal: the flow's final record needs no recovery
+	lost   // only in segments: From.Packets flows between Start and End have no record
 )
 
 // Flow returns the record as the API and syslog show it. Its texts may come from any gateway, so they are sanitized.
@@ -83,7 +84,7 @@ func (r *Record) Flow(gateway string) api.Flow {
 	}
 	f := api.Flow{
 		ID: r.Position.String(), Gateway: gateway, Start: time.UnixMilli(r.Start).UTC(), End: time.UnixMilli(r.End).UTC(),
-		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded}[r.State],
+		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded, api.FlowEnded}[r.State],
 		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To), Rule: printable(r.Rule),
 	}
 	if r.Translated.IsValid() {
@@ -198,7 +199,7 @@ func (d *decoder) record(r *Record) bool {
 		e.Device, e.Person = d.string(), d.string()
 	}
 	r.Translated, r.Rule = d.address(), d.string()
-	return !d.failed && d.at == len(d.b) && r.State <= stored && r.From.Addr.IsValid() && r.To.Addr.IsValid()
+	return !d.failed && d.at == len(d.b) && r.State <= lost && r.From.Addr.IsValid() && r.To.Addr.IsValid()
 }
 
 func (d *decoder) take(n int) []byte {

@@ -5,11 +5,13 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"net/netip"
 	"os"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"gatemesh/node/api"
 )
@@ -76,6 +78,7 @@ func (q *Query) matches(r *Record) bool {
 type Answer struct {
 	Frames   []byte   `cbor:"1,keyasint"`
 	Warnings []string `cbor:"2,keyasint"` // why records may be missing
+	Damaged  bool     `cbor:"3,keyasint"` // part of the log could not be read
 }
 
 // Valid reports whether the answer is within its limits, and all of its frames can be decoded.
@@ -111,26 +114,65 @@ func (l *Log) Search(ctx context.Context, q Query) (a Answer, err error) {
 		if s.begun.Add(segmentSpan).UnixMilli() < max(q.Since, found.last.Start) { // no flow in it is late enough
 			break
 		}
-		b, err := os.ReadFile(s.path)
-		for r, damage := range records(b) {
-			if damage != nil {
-				err = fmt.Errorf("%s: %w", s.path, damage)
-			} else if q.matches(r) {
-				found.add(r)
-			}
-		}
-		unread = cmp.Or(unread, ignoreMissing(err)) // it may have been pruned
+		unread = cmp.Or(unread, ignoreMissing(l.searchSegment(s.path, &q, &found))) // it may have been pruned
 	}
-	for _, r := range found.trim() {
-		a.Frames = r.appendTo(a.Frames)
-	}
-	if unread != nil {
+	l.forgetPruned(segments)
+	a.Frames = framesOf(found.trim())
+	if a.Damaged = unread != nil; a.Damaged {
 		a.Warnings = append(a.Warnings, "part of the flow log cannot be read: "+unread.Error())
+	}
+	utc := func(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.DateTime) }
+	if len(segments) > 0 && q.Since != 0 && q.Since < segments[0].begun.Add(-shortIdle).UnixMilli() {
+		a.Warnings = append(a.Warnings, "the flow log goes back only to "+utc(segments[0].begun.UnixMilli())+" UTC")
+	}
+	if found.dropped > 0 {
+		a.Warnings = append(a.Warnings, fmt.Sprintf("records dropped between %s and %s UTC: %d", utc(found.gapStart), utc(found.gapEnd), found.dropped))
 	}
 	for _, c := range l.gaps() {
 		a.Warnings = append(a.Warnings, c.Text)
 	}
 	return a, nil
+}
+
+// segmentStart is the earliest Start in a segment, when the segment had that size.
+type segmentStart struct{ size, start int64 }
+
+// searchSegment searches a segment, unless an earlier search has shown that all of its flows began too late.
+func (l *Log) searchSegment(path string, q *Query, found *selection) error {
+	l.mu.Lock()
+	known := l.earliest[path]
+	l.mu.Unlock()
+	if (q.Until != 0 && known.start > q.Until) || (q.After != Position{} && known.start > q.After.Start) {
+		if info, err := os.Stat(path); err != nil || info.Size() == known.size {
+			return err
+		}
+	}
+	b, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	known = segmentStart{int64(len(b)), math.MaxInt64}
+	for r, err := range records(b) {
+		if err != nil {
+			return fmt.Errorf("%s: %w", path, err)
+		}
+		if known.start = min(known.start, r.Start); r.State != lost && q.matches(r) {
+			found.add(r)
+		} else if r.State == lost && r.End >= q.Since && (q.Until == 0 || r.Start <= q.Until) {
+			found.gapStart, found.gapEnd = min(cmp.Or(found.gapStart, r.Start), r.Start), max(found.gapEnd, r.End)
+			found.dropped += r.From.Packets
+		}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.earliest[path] = known
+	return nil
+}
+
+func (l *Log) forgetPruned(kept []segment) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	maps.DeleteFunc(l.earliest, func(path string, _ segmentStart) bool { return len(kept) == 0 || path < kept[0].path })
 }
 
 func (l *Log) searchOpen(q *Query, found *selection) {
@@ -153,6 +195,9 @@ type selection struct {
 	limit int
 	kept  map[Position]Record // at most twice the limit
 	last  Position            // no record after this position is needed; zero: unknown
+
+	dropped          uint64 // flows of the searched time that have no record
+	gapStart, gapEnd int64
 }
 
 // add keeps a copy of r, which replaces an earlier record of the same flow.

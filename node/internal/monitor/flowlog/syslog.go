@@ -74,7 +74,11 @@ func (e *exporter) run(ctx context.Context) {
 		stopped := ctx.Err() != nil // read first, because the last records are queued before ctx ends
 		n, err := e.send(sending)
 		switch {
-		case stopped && (n == 0 || err != nil):
+		case stopped && err != nil:
+			e.setReceiver("")
+			e.cfg.Log.Warn("records of the flow log were not sent to syslog", "records", e.unsent.Load(), "err", err)
+			return
+		case stopped && n == 0:
 			return
 		case err != nil:
 			_ = loop.Sleep(ctx, pause)

@@ -47,11 +47,17 @@ type meter struct {
 	first, last    time.Duration
 	packets, bytes [2]uint64
 	closed         [2]bool          // a FIN or RST was sent
+	spoke          bool             // the device has sent more than a FIN or RST
 	opener         filter.Direction // the direction in which the flow seems to have begun
 	translated     netip.AddrPort
 }
 
 func (m *meter) isClosed() bool { return m.closed[0] && m.closed[1] }
+
+// yields reports whether a SYN begins another connection with the same ports, instead of repeating the SYN of this connection.
+func (m *meter) yields(now time.Duration) bool {
+	return m.closed[0] || m.closed[1] || (m.packets[0] > 0 && m.packets[1] > 0 && now-m.last >= closedIdle)
+}
 
 func (m *meter) expired(protocol uint32, now time.Duration) bool {
 	idle := shortIdle
@@ -109,7 +115,7 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := s.flows[k]
-	if f == nil || f.expired(k.protocol, now) || (p.SYN && p.Starts() && (f.closed[0] || f.closed[1])) {
+	if f == nil || f.expired(k.protocol, now) || (p.SYN && p.Starts() && f.yields(now)) {
 		if p.Closes() && !p.SYN { // the rest of a connection that has its record
 			return
 		}
@@ -122,6 +128,7 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 	f.packets[d] += uint64(packets)
 	f.bytes[d] += uint64(bytes)
 	f.closed[d] = f.closed[d] || p.Closes()
+	f.spoke = f.spoke || (d == filter.FromDevice && (p.SYN || !p.Closes()))
 }
 
 // opener guesses from the first packet seen in which direction a flow began. In the middle of a connection, the server is taken
@@ -152,12 +159,15 @@ func (t *table) add(s *shard, k key, old *flow) *flow {
 	return f
 }
 
-// find returns an open flow, or nil.
-func (t *table) find(k key) *flow {
+// untranslated returns the open flow with key k, or nil if there is none or it has a translation.
+func (t *table) untranslated(k key) *flow {
 	s := t.shardOf(&k)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.flows[k]
+	if f := s.flows[k]; f != nil && !f.translated.IsValid() {
+		return f
+	}
+	return nil
 }
 
 // translate notes the source that a flow has outside the gateway.

@@ -42,13 +42,13 @@ export function FlowsPage() {
   const zone = new Intl.DateTimeFormat().resolvedOptions().timeZone
   return (
     <>
-      <Heading title="Flow log" lead={`Who connected to what. The source is the one in the server's log. Time zone: ${zone}.`} />
+      <Heading title="Flow log" lead={`Who connected to what. Search for the source in a server's log. Time zone: ${zone}.`} />
       <form key={query(search)} class="selection" onSubmit={submit}>
         {field("Source", "from", "Address:port")}
         {field("Destination", "to", "Address:port")}
         {field("Device", "device", "All")}
         {field("Person", "person", "All")}
-        {time("From", "since")}
+        {time("Since", "since")}
         {time("Until", "until")}
         <button class="primary">Search</button>
       </form>
@@ -74,18 +74,21 @@ function Results({ search }: { search: Record<string, string> }) {
   }
   async function exportAll() {
     const lines: string[] = [],
-      missing = new Set<string>()
+      missing = new Set<string>(),
+      warnings = new Set<string>()
     let after: string | undefined
     do {
       const page = await call("listFlows", { ...search, after, limit: 1000 })
       for (const f of page.flows ?? []) lines.push(JSON.stringify(f) + "\n")
       for (const name of page.missing ?? []) missing.add(name)
+      for (const text of page.warnings ?? []) warnings.add(text)
       after = page.next
     } while (after && lines.length < maxExported)
     download("flows.jsonl", lines.join(""))
     if (missing.size) setError({ message: "the file is incomplete", hint: missingText([...missing]) })
     else if (after)
       setError({ message: `the file has only the newest ${count(lines.length, "flow")}`, hint: "narrow the search" })
+    else if (warnings.size) setError({ message: "the file may be incomplete", hint: [...warnings].join("; ") })
   }
   useEffect(() => void attempt(more), [])
   const rows = found?.flows ?? []
@@ -155,7 +158,8 @@ const FlowTable = ({ rows }: { rows: Flow[] }) => (
         {
           head: "Source",
           class: "prose",
-          cell: f => lines(f.from.device || f.from.address, f.from.person, "as " + (f.translated || addressOf(f.from))),
+          cell: f =>
+            lines(f.from.device || f.from.address, f.from.person, f.translated ? "as " + f.translated : addressOf(f.from)),
         },
         { head: "Destination", class: "prose", cell: f => lines(addressOf(f.to), f.to.device, f.protocol.toUpperCase()) },
         { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },

@@ -828,6 +828,7 @@ export interface Flows {
   next?: string
   missing: Array<string> | null
   warnings: Array<string> | null
+  damaged: boolean
 }
 
 export interface Gateway {
