@@ -80,7 +80,7 @@ func newRightsWorld(f *fleet, withGroup bool) *rightsWorld {
 	w.store, _ = node.Inside(w.g.Node)
 	w.handler = api.RemoteHandler(w.g.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
-		if op == api.TraceDevice.Operation { // it writes only an audit record
+		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
 			continue
 		}
 		if op.Method != http.MethodGet && op.Audience != api.Anybody && (op.Audience.Has(api.RoleOperator) || op.Audience.Has(api.RoleUser)) {
@@ -110,7 +110,7 @@ var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas"
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
 	ctx := w.t.Context()
-	time.Sleep(20 * time.Minute) // removals can no longer be undone, and the limit on writes recovers
+	time.Sleep(20 * time.Minute) // the limit on writes recovers
 	device := func(name string, details ...string) api.ConfigDevice {
 		texts := map[string]string{}
 		for pair := range slices.Chunk(details, 2) {
