@@ -108,7 +108,7 @@ func TestDebianBackupTimer(t *testing.T) {
 	lab := debianLab(t)
 	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
 	h.receive(releaseOf(t, oldVersion), "gatemesh_*.deb")
-	key, err := age.GenerateX25519Identity()
+	key, err := age.GenerateHybridIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

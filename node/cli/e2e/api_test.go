@@ -502,7 +502,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/reset":                     {"", "{}", atTheEnd},
 		"POST /v1/restore":                   {"", backup.String(), 200},
 		"POST /v1/restore/encrypted":         {"", `{"file":"bm8gYmFja3Vw","passphrase":` + password + `}`, 400},
-		"POST /v1/restore/objects":           {"", marshal(api.ObjectRestore{File: []byte(backup.String())}), 200},
+		"POST /v1/restore/objects":           {"", marshal(api.ObjectRestore{File: backup.Bytes()}), 200},
 		"PATCH /v1/rules":                    {"", `{"add":[{"from":"` + me + `-kept","to":"any:icmp"}]}`, 200},
 		"GET /v1/rules/test":                 {"", "", 400},
 		"GET /v1/rules/access":               {"", "", 400},
