@@ -83,6 +83,13 @@ func (l *limitedLink) arrive(pkt []byte) {
 	l.order = append(l.order, be.Uint32(pkt[28:]))
 }
 
+// arrived may be called while packets still wait.
+func (l *limitedLink) arrived() (packets, bytes int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.order), l.bytes
+}
+
 func (l *limitedLink) sleep(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
@@ -106,7 +113,8 @@ func TestSpeedLimitHoldsAndSparesSmallFlows(t *testing.T) {
 			}
 			l.sleep(2 * time.Millisecond)
 		}
-		if share := float64(l.bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 || l.g.Stats().Limited == 0 {
+		_, bytes := l.arrived()
+		if share := float64(bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 || l.g.Stats().Limited == 0 {
 			t.Errorf("%.3f of the limit has passed, and %d packets were dropped", share, l.g.Stats().Limited)
 		}
 		l.sleep(time.Second)
@@ -161,7 +169,7 @@ func TestWaitingPacketsEndWithTheSession(t *testing.T) {
 		for range 12 {
 			l.send(1, 1420)
 		}
-		passed := len(l.order)
+		passed, _ := l.arrived()
 		l.g.endSession(l.peer, true)
 		if l.sleep(time.Second); passed == 12 || len(l.order) != passed || l.g.shapers.bytes.Load() != 0 {
 			t.Errorf("%d packets before the end, %d after it; %d bytes wait", passed, len(l.order), l.g.shapers.bytes.Load())
@@ -175,8 +183,9 @@ func TestShapersShareBoundedMemory(t *testing.T) {
 		for range 12 {
 			l.send(1, 1420)
 		}
-		if n := l.g.shapers.bytes.Load(); n != maxShapedBytes || len(l.order) == 0 {
-			t.Errorf("%d bytes above the bound; %d packets have passed", n-maxShapedBytes, len(l.order))
+		passed, _ := l.arrived()
+		if n := l.g.shapers.bytes.Load(); n != maxShapedBytes || passed == 0 {
+			t.Errorf("%d bytes above the bound; %d packets have passed", n-maxShapedBytes, passed)
 		}
 		l.sleep(time.Second)
 		before := len(l.order)
