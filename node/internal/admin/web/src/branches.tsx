@@ -61,11 +61,7 @@ export function BranchCard() {
                 ),
               },
               { head: "Gateway", class: "third prose exits", cell: d => <DeviceState device={d} /> },
-              {
-                head: "Last heard",
-                class: "md end",
-                cell: d => <When time={d.last_seen} />,
-              },
+              { head: "Last heard", class: "md end", cell: d => <When time={d.last_seen} /> },
             ]}
           />
         )}
