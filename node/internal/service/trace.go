@@ -124,7 +124,7 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, cluster.ErrNotFound) {
 		removed, _ := s.store.RemovedDevices() // only for the message
 		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
-			return d, api.Errorf(api.NotFound, "`gatemesh device restore --list` says by whom", "%s was removed at %s", ref, timeText(removed[i].Removed))
+			return d, api.Errorf(api.NotFound, "`gatemesh device restore --list` shows who removed the device", "%s was removed at %s", ref, timeText(removed[i].Removed))
 		}
 	}
 	if err != nil {
