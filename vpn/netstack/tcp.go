@@ -41,7 +41,6 @@ func (u *Stack) handleSYN(r *tcp.ForwarderRequest) {
 	c, err := u.connect(r, destination)
 	endDial()
 	if err != nil {
-		u.failed.Add(1)
 		u.log.Debug("connection not made", "device", device, "destination", destination, "error", err)
 		return
 	}
@@ -77,6 +76,7 @@ func (u *Stack) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c 
 	host, err := u.dial(ctx, "tcp", destination.String())
 	cancel()
 	if err != nil {
+		u.failed.Add(1) // before the device gets the reset
 		r.Complete(true)
 		return c, fmt.Errorf("dial: %w", err)
 	}
@@ -84,6 +84,7 @@ func (u *Stack) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c 
 	endpoint, failure := r.CreateEndpoint(&queue)
 	r.Complete(failure != nil)
 	if failure != nil {
+		u.failed.Add(1)
 		reset(host)
 		return c, fmt.Errorf("device went away: %s", failure)
 	}
