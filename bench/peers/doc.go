@@ -23,12 +23,20 @@
 // devices connect to three gateways, in pf-g, pf-g2 and pf-g3. That scenario measures the time until a ping is answered, and
 // pins no process to a core.
 //
-// In the part "fleet", the child process plays 200 devices and a server, between which the gateway forwards UDP packets with NAT.
-// Each packet belongs to a random device and has a random size, and none is merged. The gateway is pinned to one core, the child
-// to another. In the unpinned loads the gateway may use both cores; it then slows the child down, and may not be saturated. A packet
-// counts when it reaches the socket of the server or device. On a veth pair the sender runs the receiver's network stack. So the
-// gateway's CPU time includes the kernel's work from the gateway's write to the final socket, but not the work before the gateway's
-// read. Forwarding, NAT and firewall rules therefore count in an upload, and not in a download.
+// In the part "fleet", the child process plays 200 devices (see -fleet) and a server, between which the gateway forwards UDP packets
+// with NAT. Each packet belongs to a random device and has a random size, and none is merged. The gateway is pinned to one core, the
+// child to another. In the unpinned loads the gateway may use both cores; it then slows the child down, and may not be saturated.
+// After the loads, the child measures the round trip between a device and the server. In the part "bulk", the gateway forwards one TCP
+// stream with NAT to a server in pf-g2.
+//
+// On a plain veth pair the sender runs the receiver's network stack, and is charged for it. The parts "fleet" and "bulk" correct that:
+// the gateway's ends receive like network cards, each in a kernel thread whose CPU time is added to the gateway's. In "fleet" the far
+// end also counts and discards the gateway's frames before its own network stack. So the figure covers all work of the gateway's host,
+// with veth in place of a driver. In "bulk" the gateway still pays for the receiver's stack, once for each merged packet.
+//
+// The gateway "offload" is gatemesh with --flow-offload. It is measured only if -only names it:
+//
+//	just peers -only offload,wireguard-go,gatemesh -parts 'fleet saturated,bulk' -fleet 200,4000 -seconds 1
 //
 // In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50 other devices ping
 // the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic", with only the round trips.

@@ -8,13 +8,11 @@ import (
 	"time"
 )
 
-const fleetSize = 200
-
 // fleetLoad is one measurement with a fleet. Up is from the devices to the server.
 type fleetLoad struct {
 	Name     string
 	Up, Down bool // if both are set, the directions alternate
-	Rate     int  // packets per second in total; 0: as many as one core can send, which saturates a pinned gateway
+	Rate     int  // packets per second in total; 0: as many as the gateway delivers, with fleetWindow packets in flight
 	Unpinned bool // the gateway may use all cores, including the generator's
 	Length   time.Duration
 }
@@ -42,23 +40,20 @@ func chosenLoads(o options, unpinned bool) (loads []fleetLoad) {
 	return loads
 }
 
-// fleet measures what packets cost a gateway that forwards them, with NAT, between many devices and a server. The gateway is pinned
-// to the core unless that is negative. The generator is pinned to another core.
-func (l *lab) fleet(c candidate, core int, loads []fleetLoad, add func(string, float64)) (err error) {
+// fleet measures what packets cost a gateway that forwards them, with NAT, between n devices and a server. The gateway and its card
+// are pinned to the core unless that is negative. The generator is pinned to another core.
+func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string, float64)) (err error) {
 	if len(loads) == 0 {
 		return nil
 	}
-	defer l.stopAll()
-	devices := l.devicesOf(fleetSize)
-	g, err := c.start(l, core, devices)
-	if err != nil {
+	defer func() { err = errors.Join(err, l.stopForwarding(c)) }()
+	if err := l.ip("netns exec " + gatewayNS + " ethtool -K veth0 tx-udp-segmentation off"); err != nil { // the generator counts frames
 		return err
 	}
-	if c.name == "wireguard-go" || c.name == "fork" {
-		defer func() { err = errors.Join(err, l.plainNAT(false)) }()
-		if err := l.plainNAT(true); err != nil {
-			return err
-		}
+	devices := l.devicesOf(n)
+	g, err := l.startForwarding(c, core, devices, deviceLink)
+	if err != nil {
+		return err
 	}
 	j := job{Server: g.public, Fleet: loads}
 	for i, d := range devices {
@@ -71,27 +66,33 @@ func (l *lab) fleet(c candidate, core int, loads []fleetLoad, add func(string, f
 	defer child.end()
 	child.linger = 0 // the generator waits for the last packet
 	for _, load := range loads {
-		got, cpu, err := child.phase(g.process)
-		if err != nil {
+		if err := measureLoad(g, child, fmt.Sprintf("%s, %d devices, ", load.Name, n), add); err != nil {
 			return fmt.Errorf("%s: %w", load.Name, err)
 		}
-		if got.Delivered == 0 {
-			return fmt.Errorf("%s: nothing was delivered", load.Name)
-		}
-		add(load.Name+", packets/CPU ms", float64(got.Delivered)/cpu.Seconds()/1000)
-		add(load.Name+", loss %", 100*float64(max(got.Sent-got.Delivered, 0))/float64(got.Sent)) // keepalives count as delivered
+	}
+	got, _, err := child.phase()
+	if err != nil {
+		return fmt.Errorf("round trips: %w", err)
+	}
+	if core >= 0 {
+		add(fmt.Sprintf("fleet, %d devices, round trip µs", n), 1e6*median(got.Waits))
 	}
 	return nil
 }
 
-// plainNAT switches forwarding and masquerading for a plain WireGuard server on or off. gatemesh sets up both by itself.
-func (l *lab) plainNAT(on bool) error {
-	forward, rules := "0", "delete table ip plain\n"
-	if on {
-		forward, rules = "1", fmt.Sprintf(
-			"table ip plain { chain postrouting { type nat hook postrouting priority srcnat; iifname %q masquerade; }; }\n", gatewayTUN)
+// measureLoad runs the child's next phase. The share of the packets that cross the TUN interface shows whether flows are offloaded.
+func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, float64)) error {
+	before, err1 := g.tunPackets()
+	got, cpu, err2 := child.phase(g.process)
+	after, err3 := g.tunPackets()
+	if err := errors.Join(err1, err2, err3); err != nil {
+		return err
 	}
-	_, err1 := l.in(gatewayNS, "", "sysctl", "-qw", "net.ipv4.ip_forward="+forward)
-	_, err2 := l.in(gatewayNS, rules, "nft", "-f", "-")
-	return errors.Join(err1, err2)
+	if got.Delivered == 0 {
+		return errors.New("nothing was delivered")
+	}
+	add(prefix+"packets/CPU ms", float64(got.Delivered)/cpu.Seconds()/1000)
+	add(prefix+"loss %", 100*float64(max(got.Sent-got.Delivered, 0))/float64(got.Sent)) // keepalives count as delivered
+	add(prefix+"through the TUN %", 100*float64(after-before)/float64(got.Delivered))
+	return nil
 }

@@ -47,7 +47,7 @@ func (l *lab) flood(c candidate, o options, add func(string, float64)) (err erro
 	if err != nil {
 		return err
 	}
-	if c.name == "wireguard-go" || c.name == "fork" {
+	if c.plain() {
 		defer func() { err = errors.Join(err, l.plainNAT(false)) }()
 		if err := l.plainNAT(true); err != nil {
 			return err

@@ -17,8 +17,23 @@ import (
 
 // candidate is a kind of gateway.
 type candidate struct {
-	name  string
-	start func(l *lab, core int, devices []device) (*gateway, error) // starts one with these devices
+	name    string
+	program string   // in the lab's directory; "" for OpenVPN
+	flags   []string // of gatemesh up
+}
+
+// plain reports whether the candidate is a WireGuard server that configures nothing on its host.
+func (c candidate) plain() bool { return c.name == "wireguard-go" || c.name == "fork" }
+
+// start starts a gateway with these devices, on one core if core is not negative.
+func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
+	switch {
+	case c.name == "openvpn":
+		return l.startOpenVPN(core)
+	case c.plain():
+		return l.startPlain(c.program, core, devices)
+	}
+	return l.startGatemesh(c, core, devices)
 }
 
 // gateway is a running gateway.
@@ -35,15 +50,18 @@ type gateway struct {
 type device struct{ private, public [32]byte }
 
 var candidates = map[string]candidate{
-	"gatemesh":     {"gatemesh", func(l *lab, core int, d []device) (*gateway, error) { return l.startGatemesh("gatemesh", core, d) }},
-	"last":         {"last", func(l *lab, core int, d []device) (*gateway, error) { return l.startGatemesh("last", core, d) }},
-	"wireguard-go": {"wireguard-go", func(l *lab, core int, d []device) (*gateway, error) { return l.startPlain("wireguard-go", core, d) }},
-	"fork":         {"fork", func(l *lab, core int, d []device) (*gateway, error) { return l.startPlain("fork", core, d) }},
-	"openvpn":      {"openvpn", (*lab).startOpenVPN},
+	"gatemesh":     {name: "gatemesh", program: "gatemesh"},
+	"offload":      {name: "offload", program: "gatemesh", flags: []string{"--flow-offload"}},
+	"last":         {name: "last", program: "last"},
+	"wireguard-go": {name: "wireguard-go", program: "wireguard-go"},
+	"fork":         {name: "fork", program: "fork"},
+	"openvpn":      {name: "openvpn"},
 }
 
 // names lists them in the order of the table.
-func names() []string { return []string{"gatemesh", "last", "wireguard-go", "fork", "openvpn"} }
+func names() []string {
+	return []string{"gatemesh", "offload", "last", "wireguard-go", "fork", "openvpn"}
+}
 
 func text(key [32]byte) string { return base64.StdEncoding.EncodeToString(key[:]) }
 
@@ -114,11 +132,11 @@ func (l *lab) connect(g *gateway, d device) error {
 	return err
 }
 
-// startGatemesh starts one gateway and enrols the devices. There is one data directory per program and number of devices, so a later
-// call with the same program and number finds the devices already enrolled.
-func (l *lab) startGatemesh(program string, core int, devices []device) (*gateway, error) {
-	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", program, len(devices)))
-	p, err := l.up(program, 0, core, data, nil)
+// startGatemesh starts one gateway and enrols the devices. There is one data directory per candidate and number of devices, so a later
+// call with the same candidate and number finds the devices already enrolled.
+func (l *lab) startGatemesh(c candidate, core int, devices []device) (*gateway, error) {
+	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", c.name, len(devices)))
+	p, err := l.up(c, 0, core, data, nil)
 	if err == nil {
 		err = l.ready(p)
 	}
@@ -140,12 +158,15 @@ func (l *lab) startGatemesh(program string, core int, devices []device) (*gatewa
 var clusterInner = netip.MustParseAddr("100.64.0.1")
 
 // up starts the i-th gateway of a cluster.
-func (l *lab) up(program string, i, core int, data string, env []string) (*process, error) {
+func (l *lab) up(c candidate, i, core int, data string, env []string) (*process, error) {
 	if err := os.MkdirAll(data, 0o700); err != nil {
 		return nil, err
 	}
-	return l.start(namespaces[i], core, env, filepath.Join(l.dir, program), "up", "--data", data, "--name", namespaces[i],
-		"--public", outerOf(i).String(), "--dataplane", "tun", "--capacity", "100000")
+	args := []string{
+		filepath.Join(l.dir, c.program), "up", "--data", data, "--name", namespaces[i],
+		"--public", outerOf(i).String(), "--dataplane", "tun", "--capacity", "100000",
+	}
+	return l.start(namespaces[i], core, env, append(args, c.flags...)...)
 }
 
 func (l *lab) ready(p *process) error {

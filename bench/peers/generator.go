@@ -8,6 +8,8 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"os/exec"
+	"strconv"
 	"strings"
 	"time"
 	"unsafe"
@@ -26,6 +28,12 @@ var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
 const (
 	udpHeaders = 20 + 8                // IPv4 and UDP
 	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
+
+	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway that is offered
+	// more spends its time on packets that it then drops.
+	fleetWindow = 256
+	warmUp      = 20   // packets of each device before the first load, so that its flow is established
+	roundTrips  = 1000 // after the last load
 )
 
 // generator plays connected devices and their server. It must be cheaper per packet than any gateway, so it writes IP packets to the
@@ -35,6 +43,7 @@ type generator struct {
 	server  *net.UDPConn
 	devices []connectedDevice
 	sinks   []*net.UDPConn // see discard
+	frames  *os.File       // the link's counter of received frames
 }
 
 // connectedDevice is a device with a session and one UDP flow to the server.
@@ -43,22 +52,52 @@ type connectedDevice struct {
 	session      *vpntest.Session
 	outer, inner netip.AddrPort // the source of its datagrams, and of the packets in them
 	translated   netip.AddrPort // the source that the server sees
+
+	up, down [len(packetSizes)][]byte // a packet of each size
 }
 
-// fleetPhases connects the devices and returns a phase for each load.
+// fleetPhases connects the devices and returns a phase for each load. A last phase measures round trips.
 func fleetPhases(players []player, j job) (phases []func() (outcome, error), err error) {
 	g, err := newGenerator(players, j.Server)
 	if err != nil {
 		return nil, err
 	}
-	err = g.discard(g.server)
-	for _, d := range g.devices {
-		err = errors.Join(err, g.discard(d.conn))
+	if _, err := g.roundTrips(warmUp / 2 * len(g.devices)); err != nil {
+		return nil, err
 	}
+	if g.frames, err = os.Open("/sys/class/net/" + deviceLink.name + "/statistics/rx_packets"); err != nil {
+		return nil, err
+	}
+	g.preparePackets()
 	for _, load := range j.Fleet {
 		phases = append(phases, func() (outcome, error) { return g.run(load) })
 	}
-	return phases, err
+	return append(phases, func() (outcome, error) {
+		if err := setMAC(farMAC); err != nil {
+			return outcome{}, err
+		}
+		return g.roundTrips(roundTrips)
+	}), setMAC(deafMAC)
+}
+
+func setMAC(address string) error {
+	if out, err := exec.Command("ip", "link", "set", deviceLink.name, "address", address).CombinedOutput(); err != nil {
+		return fmt.Errorf("set the MAC address: %w: %s", err, out)
+	}
+	return nil
+}
+
+// roundTrips lets the devices in turn exchange a packet with the server, n times in all. The packets pass ordinary sockets, which proves
+// that the gateway forwards them correctly. In the outcome, Waits has the round trips.
+func (g *generator) roundTrips(n int) (got outcome, err error) {
+	for i := range n {
+		begin := time.Now()
+		if err := g.devices[i%len(g.devices)].exchange(g.server); err != nil {
+			return got, fmt.Errorf("round trip of device %d: %w", i%len(g.devices), err)
+		}
+		got.Waits = append(got.Waits, time.Since(begin).Seconds())
+	}
+	return got, nil
 }
 
 // newGenerator connects each device to the gateway with that public key, and checks its flow in both directions.
@@ -74,7 +113,7 @@ func newGenerator(players []player, gateway [32]byte) (g *generator, err error) 
 		if err := d.handshake(gateway, uint32(i)); err != nil {
 			return nil, fmt.Errorf("handshake of device %d: %w", i, err)
 		}
-		if err := d.openFlow(g.server); err != nil {
+		if err := d.exchange(g.server); err != nil {
 			return nil, fmt.Errorf("open the flow of device %d: %w", i, err)
 		}
 	}
@@ -104,8 +143,8 @@ func (d *connectedDevice) handshake(gateway [32]byte, index uint32) error {
 	return nil
 }
 
-// openFlow sends a packet to the server and an answer back.
-func (d *connectedDevice) openFlow(server *net.UDPConn) (err error) {
+// exchange sends a packet to the server and an answer back.
+func (d *connectedDevice) exchange(server *net.UDPConn) (err error) {
 	const size = 200
 	if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, udpPacket(d.inner, serverAddr, size)), d.To); err != nil {
 		return err
@@ -133,37 +172,68 @@ func receive(conn *net.UDPConn, size int) ([]byte, netip.AddrPort, error) {
 	}
 }
 
-// run sends evenly spaced packets, each of a random device and size, so that a gateway can hardly merge any. It spins between packets.
-func (g *generator) run(load fleetLoad) (got outcome, err error) {
-	up, down := make([][len(packetSizes)][]byte, len(g.devices)), make([][len(packetSizes)][]byte, len(g.devices))
-	for i, d := range g.devices {
+// preparePackets builds the packets of the loads. Those of the server have no UDP checksum; see send.
+func (g *generator) preparePackets() {
+	for i := range g.devices {
+		d := &g.devices[i]
 		for k, size := range packetSizes {
-			up[i][k], down[i][k] = udpPacket(d.inner, serverAddr, size), udpPacket(serverAddr, d.translated, size)
+			if k > 0 && size == packetSizes[k-1] {
+				d.up[k], d.down[k] = d.up[k-1], d.down[k-1]
+				continue
+			}
+			d.up[k], d.down[k] = udpPacket(d.inner, serverAddr, size), make([]byte, size)
+			putHeaders(d.down[k], serverAddr, d.translated)
 		}
 	}
-	before, err := g.delivered()
+}
+
+// run sends packets, each of a random device and size, so that a gateway can hardly merge any. It spins between packets.
+func (g *generator) run(load fleetLoad) (got outcome, err error) {
+	before, err := g.received()
 	random := rand.New(rand.NewPCG(1, 2)) // every gateway gets the same sequence
-	for begin := time.Now(); err == nil && time.Since(begin) < load.Length; err = g.link.flush() {
+	lost, lastSent := 0, time.Now()
+	for begin := time.Now(); err == nil && time.Since(begin) < load.Length; {
 		due := got.Sent + linkBatch
 		if load.Rate > 0 {
 			due = min(due, int(time.Since(begin).Seconds()*float64(load.Rate)))
-		}
-		for ; got.Sent < due; got.Sent++ {
-			i, k := random.IntN(len(g.devices)), random.IntN(len(packetSizes))
-			if load.Up && (!load.Down || got.Sent%2 == 0) {
-				g.devices[i].send(g.link, up[i][k])
-			} else {
-				g.link.add(down[i][k])
+		} else {
+			var total int
+			total, err = g.received()
+			missing := got.Sent - (total - before)
+			if lost = min(lost, missing); time.Since(lastSent) > drainTime {
+				lost = missing
+			}
+			if missing-lost+linkBatch > fleetWindow {
+				continue
 			}
 		}
+		for ; got.Sent < due; got.Sent++ {
+			d, k := &g.devices[random.IntN(len(g.devices))], random.IntN(len(packetSizes))
+			if load.Up && (!load.Down || got.Sent%2 == 0) {
+				d.send(g.link, d.up[k])
+			} else {
+				g.link.add(d.down[k])
+			}
+		}
+		lastSent, err = time.Now(), errors.Join(err, g.link.flush())
 	}
 	for last := -1; err == nil && last != got.Delivered; {
 		time.Sleep(drainTime)
 		var total int
-		total, err = g.delivered()
+		total, err = g.received()
 		last, got.Delivered = got.Delivered, total-before
 	}
 	return got, err
+}
+
+// received returns how many frames the gateway has sent on the link.
+func (g *generator) received() (int, error) {
+	var text [24]byte
+	n, err := unix.Pread(int(g.frames.Fd()), text[:], 0)
+	if err != nil {
+		return 0, os.NewSyscallError("pread", err)
+	}
+	return strconv.Atoi(strings.TrimSpace(string(text[:n])))
 }
 
 // send seals a packet and adds its datagram to the link's batch. The datagram has no UDP checksum, so the gateway's kernel verifies
@@ -302,6 +372,8 @@ func (l *link) flush() error {
 		switch errno {
 		case 0:
 			sent += int(n)
+		case unix.ENOBUFS: // the ring of the gateway's card is full
+			sent++
 		case unix.EINTR:
 		default:
 			return os.NewSyscallError("sendmmsg", errno)

@@ -59,7 +59,7 @@ func check(gateways []string) error {
 		return &hintError{errors.New("network namespaces need root"), "run it with sudo"}
 	}
 	programs := map[string]string{"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping", "sysctl": "procps"}
-	programs["nft"] = "nftables"
+	programs["nft"], programs["ethtool"] = "nftables", "ethtool"
 	for _, g := range gateways {
 		if g == "openvpn" {
 			programs["openvpn"] = "openvpn"
@@ -113,23 +113,27 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 			return l, err
 		}
 	}
-	commands := []string{"-n pf-c link set lo up", "netns exec pf-c sysctl -qw net.ipv4.ip_forward=1"}
-	for i, ns := range namespaces {
-		fill := strings.NewReplacer("NS", ns, "#", strconv.Itoa(i))
-		for _, command := range []string{
-			"link add veth# netns pf-c type veth peer name veth0 netns NS",
-			"-n pf-c addr add 10.99.#.1/24 dev veth#", "-n NS addr add 10.99.#.2/24 dev veth0",
-			"-n pf-c link set veth# up", "-n NS link set veth0 up", "-n NS link set lo up", "-n NS route add default via 10.99.#.1",
-		} {
-			commands = append(commands, fill.Replace(command))
-		}
+	if err := l.ip("-n pf-c link set lo up", "netns exec pf-c sysctl -qw net.ipv4.ip_forward=1"); err != nil {
+		return l, err
 	}
-	for _, command := range commands {
-		if _, err := l.run("", "ip", strings.Fields(command)...); err != nil {
+	for i := range namespaces {
+		if err := l.plug(i); err != nil {
 			return l, err
 		}
 	}
 	return l, l.build(o)
+}
+
+// plug connects the namespace of the i-th gateway to the client's.
+func (l *lab) plug(i int) error {
+	commands := strings.NewReplacer("NS", namespaces[i], "#", strconv.Itoa(i)).Replace(`link add veth# netns pf-c type veth peer name veth0 netns NS
+		-n pf-c addr add 10.99.#.1/24 dev veth#
+		-n NS addr add 10.99.#.2/24 dev veth0
+		-n pf-c link set veth# up
+		-n NS link set veth0 up
+		-n NS link set lo up
+		-n NS route add default via 10.99.#.1`)
+	return l.ip(strings.Split(commands, "\n")...)
 }
 
 // devicesOf returns the same devices for the same number.
@@ -148,7 +152,8 @@ func (l *lab) build(o options) error {
 	for name, pkg := range map[string]string{
 		"gatemesh": "gatemesh", "last": "", "wireguard-go": "golang.zx2c4.com/wireguard", "fork": "github.com/tailscale/wireguard-go",
 	} {
-		if name != "wireguard-go" && !slices.Contains(o.only, name) { // that one is also the client
+		used := slices.ContainsFunc(o.only, func(gateway string) bool { return candidates[gateway].program == name })
+		if !used && name != "wireguard-go" { // that one is also the client
 			continue
 		}
 		if given := o.programs[name]; given != "" {
@@ -218,11 +223,23 @@ func (l *lab) in(ns, stdin string, args ...string) (string, error) {
 	return l.run(stdin, "ip", append([]string{"netns", "exec", ns}, args...)...)
 }
 
+// ip runs commands of ip(8), up to the first that fails.
+func (l *lab) ip(commands ...string) error {
+	for _, command := range commands {
+		if _, err := l.run("", "ip", strings.Fields(command)...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // process is a program that runs until it is stopped.
 type process struct {
 	cmd  *exec.Cmd
 	log  string // path
 	done chan struct{}
+
+	threads []int // of the kernel, which work for the process
 }
 
 // start starts a program in a namespace, on one core if core is not negative.
@@ -287,13 +304,16 @@ func (l *lab) until(p *process, what string, ok func() bool) error {
 	return nil
 }
 
-// cpu is the CPU time of the process so far, to the nanosecond: its CPU-time clock (clock_getcpuclockid(3)).
-func (p *process) cpu() (time.Duration, error) {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(int32(^p.cmd.Process.Pid<<3|2), &ts); err != nil {
-		return 0, fmt.Errorf("read CPU clock: %w", err)
+// cpu is the CPU time of the process and of its kernel threads so far, to the nanosecond: their CPU-time clocks (clock_getcpuclockid(3)).
+func (p *process) cpu() (sum time.Duration, err error) {
+	for _, id := range append([]int{p.cmd.Process.Pid}, p.threads...) {
+		var ts unix.Timespec
+		if err := unix.ClockGettime(int32(^id<<3|2), &ts); err != nil {
+			return 0, fmt.Errorf("read CPU clock: %w", err)
+		}
+		sum += time.Duration(ts.Nano())
 	}
-	return time.Duration(ts.Nano()), nil
+	return sum, nil
 }
 
 // rss is the resident memory in bytes.

@@ -42,7 +42,7 @@ type backup struct {
 type outcome struct {
 	Done, Cookies int       // number of first initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
-	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply, or giveUpAfter. See also pingAll
+	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply, or giveUpAfter. See also pingAll and roundTrips
 
 	Sent, Delivered int // fleet and flood only: packets
 }

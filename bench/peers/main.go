@@ -19,6 +19,7 @@ type options struct {
 	rounds     int
 	seconds    int // of one iperf3 run
 	devices    []int
+	fleets     []int // numbers of devices
 	handshakes int
 	settle     time.Duration
 	only       []string
@@ -56,7 +57,7 @@ func parse() (o options) {
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,userspace,unmerged,fleet,flood,handshakes,powercut",
+	flag.StringVar(&o.parts, "parts", "traffic,bulk,userspace,unmerged,fleet,flood,handshakes,powercut",
 		"what to measure; the name of a power cut or a fleet's load is a part, too, and so is delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
@@ -72,9 +73,21 @@ func parse() (o options) {
 		}
 		return nil
 	})
+	o.fleets = []int{200}
+	flag.Func("fleet", "measure the fleet with these `numbers` of devices, such as 200,4000, instead of 200", func(text string) error {
+		o.fleets = nil
+		for field := range strings.SplitSeq(text, ",") {
+			n, err := strconv.Atoi(field)
+			if err != nil || n < 1 || n > 1<<16-clientPort {
+				return fmt.Errorf("not between 1 and %d", 1<<16-clientPort)
+			}
+			o.fleets = append(o.fleets, n)
+		}
+		return nil
+	})
 	flag.Parse()
 	o.programs = map[string]string{"gatemesh": *program, "last": *last, "wireguard-go": *wireguard}
-	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "last" && *last == "" })
+	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "offload" || name == "last" && *last == "" })
 	if *only != "" {
 		o.only = strings.Split(*only, ",")
 	}
@@ -137,9 +150,16 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			r.failed(c.name, round, fmt.Errorf("unmerged: %w", err))
 		}
 	}
-	for _, core := range []int{gatewayCore, -1} {
-		if err := l.fleet(c, core, chosenLoads(o, core < 0), add); err != nil {
-			r.failed(c.name, round, fmt.Errorf("fleet: %w", err))
+	if strings.Contains(o.parts, "bulk") {
+		if err := l.bulk(c, o, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("bulk: %w", err))
+		}
+	}
+	for _, n := range o.fleets {
+		for _, core := range []int{gatewayCore, -1} {
+			if err := l.fleet(c, n, core, chosenLoads(o, core < 0), add); err != nil {
+				r.failed(c.name, round, fmt.Errorf("fleet of %d devices: %w", n, err))
+			}
 		}
 	}
 	if strings.Contains(o.parts, "flood") {

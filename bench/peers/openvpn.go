@@ -28,7 +28,7 @@ var (
 
 // startOpenVPN starts OpenVPN in point-to-point mode, with TLS, pinned certificates and AES-256-GCM. It runs in user space, like the
 // other gateways.
-func (l *lab) startOpenVPN(core int, _ []device) (*gateway, error) {
+func (l *lab) startOpenVPN(core int) (*gateway, error) {
 	prints := map[string]string{}
 	for _, side := range []string{"gateway", "client"} {
 		var err error

@@ -88,7 +88,7 @@ func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*proce
 
 func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*process, error) {
 	data := func(i int) string { return filepath.Join(l.dir, fmt.Sprintf("%s-%v-%d", c.name, cut.backups, i)) }
-	gateways, err := l.startCluster(c.name, data)
+	gateways, err := l.startCluster(c, data)
 	if err != nil {
 		return job{}, nil, err
 	}
@@ -112,10 +112,10 @@ func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*p
 }
 
 // startCluster starts a gateway in each namespace. Gateway i uses the data directory data(i).
-func (l *lab) startCluster(program string, data func(int) string) (gateways []*process, err error) {
+func (l *lab) startCluster(c candidate, data func(int) string) (gateways []*process, err error) {
 	var env []string
 	for i := range namespaces {
-		p, err := l.up(program, i, -1, data(i), env)
+		p, err := l.up(c, i, -1, data(i), env)
 		if err != nil {
 			return nil, err
 		}

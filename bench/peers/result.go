@@ -68,7 +68,7 @@ func (r *result) add(gateway, metric string, round int, value float64) {
 	}
 	s := sample{gateway, metric, round, value, loadAverage()}
 	r.Samples = append(r.Samples, s)
-	fmt.Fprintf(os.Stderr, "round %d  %-14s %-34s %10.2f  (load %.1f)\n", round+1, gateway, metric, value, s.Load)
+	fmt.Fprintf(os.Stderr, "round %d  %-14s %-50s %10.2f  (load %.1f)\n", round+1, gateway, metric, value, s.Load)
 }
 
 func (r *result) failed(gateway string, round int, err error) {

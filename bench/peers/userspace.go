@@ -21,12 +21,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// The userspace data plane is measured against a server in a third namespace, with and without a delaying relay:
-//
-//	pf-c: iperf3 ─► stock wireguard-go ─► (relay) ─► pf-g: gateway ─► socket ─► pf-g2: iperf3
+// The userspace data plane is measured with and without a delaying relay between client and gateway.
 const (
-	serverNS   = "pf-g2"
-	iperfAddr  = "10.98.0.2"
 	relayPort  = 51000
 	relayDelay = 10 * time.Millisecond // in each direction
 )
@@ -34,37 +30,15 @@ const (
 // userspace measures what TCP costs a gateway without privileges, and the rate of one stream over a long path.
 func (l *lab) userspace(program string, o options, add func(string, float64)) (err error) {
 	defer l.stopAll()
-	defer func() { err = errors.Join(err, l.ip("-n "+gatewayNS+" link del server0")) }()
-	if err := l.ip(
-		"link add server0 netns "+gatewayNS+" type veth peer name server0 netns "+serverNS,
-		"-n "+gatewayNS+" addr add 10.98.0.1/24 dev server0", "-n "+serverNS+" addr add "+iperfAddr+"/24 dev server0",
-		"-n "+gatewayNS+" link set server0 up", "-n "+serverNS+" link set server0 up",
-	); err != nil {
+	defer func() { err = errors.Join(err, l.unplugServer()) }()
+	if err := l.plugServer(); err != nil {
 		return err
 	}
 	g, err := l.startUserspace(program)
 	if err != nil {
 		return err
 	}
-	server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", iperfAddr)
-	if err != nil {
-		return err
-	}
-	runs := 0
-	measure := func(metric string, add func(string, float64)) error {
-		for _, f := range []flow{{metric + " up", ""}, {metric + " down", "-R"}} {
-			runs++
-			err := l.until(server, "iperf3 listens", func() bool { return strings.Count(server.text(), "Server listening") >= runs })
-			if err == nil {
-				err = l.flow(g, f, o.seconds, add)
-			}
-			if err != nil {
-				return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
-			}
-		}
-		return nil
-	}
-	if err := measure("userspace", add); err != nil {
+	if err := l.bothWays(g, "userspace", o.seconds, add); err != nil {
 		return err
 	}
 	stop, err := startRelay(outerOf(0))
@@ -77,23 +51,13 @@ func (l *lab) userspace(program string, o options, add func(string, float64)) (e
 	if _, err := l.in(clientNS, "", "wg", "set", clientTUN, "peer", text(g.public), "endpoint", relay); err != nil {
 		return err
 	}
-	if err := measure("userspace 20 ms", add); err != nil {
+	if err := l.bothWays(g, "userspace 20 ms", o.seconds, add); err != nil {
 		return err
 	}
 	if out, err := l.in(clientNS, "", "wg", "show", clientTUN, "endpoints"); err != nil || !strings.Contains(out, relay) {
 		return fmt.Errorf("the client has bypassed the relay (%v): %s", err, out)
 	}
 	return rest(g, "rss, userspace after load, MB", 0, add)
-}
-
-// ip runs commands of ip(8), up to the first that fails.
-func (l *lab) ip(commands ...string) error {
-	for _, command := range commands {
-		if _, err := l.run("", "ip", strings.Fields(command)...); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // startUserspace starts a gateway with the userspace data plane, and connects a client. In the result, inner is the server's

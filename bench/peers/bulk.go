@@ -1,0 +1,63 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+)
+
+// The server of TCP transfers through the gateway is in a third namespace:
+//
+//	pf-c: iperf3 ─► client ─► pf-g: gateway ─► pf-g2: iperf3
+const (
+	serverNS  = "pf-g2"
+	iperfAddr = "10.98.0.2"
+)
+
+// bulk measures what one TCP stream costs a gateway that forwards the stream with NAT, from one card to another.
+func (l *lab) bulk(c candidate, o options, add func(string, float64)) (err error) {
+	defer func() { err = errors.Join(err, l.stopForwarding(c), l.unplugServer()) }()
+	if err := l.plugServer(); err != nil {
+		return err
+	}
+	devices := l.devicesOf(1)
+	g, err := l.startForwarding(c, -1, devices, deviceLink, serverLink)
+	if err != nil {
+		return err
+	}
+	g.inner = netip.MustParseAddr(iperfAddr)
+	if err := l.connect(g, devices[0]); err != nil {
+		return err
+	}
+	return l.bothWays(g, "bulk", o.seconds, add)
+}
+
+// plugServer connects the gateway's namespace to the server's.
+func (l *lab) plugServer() error {
+	return l.ip(
+		"link add server0 netns "+gatewayNS+" type veth peer name server0 netns "+serverNS,
+		"-n "+gatewayNS+" addr add 10.98.0.1/24 dev server0", "-n "+serverNS+" addr add "+iperfAddr+"/24 dev server0",
+		"-n "+gatewayNS+" link set server0 up", "-n "+serverNS+" link set server0 up",
+	)
+}
+
+func (l *lab) unplugServer() error { return l.ip("-n " + gatewayNS + " link del server0") }
+
+// bothWays measures an upload to the server and a download, each with a new iperf3 server.
+func (l *lab) bothWays(g *gateway, metric string, seconds int, add func(string, float64)) error {
+	for _, f := range []flow{{metric + " up", ""}, {metric + " down", "-R"}} {
+		server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", iperfAddr)
+		if err != nil {
+			return err
+		}
+		if err = l.until(server, "iperf3 listens", func() bool { return strings.Contains(server.text(), "Server listening") }); err == nil {
+			err = l.flow(g, f, seconds, add)
+		}
+		server.stop()
+		if err != nil {
+			return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
+		}
+	}
+	return nil
+}
