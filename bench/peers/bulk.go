@@ -44,20 +44,23 @@ func (l *lab) plugServer() error {
 
 func (l *lab) unplugServer() error { return l.ip("-n " + gatewayNS + " link del server0") }
 
-// bothWays measures an upload to the server and a download, each with a new iperf3 server.
+// bothWays measures an upload to the server and a download.
 func (l *lab) bothWays(g *gateway, metric string, seconds int, add func(string, float64)) error {
-	for _, f := range []flow{{metric + " up", ""}, {metric + " down", "-R"}} {
-		server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", iperfAddr)
-		if err != nil {
-			return err
-		}
-		if err = l.until(server, "iperf3 listens", func() bool { return strings.Contains(server.text(), "Server listening") }); err == nil {
-			err = l.flow(g, f, seconds, add)
-		}
-		server.stop()
-		if err != nil {
-			return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
-		}
+	return errors.Join(l.toServer(g, flow{metric + " up", ""}, seconds, add), l.toServer(g, flow{metric + " down", "-R"}, seconds, add))
+}
+
+// toServer measures a flow with a new iperf3 server.
+func (l *lab) toServer(g *gateway, f flow, seconds int, add func(string, float64)) error {
+	server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", iperfAddr)
+	if err != nil {
+		return err
+	}
+	defer server.stop()
+	if err = l.until(server, "iperf3 listens", func() bool { return strings.Contains(server.text(), "Server listening") }); err == nil {
+		err = l.flow(g, f, seconds, add)
+	}
+	if err != nil {
+		return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
 	}
 	return nil
 }

@@ -38,6 +38,13 @@
 //
 //	just peers -only offload,wireguard-go,gatemesh -parts 'fleet saturated,bulk' -fleet 200,4000 -seconds 1
 //
+// The part "line" puts a line with a rate, a delay, loss and reordering (see -line) between client and gateway. It measures one TCP
+// stream with CUBIC, and echoes on a second connection beside it. "line websocket" compares our own client's WebSocket with its UDP,
+// and "line dataplane" the userspace data plane with the TUN. The part "client" measures the CPU time and memory of our own client
+// without a line, as "client udp", "client websocket" and "client forward".
+//
+//	just peers -only gatemesh -parts 'line dataplane' -line 50,30,0.5,0 -seconds 10 -rounds 2
+//
 // In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50 other devices ping
 // the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic", with only the round trips.
 package main

@@ -316,19 +316,19 @@ func (p *process) cpu() (sum time.Duration, err error) {
 	return sum, nil
 }
 
-// rss is the resident memory in bytes.
-func (p *process) rss() (float64, error) {
+// memory returns a field of /proc/PID/status, such as VmRSS, in bytes.
+func (p *process) memory(field string) (float64, error) {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid))
 	if err != nil {
 		return 0, err
 	}
 	for line := range strings.Lines(string(text)) {
-		if f := strings.Fields(line); len(f) == 3 && f[0] == "VmRSS:" {
+		if f := strings.Fields(line); len(f) == 3 && f[0] == field+":" {
 			kb, err := strconv.ParseFloat(f[1], 64)
 			return kb * 1024, err
 		}
 	}
-	return 0, errors.New("no VmRSS")
+	return 0, errors.New("no " + field)
 }
 
 // goroutines ends a Go program with a stack trace and counts the goroutines in it.

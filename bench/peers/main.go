@@ -19,7 +19,8 @@ type options struct {
 	rounds     int
 	seconds    int // of one iperf3 run
 	devices    []int
-	fleets     []int // numbers of devices
+	fleets     []int  // numbers of devices
+	lines      []line // nil: each part has its own
 	handshakes int
 	settle     time.Duration
 	only       []string
@@ -57,8 +58,8 @@ func parse() (o options) {
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,bulk,userspace,unmerged,fleet,flood,handshakes,powercut",
-		"what to measure; the name of a power cut or a fleet's load is a part, too, and so is delay: the round trips of traffic")
+	flag.StringVar(&o.parts, "parts", "traffic,bulk,userspace,line,client,unmerged,fleet,flood,handshakes,powercut",
+		"what to measure; the name of a power cut, a fleet's load or a client's path is a part, too, and so is delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -84,6 +85,11 @@ func parse() (o options) {
 			o.fleets = append(o.fleets, n)
 		}
 		return nil
+	})
+	flag.Func("line", "run the part line on this `line`: Mb/s,ms,% lost,% late; repeatable", func(text string) error {
+		n, err := parseLine(text)
+		o.lines = append(o.lines, n)
+		return err
 	})
 	flag.Parse()
 	o.programs = map[string]string{"gatemesh": *program, "last": *last, "wireguard-go": *wireguard}
@@ -174,10 +180,8 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			}
 		}
 	}
-	if strings.Contains(o.parts, "userspace") && (c.name == "gatemesh" || c.name == "last") {
-		if err := l.userspace(c.name, o, add); err != nil {
-			r.failed(c.name, round, fmt.Errorf("userspace: %w", err))
-		}
+	if c.name == "gatemesh" || c.name == "last" {
+		l.roundOfPaths(c, o, add, func(err error) { r.failed(c.name, round, err) })
 	}
 	if !strings.Contains(o.parts, "handshakes") {
 		return
@@ -188,4 +192,34 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 		}
 	}
 	r.perDevice(c.name, round, o.devices)
+}
+
+// roundOfPaths measures the parts that only gatemesh has.
+func (l *lab) roundOfPaths(c candidate, o options, add func(string, float64), failed func(error)) {
+	parts := strings.Split(o.parts, ",")
+	if slices.Contains(parts, "userspace") {
+		if err := l.userspace(c, o, add); err != nil {
+			failed(fmt.Errorf("userspace: %w", err))
+		}
+	}
+	for _, paths := range comparisons {
+		if !slices.Contains(parts, "line") && !slices.Contains(parts, paths.name) {
+			continue
+		}
+		if o.lines != nil {
+			paths.lines = o.lines
+		}
+		for _, n := range paths.lines {
+			if err := l.compare(c, paths, n, o, add); err != nil {
+				failed(fmt.Errorf("%s, %v: %w", paths.name, n, err))
+			}
+		}
+	}
+	for _, p := range []path{udpPath, websocketPath, forwardPath} {
+		if slices.Contains(parts, "client") || slices.Contains(parts, "client "+p.name) {
+			if err := l.client(c, p, o, add); err != nil {
+				failed(fmt.Errorf("client %s: %w", p.name, err))
+			}
+		}
+	}
 }

@@ -79,7 +79,7 @@ func (l *lab) answers(g *gateway) bool {
 // rest waits and then measures the memory.
 func rest(g *gateway, metric string, settle time.Duration, add func(string, float64)) error {
 	time.Sleep(settle)
-	rss, err := g.rss()
+	rss, err := g.memory("VmRSS")
 	add(metric, rss/1e6)
 	return err
 }
