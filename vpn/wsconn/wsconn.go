@@ -25,7 +25,6 @@ const Path = "/v1/wireguard"
 const (
 	prefixSize = 2
 	maxMessage = 1<<16 - 1 // bytes; a buffer has one spare byte, to detect longer messages
-	maxQueued  = 8         // maximum number of messages that wait for the connection
 	maxHeader  = 16 << 10  // limit of the server's response header, in bytes
 )
 
@@ -36,49 +35,8 @@ type buffer [maxMessage + 1]byte
 // buffers is a shared pool, so that an idle connection holds no buffer.
 var buffers = sync.Pool{New: func() any { return new(buffer) }}
 
-// Queue holds the datagrams that wait for one connection. It can be filled before the connection is open.
-type Queue struct {
-	filled chan struct{} // capacity 1
-
-	mu       sync.Mutex // guards the field below
-	messages [][]byte   // each is a prefix of a pooled buffer
-}
-
-// NewQueue returns an empty queue.
-func NewQueue() *Queue { return &Queue{filled: make(chan struct{}, 1)} }
-
-// Send copies datagrams into the queue. It never blocks: like a router, it drops datagrams when the queue is full (512 KiB).
-func (q *Queue) Send(datagrams [][]byte) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	for _, d := range datagrams {
-		size := prefixSize + len(d)
-		if n := len(q.messages); n == 0 || len(q.messages[n-1])+size > maxMessage {
-			if n == maxQueued || size > maxMessage {
-				continue
-			}
-			q.messages = append(q.messages, buffers.Get().(*buffer)[:0])
-		}
-		last := &q.messages[len(q.messages)-1]
-		*last = append(binary.BigEndian.AppendUint16(*last, uint16(len(d))), d...)
-	}
-	select {
-	case q.filled <- struct{}{}:
-	default:
-	}
-}
-
-// take removes and returns the oldest message, or nil.
-func (q *Queue) take() []byte {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if len(q.messages) == 0 {
-		return nil
-	}
-	m := q.messages[0]
-	q.messages[0], q.messages = nil, q.messages[1:]
-	return m
-}
+// release returns the buffer that m is a prefix of to the pool.
+func release(m []byte) { buffers.Put((*buffer)(m[:cap(m)])) }
 
 // split appends the datagrams in message m to datagrams. They alias m, with their capacity limited to their length.
 func split(datagrams [][]byte, m []byte) ([][]byte, error) {
@@ -98,16 +56,29 @@ func split(datagrams [][]byte, m []byte) ([][]byte, error) {
 // Conn is an open WebSocket. Its owner must call Run.
 type Conn struct {
 	socket *websocket.Conn
-	cork   *corkedConn // nil at the server, which writes a message in one piece
+	cork   *corkedConn  // nil at the server, which writes a message in one piece
+	tcp    *net.TCPConn // under the WebSocket; nil if there is none
 }
 
-// Accept upgrades an HTTP request to a WebSocket. On error, it has already written the response.
-func Accept(w http.ResponseWriter, r *http.Request) (*Conn, error) {
+// Accept upgrades an HTTP request, which has arrived on c, to a WebSocket. On error, it has already written the response.
+func Accept(w http.ResponseWriter, r *http.Request, c net.Conn) (*Conn, error) {
 	socket, err := websocket.Accept(w, r, nil)
 	if err != nil {
 		return nil, err
 	}
-	return &Conn{socket: socket}, nil
+	return &Conn{socket: socket, tcp: tcpUnder(c)}, nil
+}
+
+// tcpUnder returns the TCP connection that c is or wraps, or nil.
+func tcpUnder(c net.Conn) *net.TCPConn {
+	for {
+		wrapper, ok := c.(interface{ NetConn() net.Conn })
+		if !ok {
+			tcp, _ := c.(*net.TCPConn)
+			return tcp
+		}
+		c = wrapper.NetConn()
+	}
 }
 
 // Upgrade opens the WebSocket on c, a new TLS connection to host (HOST:PORT). It follows no redirects. ctx applies only to the
@@ -123,7 +94,7 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	}
 	socket, answer, err := websocket.Dial(ctx, "wss://"+host+Path, &websocket.DialOptions{HTTPClient: client}) //nolint:bodyclose // Dial closes it
 	if err == nil {
-		return &Conn{socket, cork}, nil
+		return &Conn{socket, cork, tcpUnder(c)}, nil
 	}
 	_ = c.Close() // err is more informative
 	if answer != nil && answer.StatusCode != http.StatusSwitchingProtocols {
@@ -141,25 +112,38 @@ func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byt
 	calls := context.WithoutCancel(ctx) // closing the socket unblocks calls; a cancellable context would allocate per call
 	group.Go(func() error {
 		<-ctx.Done()
+		if c.tcp != nil { // first, or TLS would wait 5 s for a stalled connection to take its closing alert
+			_ = c.tcp.Close()
+		}
 		_ = c.socket.CloseNow() // the first error is more informative
 		return ctx.Err()
 	})
 	group.Go(func() error { return c.read(calls, receive) })
 	group.Go(func() error {
+		awaitRoom := limitUnsent(c.tcp)
 		for {
 			select {
 			case <-ctx.Done():
 				return ctx.Err()
 			case <-q.filled:
 			}
-			for m := q.take(); m != nil; m = q.take() {
-				if err := c.write(calls, m); err != nil {
-					return err
-				}
+			if err := c.drain(calls, q, awaitRoom); err != nil {
+				return err
 			}
 		}
 	})
 	return group.Wait()
+}
+
+// drain sends messages until q is empty. Datagrams stay in q, where they can be dropped, until the kernel has room for them.
+func (c *Conn) drain(ctx context.Context, q *Queue, awaitRoom func()) error {
+	for m := q.take(); m != nil; m = q.take() {
+		if err := c.write(ctx, m); err != nil {
+			return err
+		}
+		awaitRoom()
+	}
+	return nil
 }
 
 func (c *Conn) read(ctx context.Context, receive func([][]byte)) error {
@@ -201,7 +185,7 @@ func readMessage(r io.Reader, b *buffer) (size int, err error) {
 
 // write sends a message of the queue, and frees its buffer.
 func (c *Conn) write(ctx context.Context, m []byte) error {
-	defer buffers.Put((*buffer)(m[:cap(m)]))
+	defer release(m)
 	send := func() error { return c.socket.Write(ctx, websocket.MessageBinary, m) }
 	if c.cork == nil {
 		return send()

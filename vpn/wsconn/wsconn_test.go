@@ -18,7 +18,7 @@ import (
 func echoServer(t *testing.T) (address string, ended <-chan error) {
 	errs := make(chan error, 1)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		c, err := Accept(w, r)
+		c, err := Accept(w, r, nil)
 		if err == nil {
 			q := NewQueue()
 			err = c.Run(t.Context(), q, q.Send)
@@ -60,22 +60,6 @@ func TestDatagramsKeepBoundsAndOrder(t *testing.T) {
 	})
 	if !slices.EqualFunc(got, sent, bytes.Equal) {
 		t.Errorf("%d of %d datagrams came back, or others: %v", len(got), len(sent), err)
-	}
-}
-
-func TestQueueIsBounded(t *testing.T) {
-	q := NewQueue()
-	q.Send([][]byte{make([]byte, maxMessage)})
-	if q.take() != nil {
-		t.Error("a datagram that fits no message was queued")
-	}
-	q.Send(slices.Repeat([][]byte{make([]byte, 1000)}, 1000))
-	queued := 0
-	for m := q.take(); m != nil; m = q.take() {
-		queued += len(m)
-	}
-	if queued < 500<<10 || queued > 512<<10 {
-		t.Errorf("%d bytes were queued", queued)
 	}
 }
 

@@ -390,11 +390,12 @@ type Stream interface {
 // non-blocking function that queues datagrams for the device. A connection counts as unauthenticated while no session uses it.
 func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte)) Stream) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		socket, err := wsconn.Accept(w, r)
+		c := r.Context().Value(connKey{}).(*conn)
+		socket, err := wsconn.Accept(w, r, c.Conn)
 		if err != nil {
 			return
 		}
-		c, queue := r.Context().Value(connKey{}).(*conn), wsconn.NewQueue()
+		queue := wsconn.NewQueue()
 		stream := open(c.from, queue.Send)
 		defer stream.Close()
 		group, ctx := errgroup.WithContext(r.Context())
