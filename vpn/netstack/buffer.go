@@ -15,6 +15,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/waiter"
+
+	"gatemesh/vpn/stacklink"
 )
 
 // A stream needs a buffer of its rate times its round trip time, but thousands of such buffers do not fit into memory. So each
@@ -25,7 +27,7 @@ const (
 	poolDivisor = 8         // the pool is at most the memory limit divided by this
 	connMemory  = 192 << 10 // bytes of the memory limit for each connection that is allowed
 
-	maxSendBuffer = 8 << 20 // the stack refills the buffer when it is half empty
+	maxSendBuffer = stacklink.MaxSendBuffer // the stack refills the buffer when it is half empty
 	minCopy       = 4 << 10
 	maxCopy       = 60_000  // its segments fit one UDP_SEGMENT call after encryption
 	minHostBuffer = 8 << 10 // for the host's socket

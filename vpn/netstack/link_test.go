@@ -12,9 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
-	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"pgregory.net/rapid"
 
 	"gatemesh/vpn/packet"
@@ -230,71 +228,6 @@ func TestUserspaceChecksums(t *testing.T) {
 		}
 		if own.write(damaged(packets[1], 400)) != 1 {
 			t.Errorf("IPv6 %v: the checksum of a device's own segment was verified", six)
-		}
-	}
-}
-
-func TestUserspaceQueueIsBounded(t *testing.T) {
-	u, err := New(Config{MTU: 65535})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer u.Close()
-	message := make([]byte, 60_000)
-	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
-	for range 2 {
-		for range 2 * linkBytes / len(message) {
-			u.toDevice(server4.Addr(), device4, packet.ProtocolUDP, message)
-		}
-		if got, want := u.link.NumQueued(), linkBytes/(packet.IPv4Header+len(message))+1; got != want {
-			t.Errorf("%d packets are queued, want %d", got, want)
-		}
-		for u.link.NumQueued() > 0 {
-			u.Read(bufs, sizes, 0)
-		}
-	}
-}
-
-// The queue is bounded in segments too, because the device chooses the MSS.
-func TestUserspaceQueueBoundsSmallSegments(t *testing.T) {
-	const size, mss = 8000, 8
-	l := newStackLink(tun.DefaultMTU)
-	defer l.Close()
-	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(make([]byte, size))})
-	p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss}
-	var packets stack.PacketBufferList
-	packets.PushBack(p)
-	defer packets.DecRef()
-	for range 100 {
-		if _, err := l.WritePackets(packets); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if segments := l.NumQueued() * size / mss; segments == 0 || segments > 20_000 {
-		t.Errorf("%d segments are queued, want 1 to 20,000", segments)
-	}
-}
-
-func TestReadKeepsSegmentsTogether(t *testing.T) {
-	const mss, segments = 100, 3
-	u, _ := pipedUserspace(t)
-	var packets stack.PacketBufferList
-	defer packets.DecRef()
-	for range 3 {
-		b := packettest.Shape{Protocol: packet.ProtocolTCP, TTL: 64, Flags: packettest.ACK, Payload: segments*mss - 1}.Build()
-		headers := len(b) - (segments*mss - 1)
-		p := stack.NewPacketBuffer(stack.PacketBufferOptions{ReserveHeaderBytes: headers, Payload: buffer.MakeWithData(b[headers:])})
-		copy(p.NetworkHeader().Push(headers), b)
-		p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss, L3HdrLen: packet.IPv4Header}
-		packets.PushBack(p)
-	}
-	if _, err := u.link.WritePackets(packets); err != nil {
-		t.Fatal(err)
-	}
-	for _, c := range []struct{ room, want int }{{5, 3}, {2, 2}, {4, 4}} {
-		bufs := slices.Repeat([][]byte{make([]byte, tun.DefaultMTU)}, c.room)
-		if n, err := u.Read(bufs, make([]int, c.room), 0); n != c.want || err != nil {
-			t.Fatalf("read %d packets into %d buffers, want %d; error: %v", n, c.room, c.want, err)
 		}
 	}
 }

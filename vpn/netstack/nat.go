@@ -17,6 +17,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 
 	"gatemesh/vpn/packet"
+	"gatemesh/vpn/stacklink"
 )
 
 // Idle timeouts of flows, counted from the last packet in either direction.
@@ -348,7 +349,7 @@ func (u *Stack) forward(n *translator, device, peer netip.AddrPort, data []byte,
 // toDevice sends a copy of message to a device in an IP packet, fragmenting it if necessary.
 func (u *Stack) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
 	network := packet.ByFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber)
-	r, err := u.stack.FindRoute(userspaceNIC, toStack(src), toStack(dst), network, false)
+	r, err := u.stack.FindRoute(stacklink.NIC, toStack(src), toStack(dst), network, false)
 	if err != nil {
 		return
 	}

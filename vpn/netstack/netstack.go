@@ -29,10 +29,9 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 
 	"gatemesh/vpn/packet"
+	"gatemesh/vpn/stacklink"
 	"gatemesh/vpn/tun"
 )
-
-const userspaceNIC = tcpip.NICID(1)
 
 // Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the process's
 // file descriptor limit, and the number of connections shrinks to fit Config.Memory.
@@ -108,9 +107,7 @@ type Stack struct {
 	warnOfLimit           rate.Sometimes
 
 	stack    *stack.Stack
-	link     *stackLink
-	ip4, ip6 stack.NetworkEndpoint // receive the packets of devices
-	reader   linkReader
+	link     *stacklink.Link
 	events   chan wgtun.Event
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelFunc
@@ -163,7 +160,6 @@ func New(c Config) (*Stack, error) {
 		routed: c.Routed,
 		guards: c.Guards,
 		log:    c.Log,
-		link:   newStackLink(c.MTU),
 		events: make(chan wgtun.Event, 1),
 	}
 	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
@@ -203,40 +199,43 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 }
 
 // configure sets up the stack so that it accepts packets for any destination address and can send from any source address.
-func (u *Stack) configure() error {
-	sack := tcpip.TCPSACKEnabled(true)
-	cubic := tcpip.CongestionControlOption("cubic")
-	// RACK is off because of its tail loss probes. With few ACKs, the stack's estimate of the round trip time lags. The probes then
-	// come too early, and the stack shrinks the congestion window after each of them.
-	recovery := tcpip.TCPRecovery(0)
+func (u *Stack) configure() (err error) {
+	if u.link, err = stacklink.Attach(u.stack, u.mtu); err != nil {
+		return err
+	}
 	send := tcpip.TCPSendBufferSizeRangeOption{Min: sendSizes.base, Default: sendSizes.base, Max: sendSizes.most}
 	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: receiveSizes.base, Default: receiveSizes.base, Max: receiveSizes.most}
-	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery, &send, &receive} {
+	for _, option := range []tcpip.SettableTransportProtocolOption{&send, &receive} {
 		if err := u.stack.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return fmt.Errorf("set TCP option %T: %s", option, err)
 		}
 	}
-	if err := u.stack.CreateNIC(userspaceNIC, u.link); err != nil {
-		return fmt.Errorf("create interface: %s", err)
-	}
-	u.ip4, _ = u.stack.GetNetworkEndpoint(userspaceNIC, ipv4.ProtocolNumber) // fails only for an unknown interface
-	u.ip6, _ = u.stack.GetNetworkEndpoint(userspaceNIC, ipv6.ProtocolNumber)
-	if err := u.stack.SetPromiscuousMode(userspaceNIC, true); err != nil {
+	if err := u.stack.SetPromiscuousMode(stacklink.NIC, true); err != nil {
 		return fmt.Errorf("enable promiscuous mode: %s", err)
 	}
-	if err := u.stack.SetSpoofing(userspaceNIC, true); err != nil {
+	if err := u.stack.SetSpoofing(stacklink.NIC, true); err != nil {
 		return fmt.Errorf("enable source address spoofing: %s", err)
 	}
-	u.stack.SetRouteTable([]tcpip.Route{
-		{Destination: header.IPv4EmptySubnet, NIC: userspaceNIC},
-		{Destination: header.IPv6EmptySubnet, NIC: userspaceNIC},
-	})
 	forwarder := tcp.NewForwarder(u.stack, receiveSizes.initial, maxDials, u.handleSYN)
 	u.stack.SetTransportProtocolHandler(tcp.ProtocolNumber, forwarder.HandlePacket)
 	u.stack.SetTransportProtocolHandler(udp.ProtocolNumber, u.handleUDP)
 	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber4, u.handleEcho)
 	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber6, u.handleEcho)
 	return nil
+}
+
+// Read waits for packets to devices. They fit the MTU and have complete checksums. It returns os.ErrClosed after Close.
+func (u *Stack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
+	return u.link.Read(bufs, sizes, offset)
+}
+
+// Write copies device packets into the stack. It drops invalid IP packets.
+func (u *Stack) Write(bufs [][]byte, offset int) (int, error) {
+	if u.ctx.Err() != nil {
+		return 0, os.ErrClosed
+	}
+	u.link.Write(bufs, offset)
+	return len(bufs), nil
 }
 
 // ResetConnections resets all TCP connections on both sides, and refuses further connections. It returns the number of connections,
@@ -262,7 +261,7 @@ func (u *Stack) SetAddresses(addresses []netip.Addr) error {
 			protocol = header.IPv4ProtocolNumber
 		}
 		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: toStack(a).WithPrefix()}
-		switch err := u.stack.AddProtocolAddress(userspaceNIC, address, stack.AddressProperties{}); err.(type) {
+		switch err := u.stack.AddProtocolAddress(stacklink.NIC, address, stack.AddressProperties{}); err.(type) {
 		case nil, *tcpip.ErrDuplicateAddress:
 		default:
 			return fmt.Errorf("add address %s: %s", a, err)
@@ -271,7 +270,7 @@ func (u *Stack) SetAddresses(addresses []netip.Addr) error {
 	addresses = slices.Clone(addresses)
 	for _, a := range *u.own.Swap(&addresses) {
 		if !slices.Contains(addresses, a) {
-			_ = u.stack.RemoveAddress(userspaceNIC, toStack(a)) // fails only if it is gone
+			_ = u.stack.RemoveAddress(stacklink.NIC, toStack(a)) // fails only if it is gone
 		}
 	}
 	return nil

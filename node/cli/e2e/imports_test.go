@@ -75,7 +75,7 @@ var mayImport = map[string][]string{
 	"packaging":          {"+node/lab/labtest"},
 
 	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
-	"vpn/agent/proxy": {"vpn/agent/host"},
+	"vpn/agent/proxy": {"vpn/agent/host", "vpn/stacklink"},
 
 	"node/internal/session/core":         {"node/internal/clientkind", "node/internal/peers", "node/internal/session/vip", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
 	"node/internal/expiry":               {"node/api", "cluster"},
@@ -110,7 +110,8 @@ var mayImport = map[string][]string{
 	"vpn/tun/tuntest":          {"vpn", "vpn/vpntest"},
 	"vpn/packet":               {"+vpn/packet/packettest", "+vpn/vpntest"},
 	"vpn/packet/packettest":    {},
-	"vpn/netstack":             {"vpn/packet", "vpn/poll", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
+	"vpn/netstack":             {"vpn/packet", "vpn/poll", "vpn/stacklink", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
+	"vpn/stacklink":            {"vpn/packet", "+vpn/packet/packettest"},
 	"vpn/kernel":               {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/tun/tuntest"},
 	"vpn/host":                 {"vpn/host/nft"},
 	"vpn/host/nft":             {"vpn/conntrack"},

@@ -100,13 +100,21 @@ func newWorld(t *testing.T, forwards ...Forward) *world {
 }
 
 func pump(to, from *netStack, largest *atomic.Int64) {
-	bufs, sizes := [][]byte{make([]byte, 2000)}, []int{0}
+	bufs, sizes := make([][]byte, from.BatchSize()), make([]int, from.BatchSize())
+	for i := range bufs {
+		bufs[i] = make([]byte, 2000)
+	}
 	for {
-		if _, err := from.Read(bufs, sizes, 16); err != nil {
+		n, err := from.Read(bufs, sizes, 16)
+		if err != nil {
 			return
 		}
-		largest.Store(max(largest.Load(), int64(sizes[0])))
-		_, _ = to.Write([][]byte{bufs[0][:16+sizes[0]]}, 16)
+		var packets [][]byte
+		for i, size := range sizes[:n] {
+			largest.Store(max(largest.Load(), int64(size)))
+			packets = append(packets, bufs[i][:16+size])
+		}
+		_, _ = to.Write(packets, 16)
 	}
 }
 
@@ -284,6 +292,27 @@ func TestForward(t *testing.T) {
 			}
 			conn.Close()
 		}
+	}
+}
+
+// The stack's cost is per packet, so it must build and get far fewer packets than the tunnel carries.
+func TestUploadPassesAsSuperPackets(t *testing.T) {
+	const size = 1 << 20
+	w := newWorld(t)
+	listener := listenAt(t, w.far, "10.0.0.5:9")
+	conn, err := w.stack.dial(t.Context(), "tcp", netip.MustParseAddrPort("10.0.0.5:9"))
+	must(t, err)
+	defer conn.Close()
+	server, err := listener.Accept()
+	must(t, err)
+	defer server.Close()
+	_, err = conn.Write(make([]byte, size)) // fits the send buffer
+	must(t, err)
+	_, err = io.ReadFull(server, make([]byte, size))
+	must(t, err)
+	built, got := w.stack.stack.Stats().TCP.SegmentsSent.Value(), w.far.stack.Stats().TCP.ValidSegmentsReceived.Value()
+	if carried := uint64(size / host.DefaultMTU); built > carried/2 || got > carried/2 {
+		t.Errorf("the stacks have built %d packets and got %d, for %d in the tunnel", built, got, carried)
 	}
 }
 

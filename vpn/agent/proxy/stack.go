@@ -13,11 +13,8 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/tun"
-	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
-	"gvisor.dev/gvisor/pkg/tcpip/header"
-	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv6"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
@@ -25,17 +22,16 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 
 	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/stacklink"
 )
 
-const (
-	nicID       = 1
-	queueLength = 2048 // maximum number of packets queued for the tunnel
-)
+// batchSize is the number of segments of a full super-packet at the usual MTU, rounded up.
+const batchSize = 64
 
 // netStack is gVisor's TCP/IP stack as a tun.Device. Unlike wireguard-go's netstack, it can change its addresses and MTU.
 type netStack struct {
 	stack  *stack.Stack
-	link   *channel.Endpoint
+	link   *stacklink.Link
 	events chan tun.Event
 
 	mu        sync.Mutex // guards the rest, and sending on events
@@ -49,21 +45,15 @@ func newNetStack() (*netStack, error) {
 	s := &netStack{
 		stack: stack.New(stack.Options{
 			NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
-			TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocolCUBIC, udp.NewProtocol},
+			TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol},
 		}),
-		link:   channel.New(queueLength, host.DefaultMTU, ""),
 		events: make(chan tun.Event, 2),
 	}
-	sack := tcpip.TCPSACKEnabled(true)
-	err := s.stack.SetTransportProtocolOption(tcp.ProtocolNumber, &sack)
-	if err == nil {
-		err = s.stack.CreateNIC(nicID, s.link)
-	}
-	if err != nil {
+	var err error
+	if s.link, err = stacklink.Attach(s.stack, host.DefaultMTU); err != nil {
 		s.stack.Destroy()
-		return nil, fmt.Errorf("create the network stack: %s", err)
+		return nil, fmt.Errorf("create the network stack: %w", err)
 	}
-	s.stack.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: nicID}, {Destination: header.IPv6EmptySubnet, NIC: nicID}})
 	s.events <- tun.EventUp
 	return s, nil
 }
@@ -81,19 +71,19 @@ func (s *netStack) configure(addresses []netip.Prefix, mtu int) error {
 		}
 		full, protocol := fullAddress(netip.AddrPortFrom(p.Addr(), 0))
 		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: full.Addr.WithPrefix()}
-		if err := s.stack.AddProtocolAddress(nicID, address, stack.AddressProperties{}); err != nil {
+		if err := s.stack.AddProtocolAddress(stacklink.NIC, address, stack.AddressProperties{}); err != nil {
 			return fmt.Errorf("add address %s: %s", p.Addr(), err)
 		}
 		s.addresses = append(s.addresses, p)
 	}
 	for _, p := range s.addresses {
 		if !slices.Contains(addresses, p) {
-			_ = s.stack.RemoveAddress(nicID, tcpip.AddrFromSlice(p.Addr().AsSlice())) // fails only if it is gone
+			_ = s.stack.RemoveAddress(stacklink.NIC, tcpip.AddrFromSlice(p.Addr().AsSlice())) // fails only if it is gone
 		}
 	}
 	s.addresses = slices.Clone(addresses)
-	if s.link.MTU() != uint32(mtu) {
-		s.link.SetMTU(uint32(mtu))
+	if s.link.MTU() != mtu {
+		s.link.SetMTU(mtu)
 		select {
 		case s.events <- tun.EventMTUUpdate:
 		default: // an update is waiting already
@@ -103,7 +93,7 @@ func (s *netStack) configure(addresses []netip.Prefix, mtu int) error {
 }
 
 func fullAddress(a netip.AddrPort) (tcpip.FullAddress, tcpip.NetworkProtocolNumber) {
-	full := tcpip.FullAddress{NIC: nicID, Addr: tcpip.AddrFromSlice(a.Addr().AsSlice()), Port: a.Port()}
+	full := tcpip.FullAddress{NIC: stacklink.NIC, Addr: tcpip.AddrFromSlice(a.Addr().AsSlice()), Port: a.Port()}
 	if a.Addr().Is4() {
 		return full, ipv4.ProtocolNumber
 	}
@@ -128,7 +118,7 @@ func (s *netStack) dial(ctx context.Context, network string, to netip.AddrPort) 
 	if local, ok := conn.LocalAddr().(*net.TCPAddr); ok { // gonet does not reveal its endpoint
 		server.endpoint = s.stack.FindTransportEndpoint(protocol, tcp.ProtocolNumber, stack.TransportEndpointID{
 			LocalAddress: tcpip.AddrFromSlice(local.IP), LocalPort: uint16(local.Port), RemoteAddress: full.Addr, RemotePort: full.Port,
-		}, nicID)
+		}, stacklink.NIC)
 	}
 	return server, nil
 }
@@ -148,35 +138,12 @@ func (c serverConn) reset() {
 
 // Read waits for packets that the stack sends into the tunnel. It returns os.ErrClosed after Close.
 func (s *netStack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
-	packet := s.link.ReadContext(context.Background()) // ends when the link is closed
-	if packet == nil {
-		return 0, os.ErrClosed
-	}
-	n := 0
-	for ; packet != nil; packet = s.link.Read() {
-		sizes[n] = 0
-		for _, part := range packet.AsSlices() {
-			sizes[n] += copy(bufs[n][offset+sizes[n]:], part)
-		}
-		packet.DecRef()
-		if n++; n == len(bufs) {
-			break
-		}
-	}
-	return n, nil
+	return s.link.Read(bufs, sizes, offset)
 }
 
 // Write passes packets from the tunnel to the stack. Packets that are not IP are dropped.
 func (s *netStack) Write(bufs [][]byte, offset int) (int, error) {
-	for _, buf := range bufs {
-		protocol := ipv4.ProtocolNumber
-		if header.IPVersion(buf[offset:]) == header.IPv6Version {
-			protocol = ipv6.ProtocolNumber
-		}
-		packet := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(buf[offset:])})
-		s.link.InjectInbound(protocol, packet)
-		packet.DecRef()
-	}
+	s.link.Write(bufs, offset)
 	return len(bufs), nil
 }
 
@@ -193,11 +160,11 @@ func (s *netStack) Close() error {
 	return nil
 }
 
-func (s *netStack) MTU() (int, error)        { return int(s.link.MTU()), nil }
+func (s *netStack) MTU() (int, error)        { return s.link.MTU(), nil }
 func (s *netStack) Events() <-chan tun.Event { return s.events }
 func (*netStack) Name() (string, error)      { return "proxy", nil }
 func (*netStack) File() *os.File             { return nil }
-func (*netStack) BatchSize() int             { return 1 }
+func (*netStack) BatchSize() int             { return batchSize }
 
 const (
 	dialTimeout    = 30 * time.Second // timeout for the DNS lookup and all connection attempts together
