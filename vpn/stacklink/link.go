@@ -12,6 +12,7 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
@@ -45,6 +46,7 @@ type Link struct {
 	endpoint *endpoint
 	ip4, ip6 stack.NetworkEndpoint // receive the packets from the tunnel
 	reader   linkReader
+	reorder  reorderFilter
 }
 
 // Attach gives s an interface with default routes and an MTU in bytes, and chooses how TCP reacts to loss. s must have IPv4, IPv6 and TCP.
@@ -52,7 +54,7 @@ func Attach(s *stack.Stack, mtu int) (*Link, error) {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
 	// RACK is off. It sends tail loss probes too early when ACKs are few, and shrinks the congestion window after each probe. It also
-	// overlooks a loss inside the last super-packet in flight.
+	// overlooks a loss inside the last super-packet in flight. reorderFilter does its work for late packets.
 	recovery := tcpip.TCPRecovery(0)
 	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery} {
 		if err := s.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
@@ -60,6 +62,8 @@ func Attach(s *stack.Stack, mtu int) (*Link, error) {
 		}
 	}
 	l := &Link{endpoint: &endpoint{Endpoint: channel.New(linkPackets, uint32(mtu), "")}}
+	l.reorder.clock, l.reorder.deliver = s.Clock(), l.inject
+	l.reorder.window = func(id stack.TransportEndpointID) time.Duration { return reorderWindow(s, id) }
 	l.endpoint.SupportedGSOKind = stack.HostGSOSupported
 	if err := s.CreateNIC(NIC, l.endpoint); err != nil {
 		return nil, fmt.Errorf("create interface: %s", err)
@@ -188,7 +192,7 @@ func (l *Link) Write(bufs [][]byte, offset int) {
 	defer coalescers.Put(c)
 	defer c.Reset()
 	for _, b := range bufs {
-		if pkt, _, _, ok := packet.ParseIP(b[offset:]); ok && !corrupted(pkt) {
+		if pkt, _, _, ok := packet.ParseIP(b[offset:]); ok && !corrupted(pkt) && !l.reorder.holds(pkt) {
 			c.Add(pkt)
 		}
 	}

@@ -1,0 +1,251 @@
+package stacklink
+
+import (
+	"bytes"
+	"io"
+	"slices"
+	"testing"
+	"time"
+
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/faketime"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
+	"gvisor.dev/gvisor/pkg/waiter"
+
+	"gatemesh/vpn/packet"
+	"gatemesh/vpn/packet/packettest"
+)
+
+// transfer is a TCP connection between two stacks, on a fake clock that ticks once a millisecond.
+type transfer struct {
+	clock    *faketime.ManualClock
+	tick     int
+	stacks   [2]*stack.Stack // the sender's and the receiver's
+	links    [2]*Link
+	underway [2]map[int][][]byte // the packets for each stack, by the tick of their arrival
+
+	// arrival returns the tick at which a packet that is sent now reaches stacks[to]. If the tick is not in the future, the packet is lost.
+	arrival func(to, now int) int
+
+	sender, receiver tcpip.Endpoint
+}
+
+// newTransfer connects the stacks over a line with a round trip of an even number of milliseconds.
+func newTransfer(t *testing.T, roundTrip int) *transfer {
+	x := &transfer{clock: faketime.NewManualClock(), arrival: func(_, now int) int { return now + roundTrip/2 }}
+	check := func(err tcpip.Error) {
+		t.Helper()
+		if _, started := err.(*tcpip.ErrConnectStarted); err != nil && !started {
+			t.Fatal(err)
+		}
+	}
+	var ends [2]tcpip.Endpoint
+	var address tcpip.Address
+	for i := range ends {
+		x.stacks[i], x.links[i] = newLink(t, x.clock)
+		x.underway[i], address = map[int][][]byte{}, tcpip.AddrFrom4([4]byte{10, 0, 0, byte(1 + i)})
+		check(x.stacks[i].AddProtocolAddress(NIC, tcpip.ProtocolAddress{Protocol: ipv4.ProtocolNumber, AddressWithPrefix: address.WithPrefix()},
+			stack.AddressProperties{}))
+		var err tcpip.Error
+		ends[i], err = x.stacks[i].NewEndpoint(tcp.ProtocolNumber, ipv4.ProtocolNumber, new(waiter.Queue))
+		check(err)
+	}
+	check(ends[1].Bind(tcpip.FullAddress{Port: 9}))
+	check(ends[1].Listen(10)) // with a backlog of 1 the stack uses SYN cookies, and no SACK
+	check(ends[0].Connect(tcpip.FullAddress{Addr: address, Port: 9}))
+	for range 2 * roundTrip {
+		x.step()
+	}
+	receiver, _, err := ends[1].Accept(nil)
+	check(err)
+	x.sender, x.receiver = ends[0], receiver
+	return x
+}
+
+// settle waits until s has processed its packets.
+func settle(s *stack.Stack) {
+	s.Pause()
+	s.Resume()
+}
+
+// step lets a millisecond pass.
+func (x *transfer) step() {
+	bufs, sizes := [][]byte{make([]byte, testMTU)}, []int{0}
+	for i, l := range x.links {
+		for _, p := range x.underway[i][x.tick] {
+			l.Write([][]byte{p}, 0)
+			settle(x.stacks[i])
+		}
+		settle(x.stacks[i]) // for the ACKs that were held
+		delete(x.underway[i], x.tick)
+		for l.endpoint.NumQueued() > 0 || l.reader.packet != nil {
+			_, _ = l.Read(bufs, sizes, 0) // the link is open
+			at := x.arrival(1-i, x.tick)
+			x.underway[1-i][at] = append(x.underway[1-i][at], slices.Clone(bufs[0][:sizes[0]]))
+		}
+	}
+	x.tick++
+	x.clock.Advance(time.Millisecond)
+}
+
+// run offers that many bytes in each tick, and returns how many have arrived.
+func (x *transfer) run(ticks, offered int) (received int) {
+	data := make([]byte, offered)
+	for range ticks {
+		if offered > 0 {
+			_, _ = x.sender.Write(bytes.NewReader(data), tcpip.WriteOptions{}) // the buffer may be full
+		}
+		x.step()
+		got, _ := x.receiver.Read(io.Discard, tcpip.ReadOptions{}) // the buffer may be empty
+		received += got.Count
+	}
+	return received
+}
+
+func TestLatePacketsAreNoLoss(t *testing.T) {
+	const roundTrip = 30
+	x, packets := newTransfer(t, roundTrip), 0
+	x.arrival = func(to, now int) int {
+		if to == 1 {
+			if packets++; packets%50 == 25 {
+				return now + roundTrip/2 + 3
+			}
+		}
+		return now + roundTrip/2
+	}
+	x.run(150, 3000)
+	if stats := x.stacks[0].Stats().TCP; packets < 100 || stats.Retransmits.Value() > 0 {
+		t.Errorf("%d of %d packets are retransmissions", stats.Retransmits.Value(), packets)
+	}
+}
+
+// The loss is inside one super-packet, and no more data follows. The repair must take little more than one further round trip.
+func TestLossIsRepairedWithoutTimeout(t *testing.T) {
+	const size = 13_000 // ten packets
+	for name, c := range map[string]struct {
+		roundTrip, late, lost int // late and lost are numbers of packets; the first two precede the super-packet
+		answers               bool
+	}{
+		"short round trip":       {roundTrip: 2, lost: 5},
+		"after reordering":       {roundTrip: 20, late: 1, lost: 5},
+		"behind a late packet":   {roundTrip: 20, late: 4, lost: 7},
+		"the receiver sends too": {roundTrip: 20, lost: 5, answers: true},
+	} {
+		x, packets := newTransfer(t, c.roundTrip), 0
+		x.arrival = func(to, now int) int {
+			if to == 1 {
+				switch packets++; packets {
+				case c.late:
+					return now + c.roundTrip/2 + 2
+				case c.lost:
+					return 0
+				}
+			}
+			return now + c.roundTrip/2
+		}
+		x.run(2, 100)
+		x.run(2*c.roundTrip, 0)
+		received := x.run(1, size) + x.run(c.roundTrip/2+2, 0)
+		if c.answers {
+			_, _ = x.receiver.Write(bytes.NewReader([]byte{1}), tcpip.WriteOptions{}) // the buffer is empty
+		}
+		if received += x.run(5*c.roundTrip/2, 0); received != size {
+			t.Errorf("%s: %d of %d bytes have arrived", name, received, size)
+		}
+	}
+}
+
+// On a steady line with a long round trip, the timeout follows soon after the ACK of a fast retransmission.
+func TestLossOnALongLineIsNoTimeout(t *testing.T) {
+	const roundTrip = 180
+	x, packets := newTransfer(t, roundTrip), 0
+	for range 25 { // the variance of the round trip settles
+		x.run(1, 3000)
+		x.run(roundTrip+10, 0)
+	}
+	x.arrival = func(to, now int) int {
+		if to == 1 {
+			if packets++; packets == 3 {
+				return 0
+			}
+		}
+		return now + roundTrip/2
+	}
+	x.run(1, 13_000)
+	x.run(3*roundTrip, 0)
+	if stats := x.stacks[0].Stats().TCP; stats.Timeouts.Value() > 0 || stats.Retransmits.Value() == 0 {
+		t.Errorf("%d timeouts, %d retransmissions", stats.Timeouts.Value(), stats.Retransmits.Value())
+	}
+}
+
+// A busy receiver or a wireless link holds acknowledgements back for many round trips. That is no loss.
+func TestLateAcknowledgementsAreNoLoss(t *testing.T) {
+	const pause = 30
+	x := newTransfer(t, 2)
+	x.run(100, 4000)
+	resume := x.tick + pause
+	x.arrival = func(to, now int) int {
+		if to == 0 {
+			return max(now+1, resume)
+		}
+		return now + 1
+	}
+	x.run(1, 4000)
+	x.run(2*pause, 0)
+	if stats := x.stacks[0].Stats().TCP; stats.SACKRecovery.Value() > 0 {
+		t.Errorf("the sender has shrunk its window, after %d retransmissions", stats.Retransmits.Value())
+	}
+}
+
+// duplicateACK returns an IPv4 packet with an ACK and a SACK block.
+func duplicateACK(port uint16) []byte {
+	const tcpSize = header.TCPMinimumSize + 12
+	ip := make(header.IPv4, header.IPv4MinimumSize+tcpSize)
+	ip.Encode(&header.IPv4Fields{TotalLength: uint16(len(ip)), Protocol: uint8(tcp.ProtocolNumber)})
+	segment := header.TCP(ip.Payload())
+	segment.Encode(&header.TCPFields{SrcPort: port, AckNum: 1, DataOffset: tcpSize, Flags: header.TCPFlagAck})
+	header.EncodeSACKBlocks([]header.SACKBlock{{Start: 2, End: 3}}, segment.Options())
+	return ip
+}
+
+func TestReorderFilterIsBounded(t *testing.T) {
+	const window = 10 * time.Millisecond
+	clock, delivered := faketime.NewManualClock(), 0
+	f := reorderFilter{
+		clock: clock, deliver: func([]byte) { delivered++ },
+		window: func(stack.TransportEndpointID) time.Duration { return window },
+	}
+	for range maxHeld {
+		f.holds(duplicateACK(0))
+	}
+	if delivered > 0 || f.holds(duplicateACK(0)) || delivered != maxHeld {
+		t.Errorf("%d ACKs were delivered at the limit", delivered)
+	}
+	for i := range uint16(maxGaps + 1) {
+		f.holds(duplicateACK(i * reorderShards))
+	}
+	s := &f.shards[0]
+	if len(s.gaps) != maxGaps {
+		t.Errorf("there are %d gaps", len(s.gaps))
+	}
+	if clock.Advance(window); s.held != 0 || f.holds(duplicateACK(reorderShards)) {
+		t.Error("an ACK is held after the window")
+	}
+	if clock.Advance(gapLifetime); len(s.gaps) > 0 {
+		t.Errorf("%d gaps are left", len(s.gaps))
+	}
+}
+
+func FuzzReorderFilter(f *testing.F) {
+	f.Add(duplicateACK(1))
+	f.Add(packettest.Shape{Protocol: packet.ProtocolTCP, IPv6: true, Flags: packettest.ACK, TCPOptions: 1, Payload: 1}.Build())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		filter := reorderFilter{clock: faketime.NewManualClock(), window: func(stack.TransportEndpointID) time.Duration { return time.Second }}
+		if ip, _, _, ok := packet.ParseIP(b); ok && filter.holds(ip) && len(ip) > header.IPv4MaximumHeaderSize+header.TCPHeaderMaximumSize {
+			t.Errorf("a packet of %d bytes is held", len(ip))
+		}
+	})
+}
