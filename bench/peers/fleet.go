@@ -74,6 +74,9 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 	if err != nil {
 		return fmt.Errorf("round trips: %w", err)
 	}
+	if len(got.Waits) < roundTrips {
+		return errors.New("the gateway no longer forwards correctly")
+	}
 	if core >= 0 {
 		add(fmt.Sprintf("fleet, %d devices, round trip µs", n), 1e6*median(got.Waits))
 	}
@@ -88,8 +91,8 @@ func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, f
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return err
 	}
-	if got.Delivered == 0 {
-		return errors.New("nothing was delivered")
+	if got.Delivered == 0 || got.Delivered > got.Sent+got.Sent/20 { // the gateway has sent something else, such as handshakes
+		return fmt.Errorf("%d frames came for %d packets", got.Delivered, got.Sent)
 	}
 	add(prefix+"packets/CPU ms", float64(got.Delivered)/cpu.Seconds()/1000)
 	add(prefix+"loss %", 100*float64(max(got.Sent-got.Delivered, 0))/float64(got.Sent)) // keepalives count as delivered

@@ -129,9 +129,6 @@ func interactivePhases(players []player, j job) ([]func() (outcome, error), erro
 		if err := devices[i].handshake(j.Server, uint32(i)); err != nil {
 			return nil, fmt.Errorf("handshake of interactive device %d: %w", i, err)
 		}
-		if _, err := p.conn.WriteToUDPAddrPort(devices[i].session.Seal(nil, nil), p.To); err != nil { // confirms the keys
-			return nil, err
-		}
 	}
 	phase := func() (outcome, error) { return pingAll(devices, j.Inner, j.Flood.Length) }
 	return slices.Repeat([]func() (outcome, error){phase}, len(floods)), nil

@@ -14,6 +14,7 @@ import (
 	"time"
 	"unsafe"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"gatemesh/vpn/vpntest"
@@ -32,7 +33,7 @@ const (
 	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway that is offered
 	// more spends its time on packets that it then drops.
 	fleetWindow = 256
-	warmUp      = 20   // packets of each device before the first load, so that its flow is established
+	warmUp      = 30   // packets per device before the first load, so that the flows are established
 	roundTrips  = 1000 // after the last load
 )
 
@@ -62,13 +63,16 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 	if err != nil {
 		return nil, err
 	}
-	if _, err := g.roundTrips(warmUp / 2 * len(g.devices)); err != nil {
-		return nil, err
-	}
 	if g.frames, err = os.Open("/sys/class/net/" + deviceLink.name + "/statistics/rx_packets"); err != nil {
 		return nil, err
 	}
 	g.preparePackets()
+	err = setMAC(deafMAC)
+	for sent := 0; err == nil && sent < warmUp*len(g.devices); {
+		var got outcome
+		got, err = g.run(fleetLoad{Up: true, Down: true, Length: 300 * time.Millisecond})
+		sent += got.Sent
+	}
 	for _, load := range j.Fleet {
 		phases = append(phases, func() (outcome, error) { return g.run(load) })
 	}
@@ -77,7 +81,7 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 			return outcome{}, err
 		}
 		return g.roundTrips(roundTrips)
-	}), setMAC(deafMAC)
+	}), err
 }
 
 func setMAC(address string) error {
@@ -91,11 +95,14 @@ func setMAC(address string) error {
 // that the gateway forwards them correctly. In the outcome, Waits has the round trips.
 func (g *generator) roundTrips(n int) (got outcome, err error) {
 	for i := range n {
-		begin := time.Now()
-		if err := g.devices[i%len(g.devices)].exchange(g.server); err != nil {
+		d, begin := &g.devices[i%len(g.devices)], time.Now()
+		if err := d.exchange(g.server); err != nil {
 			return got, fmt.Errorf("round trip of device %d: %w", i%len(g.devices), err)
 		}
 		got.Waits = append(got.Waits, time.Since(begin).Seconds())
+		if err := d.keepalive(); err != nil { // or the gateway would begin handshakes after 15 s
+			return got, err
+		}
 	}
 	return got, nil
 }
@@ -106,16 +113,19 @@ func newGenerator(players []player, gateway [32]byte) (g *generator, err error) 
 	if g.server, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(serverAddr)); err != nil {
 		return nil, err
 	}
+	var handshakes errgroup.Group
+	handshakes.SetLimit(window)
 	for i, p := range players {
 		d := &g.devices[i]
 		d.player, d.outer = p, netip.AddrPortFrom(serverAddr.Addr(), uint16(clientPort+i))
 		d.inner = netip.AddrPortFrom(p.Address, uint16(20000+i))
-		if err := d.handshake(gateway, uint32(i)); err != nil {
-			return nil, fmt.Errorf("handshake of device %d: %w", i, err)
-		}
-		if err := d.exchange(g.server); err != nil {
-			return nil, fmt.Errorf("open the flow of device %d: %w", i, err)
-		}
+		handshakes.Go(func() error { return d.handshake(gateway, uint32(i)) })
+	}
+	if err := handshakes.Wait(); err != nil {
+		return nil, fmt.Errorf("handshake: %w", err)
+	}
+	if _, err := g.roundTrips(len(g.devices)); err != nil {
+		return nil, err
 	}
 	g.link, err = openLink(players[0].To.Addr())
 	return g, err
@@ -140,7 +150,12 @@ func (d *connectedDevice) handshake(gateway [32]byte, index uint32) error {
 	if d.session = handshake.Finish(response); d.session == nil {
 		return errors.New("the response does not authenticate")
 	}
-	return nil
+	return d.keepalive() // confirms the keys
+}
+
+func (d *connectedDevice) keepalive() error {
+	_, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, nil), d.To)
+	return err
 }
 
 // exchange sends a packet to the server and an answer back.
@@ -217,7 +232,7 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 		}
 		lastSent, err = time.Now(), errors.Join(err, g.link.flush())
 	}
-	for last := -1; err == nil && last != got.Delivered; {
+	for last := -1; err == nil && last != got.Delivered && got.Delivered < got.Sent && time.Since(lastSent) < time.Second; {
 		time.Sleep(drainTime)
 		var total int
 		total, err = g.received()
