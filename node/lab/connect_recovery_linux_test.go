@@ -16,6 +16,7 @@ import (
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/vpntest"
 )
 
 // connectClient is `gatemesh connect` as root on a machine of its own.
@@ -117,8 +118,8 @@ func TestLabConnectOrder(t *testing.T) {
 		c.process.Stop()
 		fault()
 		sent := c.Record(labtest.Internet, func(packet []byte) bool {
-			message := labtest.Payload(packet)
-			return len(message) > 0 && message[0] == labtest.Initiation && netip.AddrFrom4([4]byte(packet[12:16])) == c.Addr
+			message := labtest.Payload(packet) // the random ID of a DNS query can begin like an initiation
+			return len(message) == vpntest.InitiationSize && message[0] == labtest.Initiation && netip.AddrFrom4([4]byte(packet[12:16])) == c.Addr
 		})
 		began := time.Now()
 		c.start("--prefer", prefer)

@@ -4,7 +4,6 @@ package lab_test
 
 import (
 	"fmt"
-	"maps"
 	"net/netip"
 	"strings"
 	"testing"
@@ -82,6 +81,8 @@ func replayHome(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, r *resid
 // shownDevice returns what `device show` says, without what traffic changes.
 func shownDevice(g *labtest.Gateway, name string) (shown map[string]any) {
 	g.JSON(&shown, "device", "show", name)
-	maps.DeleteFunc(shown, func(key string, _ any) bool { return key == "rx_bytes" || key == "tx_bytes" || key == "last_handshake" })
+	for _, key := range []string{"rx_bytes", "tx_bytes", "rate", "quality", "last_seen", "last_handshake"} {
+		delete(shown, key)
+	}
 	return shown
 }
