@@ -410,7 +410,13 @@ func deviceMarks(d api.Device) string {
 			marks = append(marks, "may depend on "+f.Gateway)
 		}
 	}
-	if marks = append(marks, d.Problems...); len(marks) == 0 {
+	for _, problem := range d.Problems {
+		if problem == api.DeviceOffline { // "gw1 (offline)" would blame the gateway
+			problem = "device offline"
+		}
+		marks = append(marks, problem)
+	}
+	if len(marks) == 0 {
 		return ""
 	}
 	return " (" + strings.Join(marks, ", ") + ")"

@@ -28,6 +28,13 @@ failover   if a dies, laptop is cut off: that
 	}
 }
 
+func TestShowOfflineDevice(t *testing.T) {
+	got := deviceText(api.Device{Name: "shop", Gateway: "b", Problems: []string{api.DeviceOffline}}, time.Now())
+	if !strings.Contains(got, "\ngateway    b (device offline)\n") {
+		t.Error(got)
+	}
+}
+
 func TestShowTransitions(t *testing.T) {
 	at := time.Date(2030, 1, 2, 3, 4, 5, 6_700_000, time.UTC)
 	now := at.In(time.FixedZone("", 3600))
