@@ -172,6 +172,10 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		if time.Sleep(300 * time.Millisecond); d.Ping(nodetest.Inner, time.Second) {
 			f.t.Error("a disabled device is served")
 		}
+		f.Wait("sync status names the revocation that it lacks", 10*time.Second, func() bool {
+			lacked := syncOf(f.t, b).Peers[0].Has
+			return lacked != nil && len(lacked.Objects) > 1 && lacked.Objects[0].Name == d.Name && lacked.Objects[0].Revokes
+		})
 		small.full.Store(false)
 		f.Wait("it serves again", 10*time.Second, func() bool { return b.Ready(2) })
 		if shown, err := b.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
