@@ -134,7 +134,7 @@ func (g *Gateway) passEarly(id channelID) {
 		return
 	}
 	if messages := g.early.take(id, g.now()); len(messages) > 0 {
-		g.count.passedToDevices.Add(uint64(len(messages)))
+		g.count.stripes[sharedStripe].passedToDevices.Add(uint64(len(messages)))
 		g.send(messages, c.device)
 	}
 }

@@ -42,7 +42,7 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 			level = slog.LevelInfo // the kernel is too old
 		}
 	}
-	offers := g.startHelpers(ctx, group, min(runtime.GOMAXPROCS(0)-1, maxHelpers))
+	offers := g.startHelpers(ctx, group, runtime.GOMAXPROCS(0)-1)
 	for _, q := range queues {
 		group.Go(func() error { return g.transmitSupers(ctx, q, offers) })
 	}
@@ -78,7 +78,7 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 // receiveSegments is receiveFrom for a socket that merges datagrams.
 func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
-	r := &receiver{g: g, super: out}
+	r := &receiver{g: g, stripe: g.count.newStripe(), super: out}
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := socket.Receive(batch)
@@ -127,7 +127,7 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 // a batch.
 func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, packet.VnetSize+1<<16)
-	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t := &superTransmitter{transmitter: transmitter{g: g, stripe: g.count.newStripe(), team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
 	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
 	pause := backoff{log: g.cfg.Log}
 	for {
@@ -207,10 +207,9 @@ func (t *superTransmitter) flush() {
 //	helper                 └─── cipher 1 ─ cipher 2 ─ cipher 3
 
 const (
-	partSize   = 1<<16 - 1 - 20 - 8 // maximum bytes per part: what one system call can send
-	maxParts   = 8                  // per batch
-	minShared  = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
-	maxHelpers = maxParts - 1
+	partSize  = 1<<16 - 1 - 20 - 8 // maximum bytes per part: what one system call can send
+	maxParts  = 8                  // per batch
+	minShared = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
 )
 
 // part is a group of transport messages under one key, with their headers. It holds a copy of the key, so that it needs no lock.
@@ -425,7 +424,7 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 		for _, m := range p.messages {
 			bytes += len(m)
 		}
-		g.sendData(to, kp, p.messages, bytes, true, now)
+		g.sendData(t.stripe, to, kp, p.messages, bytes, true, now)
 	}
 	t.team.finish(began, g.now())
 	return done

@@ -158,7 +158,7 @@ func TestNoQueueStarves(t *testing.T) {
 }
 
 func TestWorkersLeaveAProcessor(t *testing.T) {
-	for processors, want := range map[int]int{1: 1, 2: 1, 3: 2, 9: 8, 64: 8} {
+	for processors, want := range map[int]int{1: 1, 2: 1, 3: 2, 9: 8, 64: 63} {
 		if got := workers(processors); got != want {
 			t.Errorf("%d workers on %d processors, want %d", got, processors, want)
 		}

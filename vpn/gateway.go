@@ -138,6 +138,7 @@ func New(cfg Config) (*Gateway, error) {
 		peers:          make(map[Key]*peer),
 	}
 	g.routes.init()
+	g.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
 	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
 	g.shapers.wake, g.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
 	g.dev.Store(&cfg.TUN)
@@ -211,7 +212,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 
 // workers returns the number of handshake workers. One processor is reserved for packets: when handshakes keep all processors
 // busy, Go's scheduler polls the sockets only every 10 ms.
-func workers(processors int) int { return max(1, min(processors-1, 8)) }
+func workers(processors int) int { return max(1, processors-1) }
 
 // beginRun marks the gateway as running, or fails if it cannot run now. It returns the function that closes the bind and the
 // TUN.

@@ -32,7 +32,7 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 	o, to := &t.outbox, p.endpoint.Load()
 	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || p.dead.Load() {
 		t.flushOutbox(now) // a device's messages stay in order
-		t.g.sendData(p, kp, t.out, bytes, true, now)
+		t.g.sendData(t.stripe, p, kp, t.out, bytes, true, now)
 		return
 	}
 	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.form()}), append(o.entries, outboxEntry{p, kp, to})
@@ -55,7 +55,7 @@ func (t *transmitter) flushOutbox(now time.Duration) {
 			sent += o.bind.SendBatch(o.datagrams[i:end])
 		}
 		for ; i < sent; i++ {
-			g.noteSent(o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
+			g.noteSent(t.stripe, o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
 		}
 		if i == len(o.entries) {
 			break
@@ -66,7 +66,7 @@ func (t *transmitter) flushOutbox(now time.Duration) {
 			continue
 		}
 		o.one[0] = o.datagrams[i].Message
-		g.sendData(e.peer, e.keypair, o.one[:], len(o.one[0]), true, now)
+		g.sendData(t.stripe, e.peer, e.keypair, o.one[:], len(o.one[0]), true, now)
 	}
 	clear(o.entries) // do not retain removed devices
 	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]

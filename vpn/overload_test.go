@@ -49,8 +49,12 @@ type kernelQueue struct {
 // next returns the sender of the next packet. It returns nil if the queue is empty and wait is false, or if the simulation has ended.
 func (q *kernelQueue) next(wait bool) *trafficSource {
 	for {
-		c := &q.g.count
-		for end := q.idle + q.reads + (serveTime-1)*int(c.rxPackets.Load()+c.txPackets.Load()+c.forged.Load()); q.now < min(end, overloadTime); q.now++ {
+		served := q.g.count.forged.Load()
+		for i := range q.g.count.stripes {
+			t := &q.g.count.stripes[i]
+			served += t.rxPackets.Load() + t.txPackets.Load()
+		}
+		for end := q.idle + q.reads + (serveTime-1)*int(served); q.now < min(end, overloadTime); q.now++ {
 			q.arrive()
 		}
 		if len(q.waiting) > 0 {

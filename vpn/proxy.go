@@ -154,10 +154,10 @@ func (r *receiver) sendPassed() {
 		return
 	}
 	if to.device != nil {
-		g.count.passedToDevices.Add(uint64(len(messages)))
+		g.count.stripes[r.stripe].passedToDevices.Add(uint64(len(messages)))
 		g.send(messages, to.device)
 	} else {
-		g.count.passedToOwners.Add(uint64(len(messages)))
+		g.count.stripes[r.stripe].passedToOwners.Add(uint64(len(messages)))
 	}
 	if c := to.owners.inUse; c != nil {
 		g.sendThrough(c, messages)

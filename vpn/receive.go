@@ -23,9 +23,10 @@ const bufferSize = 1<<16 - 1 + headerSize + tagSize + paddingMultiple
 
 // receiver is the state of one receiving goroutine.
 type receiver struct {
-	g     *Gateway
-	out   [][]byte         // packets of this batch for the TUN, at offset headerSize
-	super *tun.BatchWriter // writes the packets in receiver.out; if nil, the TUN's Write method is used
+	g      *Gateway
+	stripe stripe
+	out    [][]byte         // packets of this batch for the TUN, at offset headerSize
+	super  *tun.BatchWriter // writes the packets in receiver.out; if nil, the TUN's Write method is used
 
 	injected bool            // messages were passed here by another gateway
 	spare    []byte          // copy of a message to try it under several keys
@@ -50,7 +51,7 @@ type receiver struct {
 // datagram nor a temporary resource shortage may stop a gateway.
 func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
 	buffers, sizes, endpoints := makeBuffers(g.batch), make([]int, g.batch), make([]conn.Endpoint, g.batch)
-	r := &receiver{g: g, out: make([][]byte, 0, g.batch), super: out}
+	r := &receiver{g: g, stripe: g.count.newStripe(), out: make([][]byte, 0, g.batch), super: out}
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := receive(buffers, sizes, endpoints)
@@ -145,7 +146,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 	}
 	if r.throttles(kp) {
 		r.fair.dropped(costOf(len(m)))
-		g.count.throttled.Add(1)
+		g.count.stripes[r.stripe].throttled.Add(1)
 		return
 	}
 	kp, result := r.open(kp, m, now)
@@ -231,8 +232,8 @@ func (r *receiver) finishRun(now time.Duration) {
 
 func (r *receiver) heardDevice(now time.Duration) {
 	g, kp, p := r.g, r.run, r.run.peer
-	g.count.rxPackets.Add(r.count)
-	g.count.rxBytes.Add(r.bytes)
+	g.count.stripes[r.stripe].rxPackets.Add(r.count)
+	g.count.stripes[r.stripe].rxBytes.Add(r.bytes)
 	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.rxBytes.Add(r.bytes)
 	if at := p.endpoint.Load(); at == nil || !at.answers(r.from, now) {

@@ -52,12 +52,12 @@ func mustExport(tb testing.TB, a, b *Gateway, k Key) []byte {
 
 // receiveOne opens one message, as from the socket, and reports whether it was accepted.
 func (g *Gateway) receiveOne(m []byte, from netip.AddrPort) bool {
-	before := g.count.rxPackets.Load()
+	before := g.Stats().RxPackets
 	m = bytes.Clone(m)
 	r := &receiver{g: g}
 	r.transport(m, &vpntest.Endpoint{AddrPort: from}, g.now())
 	r.flush(g.now())
-	return g.count.rxPackets.Load() != before
+	return g.Stats().RxPackets != before
 }
 
 var deviceAddr = netip.MustParseAddrPort("203.0.113.1:9")

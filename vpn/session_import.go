@@ -241,8 +241,8 @@ func (g *Gateway) announceTakeover(p *peer) {
 		g.retryKeepalive(p, now)
 		return
 	}
-	g.count.txPackets.Add(uint64(len(messages)))
-	g.count.txBytes.Add(uint64(keepaliveSize * len(messages)))
+	g.count.stripes[sharedStripe].txPackets.Add(uint64(len(messages)))
+	g.count.stripes[sharedStripe].txBytes.Add(uint64(keepaliveSize * len(messages)))
 	p.txBytes.Add(uint64(keepaliveSize * len(messages)))
 	p.timers.anySent()
 }
@@ -262,8 +262,8 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 	if !ok || !g.send([][]byte{m}, to) {
 		return
 	}
-	g.count.txPackets.Add(1)
-	g.count.txBytes.Add(keepaliveSize)
+	g.count.stripes[sharedStripe].txPackets.Add(1)
+	g.count.stripes[sharedStripe].txBytes.Add(keepaliveSize)
 	p.txBytes.Add(keepaliveSize)
 }
 

@@ -76,11 +76,13 @@ type Stats struct {
 
 // counters holds the live values of Stats.
 type counters struct {
-	rxPackets, rxBytes, txPackets, txBytes                                                 atomic.Uint64
+	stripes    []traffic // indexed by stripe; set once
+	lastStripe atomic.Uint32
+
 	initiationsReceived, initiationsInjected, initiationsSteered, initiationsSent          atomic.Uint64
 	responsesSent, responsesReceived, cookiesReceived, cookiesSent, confirmed, givenUp     atomic.Uint64
 	backupPeerResponses, backupPeerKeepalives                                              atomic.Uint64
-	passedToOwners, passedToDevices, passedInVain                                          atomic.Uint64
+	passedInVain                                                                           atomic.Uint64
 	badCookie, cookiesHeld, replaced                                                       atomic.Uint64
 	malformed, badMAC, queueFull, badHandshake, unknownDevice, staleTimestamp, tooFrequent atomic.Uint64
 	unknownIndex, expired, forged, replayed, badPacket, badSource                          atomic.Uint64
@@ -88,21 +90,43 @@ type counters struct {
 	exports, imports, importsRefused, takenOver                                            atomic.Uint64
 	forwarded, paused, transportInjected, unknownIndexDropped                              atomic.Uint64
 	sendErrors, receiveErrors, readErrors, writeErrors                                     atomic.Uint64
-	helped, lockWaits, throttled, limited                                                  atomic.Uint64
+	helped, lockWaits, limited                                                             atomic.Uint64
+}
+
+// traffic holds the counters that grow with each packet. Each goroutine of the packet path has its own, so that cores do not
+// compete for a cache line.
+type traffic struct {
+	rxPackets, rxBytes, txPackets, txBytes     atomic.Uint64
+	passedToOwners, passedToDevices, throttled atomic.Uint64
+
+	_ [128]byte // the largest cache line
+}
+
+// stripe selects one of the counters of type traffic. Any goroutine may use any stripe.
+type stripe uint32
+
+// sharedStripe is for goroutines that seldom move a packet.
+const sharedStripe stripe = 0
+
+// stripesPerShard covers a socket of each address family, a TUN queue and a receiver of streams.
+const stripesPerShard = 4
+
+// newStripe returns the stripe for a new goroutine of the packet path. When all stripes are taken, it begins again with the first.
+func (c *counters) newStripe() stripe {
+	return 1 + stripe(c.lastStripe.Add(1))%stripe(len(c.stripes)-1)
 }
 
 // Stats returns the counters. It may be called at any time.
 func (g *Gateway) Stats() Stats {
 	c := &g.count
-	return Stats{
-		RxPackets: c.rxPackets.Load(), RxBytes: c.rxBytes.Load(), TxPackets: c.txPackets.Load(), TxBytes: c.txBytes.Load(),
+	s := Stats{
 		InitiationsReceived: c.initiationsReceived.Load(), InitiationsInjected: c.initiationsInjected.Load(),
 		InitiationsSteered: c.initiationsSteered.Load(), InitiationsSent: c.initiationsSent.Load(),
 		ResponsesSent: c.responsesSent.Load(), ResponsesReceived: c.responsesReceived.Load(),
 		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
 		BackupPeerResponses: c.backupPeerResponses.Load(), BackupPeerKeepalives: c.backupPeerKeepalives.Load(),
-		PassedToOwners: c.passedToOwners.Load(), PassedToDevices: c.passedToDevices.Load(), PassedInVain: c.passedInVain.Load(),
-		BadCookie: c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
+		PassedInVain: c.passedInVain.Load(),
+		BadCookie:    c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
 		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),
 		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),
 		UnknownIndex: c.unknownIndex.Load(), Expired: c.expired.Load(), Forged: c.forged.Load(), Replayed: c.replayed.Load(),
@@ -112,8 +136,19 @@ func (g *Gateway) Stats() Stats {
 		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
 		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
 		ReadErrors: c.readErrors.Load(), WriteErrors: c.writeErrors.Load(), RequestsDropped: c.requestsDropped.Load(),
-		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Throttled: c.throttled.Load(), Limited: c.limited.Load(),
+		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Limited: c.limited.Load(),
 	}
+	for i := range c.stripes {
+		t := &c.stripes[i]
+		s.RxPackets += t.rxPackets.Load()
+		s.RxBytes += t.rxBytes.Load()
+		s.TxPackets += t.txPackets.Load()
+		s.TxBytes += t.txBytes.Load()
+		s.PassedToOwners += t.passedToOwners.Load()
+		s.PassedToDevices += t.passedToDevices.Load()
+		s.Throttled += t.throttled.Load()
+	}
+	return s
 }
 
 // Usage is the traffic of one session since TakeUsage last returned it.

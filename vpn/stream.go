@@ -78,7 +78,7 @@ type streamTable struct {
 func (g *Gateway) startStreams(queues []tun.Queue, mergesUDP bool) {
 	receivers := make(chan *receiver, tun.MaxQueues())
 	for i := range cap(receivers) {
-		receivers <- &receiver{g: g, super: writerOf(queues, i, mergesUDP)}
+		receivers <- &receiver{g: g, stripe: g.count.newStripe(), super: writerOf(queues, i, mergesUDP)}
 	}
 	g.streams.receivers.Store(&receivers)
 }

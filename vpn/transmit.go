@@ -20,10 +20,11 @@ const (
 
 // transmitter is the state of one transmitting goroutine.
 type transmitter struct {
-	g    *Gateway
-	out  [][]byte // sealed messages of the current run
-	team team
-	fair fairness
+	g      *Gateway
+	stripe stripe
+	out    [][]byte // sealed messages of the current run
+	team   team
+	fair   fairness
 	unreachables
 
 	outbox outbox
@@ -35,7 +36,7 @@ type transmitter struct {
 func (g *Gateway) transmit(ctx context.Context) error {
 	n := g.tun().BatchSize()
 	buffers, sizes := makeBuffers(n), make([]int, n)
-	t := &transmitter{g: g, out: make([][]byte, 0, n)}
+	t := &transmitter{g: g, stripe: g.count.newStripe(), out: make([][]byte, 0, n)}
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := g.tun().Read(buffers, sizes, headerSize)
@@ -185,19 +186,19 @@ func pad(b []byte, n, mtu int) int {
 
 // sendData sends transport messages to the confirmed address, and updates timers and counters once for all of them. It reports
 // whether they were sent. kp is nil if its counters were used up meanwhile.
-func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
+func (g *Gateway) sendData(s stripe, p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
 	to := p.endpoint.Load()
 	if to == nil || p.dead.Load() || !g.send(messages, to) {
 		return false
 	}
-	g.noteSent(p, kp, len(messages), bytes, data, now)
+	g.noteSent(s, p, kp, len(messages), bytes, data, now)
 	return true
 }
 
 // noteSent updates timers and counters after n transport messages were sent.
-func (g *Gateway) noteSent(p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
-	g.count.txPackets.Add(uint64(n))
-	g.count.txBytes.Add(uint64(bytes))
+func (g *Gateway) noteSent(s stripe, p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
+	g.count.stripes[s].txPackets.Add(uint64(n))
+	g.count.stripes[s].txBytes.Add(uint64(bytes))
 	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.txBytes.Add(uint64(bytes))
 	g.dueFlows.note(p)
@@ -230,7 +231,7 @@ func (g *Gateway) sendKeepalive(p *peer) {
 	if !ok {
 		return
 	}
-	if !g.sendData(p, kp, [][]byte{m}, len(m), false, now) {
+	if !g.sendData(sharedStripe, p, kp, [][]byte{m}, len(m), false, now) {
 		g.retryKeepalive(p, now)
 	}
 }
@@ -318,7 +319,7 @@ func (g *Gateway) sendStaged(p *peer, packets [][]byte) {
 		messages = append(messages, m)
 		bytes += len(m)
 	}
-	if len(messages) > 0 && !g.sendData(p, kp, messages, bytes, true, now) {
+	if len(messages) > 0 && !g.sendData(sharedStripe, p, kp, messages, bytes, true, now) {
 		g.retryKeepalive(p, now)
 	}
 }

@@ -4,6 +4,7 @@ package tun
 
 import (
 	"runtime"
+	"runtime/debug"
 
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
@@ -30,8 +31,19 @@ type Queue interface {
 	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error
 }
 
-// MaxQueues returns the maximum number of queues per interface: one per processor, up to eight.
-func MaxQueues() int { return max(1, min(runtime.GOMAXPROCS(0), 8)) }
+const (
+	kernelQueues = 256 // the most that Linux attaches to an interface (MAX_TAP_QUEUES)
+	// memoryPerQueue is how many bytes of the process's memory limit allow one queue. The goroutines that serve a queue and its sockets
+	// have buffers of up to 2 MiB, and a container may have little memory on a host with many processors.
+	memoryPerQueue = 16 << 20
+)
+
+// MaxQueues returns the maximum number of queues per interface: one per processor, unless the process's memory limit is too low.
+func MaxQueues() int { return queuesFor(runtime.GOMAXPROCS(0), debug.SetMemoryLimit(-1)) }
+
+func queuesFor(processors int, memoryLimit int64) int {
+	return max(1, min(processors, int(min(memoryLimit/memoryPerQueue, kernelQueues))))
+}
 
 // BatchWriter merges packets into super-packets and writes them to one queue. It is not safe for concurrent use.
 type BatchWriter struct {

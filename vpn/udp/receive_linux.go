@@ -117,7 +117,7 @@ func (r *receiver) take(i int, s *Segments) {
 		s.N = 0
 	}
 	s.Size = max(s.N, 1)
-	e := Endpoint{AddrPort: r.sender(i)}
+	e := Endpoint{AddrPort: r.sender(i), shard: r.socket.shard}
 	control := r.control[i].bytes()[:m.Controllen]
 	for len(control) >= unix.SizeofCmsghdr {
 		h, data, rest, err := unix.ParseOneSocketControlMessage(control)

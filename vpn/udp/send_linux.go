@@ -22,6 +22,7 @@ type socket struct {
 	conn    *net.UDPConn
 	raw     syscall.RawConn
 	six     bool
+	shard   uint16
 	uplinks *uplinks
 	segment atomic.Bool // UDP_SEGMENT can be used
 	sends   sync.Pool   // of *sendCall

@@ -79,7 +79,7 @@ func (b *Bind) listen(port uint16) (*socketSet, uint16, error) {
 				s.close()
 				return nil, 0, err
 			}
-			socket.uplinks = s.uplinks
+			socket.uplinks, socket.shard = s.uplinks, uint16(i)
 			*family.sockets = append(*family.sockets, socket)
 			port = uint16(socket.conn.LocalAddr().(*net.UDPAddr).Port)
 		}
@@ -198,7 +198,7 @@ func (b *Bind) SendThrough(messages [][]byte, to conn.Endpoint, index int) error
 	if !ok {
 		return conn.ErrWrongEndpointType
 	}
-	through := Endpoint{AddrPort: ep.AddrPort}
+	through := Endpoint{AddrPort: ep.AddrPort, shard: ep.shard}
 	if index != 0 {
 		through.src, through.iface = netip.IPv6Unspecified(), int32(index)
 		if ep.Addr().Is4() {
@@ -216,7 +216,8 @@ func (b *Bind) send(messages [][]byte, ep *Endpoint) error {
 	return sendSegmented(&socket.segment, func(segment bool) error { return socket.send(messages, ep, segment) })
 }
 
-// socketFor returns a socket of the endpoint's address family.
+// socketFor returns a socket of the endpoint's address family. Answers leave through the socket at which the endpoint's datagrams
+// arrive, so that shards do not share a socket, even if all devices use the same port.
 func (b *Bind) socketFor(ep *Endpoint) (*socket, error) {
 	s := b.open.Load()
 	if s == nil {
@@ -229,7 +230,7 @@ func (b *Bind) socketFor(ep *Endpoint) (*socket, error) {
 	if len(sockets) == 0 {
 		return nil, unix.EAFNOSUPPORT
 	}
-	return sockets[int(ep.Port())%len(sockets)], nil
+	return sockets[int(ep.shard)%len(sockets)], nil
 }
 
 // sendSegmented calls send with segmentation offload, and disables the offload when the network card first refuses it.
@@ -270,7 +271,7 @@ func (b *Bind) ParseEndpoint(s string) (conn.Endpoint, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Endpoint{AddrPort: netip.AddrPortFrom(a.Addr().Unmap(), a.Port())}, nil
+	return &Endpoint{AddrPort: netip.AddrPortFrom(a.Addr().Unmap(), a.Port()), shard: a.Port()}, nil
 }
 
 // Endpoint is a remote address plus the local address at which its datagrams arrived, which is the source of replies. It is
@@ -279,11 +280,12 @@ type Endpoint struct {
 	netip.AddrPort
 	src   netip.Addr // invalid: the kernel chooses; unspecified: it chooses an address of iface
 	iface int32      // index of the receiving interface; 0: unknown
+	shard uint16     // of the receiving socket; any number if the endpoint was parsed
 }
 
 // WithSource returns a copy of the endpoint with another local address, which must be of the same address family.
 func (e *Endpoint) WithSource(src netip.Addr) conn.Endpoint {
-	return &Endpoint{AddrPort: e.AddrPort, src: src}
+	return &Endpoint{AddrPort: e.AddrPort, src: src, shard: e.shard}
 }
 
 // ClearSrc implements conn.Endpoint and does nothing. To get an endpoint without a source address, use ParseEndpoint.

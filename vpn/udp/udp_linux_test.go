@@ -66,6 +66,32 @@ func next(t *testing.T, got <-chan arrived) arrived {
 	}
 }
 
+// Devices that use the same port must not share one sending socket.
+func TestAnswersLeaveThroughTheReceivingSocket(t *testing.T) {
+	b, _, port := openBind(t, 16)
+	for i, s := range b.open.Load().v4 {
+		r := newReceiver(s)
+		batch := NewSegments()
+		for n := 0; n == 0; { // until the kernel has hashed a sender to this socket
+			device, err := net.Dial("udp4", fmt.Sprint("127.0.0.1:", port))
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, err = device.Write([]byte{1})
+			device.Close()
+			if err == nil {
+				n, err = r.read(batch, false)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got, err := b.socketFor(batch[0].From.(*Endpoint)); got != s {
+			t.Fatalf("a datagram at socket %d is answered through another socket; error: %v", i, err)
+		}
+	}
+}
+
 // What one bind sends the other one receives, in order, whatever the sizes are that the kernel cuts and merges.
 func TestUDPBindCarriesEverySize(t *testing.T) {
 	for _, host := range []string{"127.0.0.1", "::1"} {
