@@ -344,6 +344,10 @@ var (
 		Code: "cpu", Scope: Gateway, Category: "cpu", AlertAfter: time.Minute,
 		Summary: "a host's processors have been busy for 10 minutes", Threshold: Threshold{90, 100, "% busy"},
 	})
+	SlowCipher = declare(Kind{
+		Code: "slow-cipher", Scope: Gateway, Probed: true, Category: "cpu",
+		Summary: "a host's processor lacks the instructions for fast encryption",
+	})
 	DiskLow = declare(Kind{
 		Code: "disk-low", Scope: Gateway, Category: "disk", AlertAfter: 5 * time.Minute,
 		Summary: "a gateway is low on disk space", Threshold: Threshold{500, 1e6, "MB free"},

@@ -106,7 +106,7 @@ func (d *Doctor) Probe(ctx context.Context) []api.Check {
 	g.Go(func() error { paths = d.parts.Paths.Probe(ctx); return nil })
 	lan := d.probeLAN(ctx)
 	_ = g.Wait() // no error is returned
-	return slices.Concat(names, paths, d.probeReach(ctx), lan, checkMTU(d.mesh.Addrs().Local.Addr(), d.parts.MTU))
+	return slices.Concat(names, paths, d.probeReach(ctx), lan, checkMTU(d.mesh.Addrs().Local.Addr(), d.parts.MTU), checkCipher())
 }
 
 func (d *Doctor) checkDisk() []api.Check {

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 
+	"golang.org/x/sys/cpu"
+
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/problem"
@@ -69,7 +71,7 @@ func multicastInterfaces() (up []net.Interface) {
 // CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true, it checks
 // for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
 func CheckHost(useTUN, openFirewall bool) []api.Check {
-	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
+	all := append(checkMTU(netip.Addr{}, tun.DefaultMTU), checkCipher()...)
 	if !useTUN {
 		return append(all, checkUserspace(netstack.CheckEcho()))
 	}
@@ -92,6 +94,21 @@ func (d *Doctor) checkHost() []api.Check {
 	firewall := problem.Only([]api.Check{CheckFirewall(h)}) // it takes a probe to confirm success
 	flows := checkFlows(h.Interface, kernel.DroppedFlows(h.Interface))
 	return slices.Concat([]api.Check{CheckForwarding(h)}, firewall, checkStateful(h), checkBypass(h), flows)
+}
+
+// checkCipher warns if an x86-64 processor lacks an extension that x/crypto's assembly code for ChaCha20-Poly1305 needs.
+func checkCipher() []api.Check {
+	var missing []string
+	for name, has := range map[string]bool{"AVX2": cpu.X86.HasAVX2, "BMI2": cpu.X86.HasBMI2, "SSSE3": cpu.X86.HasSSSE3} {
+		if !has {
+			missing = append(missing, name)
+		}
+	}
+	slices.Sort(missing)
+	return problem.SlowCipher.If(runtime.GOARCH == "amd64" && len(missing) > 0,
+		"give a virtual machine the host's CPU model or x86-64-v3 (Proxmox: type `host`; libvirt: `host-model`; QEMU: `-cpu host`), "+
+			"then shut it down and start it; otherwise use a newer processor",
+		"the processor lacks %s, so encryption is three to four times slower", strings.Join(missing, " and "))
 }
 
 // checkFlows warns if devices have reached their limit of tracked flows.
