@@ -47,7 +47,7 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 		}
 	}
 	o := options(dir, log)
-	if listedNewTables(dir) >= manyNewTables {
+	if listedNewTables(dir) >= overdueTables {
 		o = o.WithNumCompactors(2) // our compactor starts only after Badger's Open
 	}
 	db, err := openBadger(o)
@@ -148,6 +148,7 @@ func options(dir string, log *slog.Logger) badger.Options {
 		WithBlockCacheSize(0).
 		WithNumCompactors(0). // see compactor
 		WithNumLevelZeroTables(maxNewTables).
+		WithNumLevelZeroTablesStall(stallTables).
 		WithDetectConflicts(false).
 		WithMetricsEnabled(false).
 		WithLogger(badgerLog{log})

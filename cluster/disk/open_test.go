@@ -41,10 +41,13 @@ func TestCompaction(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, db, v, db.Opts().NumLevelZeroTablesStall+db.Opts().NumMemtables+4)
+		write(t, db, v, burstTables+db.Opts().NumMemtables+4)
 		synctest.Wait()
+		if n := v.compactor.newTables(); n >= burstTables {
+			t.Errorf("%d new tables during a burst", n)
+		}
 		_ = v.Check()
-		synctest.Wait()
+		time.Sleep(2 * burstPause)
 		var size int64
 		for _, l := range db.Levels() {
 			size += l.Size
@@ -54,6 +57,29 @@ func TestCompaction(t *testing.T) {
 		}
 		if err := v.Close(db, ""); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// TestCompactionAwaitsTheEndOfABurst checks that tables are not rewritten while more of them follow.
+func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, v, err := Open("", nil, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer v.Close(db, "")
+		for range maxNewTables + 2 {
+			write(t, db, v, 2)
+			synctest.Wait()
+			_ = v.Check()
+			time.Sleep(burstPause / 2)
+		}
+		if n := v.compactor.newTables(); n <= 2*maxNewTables {
+			t.Errorf("%d new tables during the burst", n)
+		}
+		if time.Sleep(burstPause); v.compactor.newTables() != 0 {
+			t.Error("not compacted after the burst")
 		}
 	})
 }
@@ -97,10 +123,27 @@ func TestCompactionNeedsRoom(t *testing.T) {
 	})
 }
 
+// TestCompactionDoesNotWaitWithLittleRoom also checks that the tables of an interrupted burst do not start Badger's own compactors.
+func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		crowd(t, dir, manyNewTables)
+		db, v, err := Open(dir, func(string) (uint64, uint64, error) { return 30 << 20, 32 << 20, nil }, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer v.Close(db, dir)
+		synctest.Wait()
+		if n, own := v.compactor.newTables(), db.Opts().NumCompactors; n != 0 || own != 0 {
+			t.Errorf("%d new tables, %d compactors of Badger", n, own)
+		}
+	})
+}
+
 // TestOverdueCompactionAtOpen checks that a store with an overdue compaction opens with Badger's own compactors.
 func TestOverdueCompactionAtOpen(t *testing.T) {
 	dir := t.TempDir()
-	crowd(t, dir, manyNewTables)
+	crowd(t, dir, overdueTables)
 	db, v, err := Open(dir, nil, slog.Default())
 	if err != nil {
 		t.Fatal(err)

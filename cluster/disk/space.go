@@ -264,7 +264,12 @@ func MinFree(total uint64) uint64 {
 
 const (
 	maxNewTables  = 2                // maximum number of level-0 tables (one per flushed log) before a compaction starts
-	manyNewTables = 10               // level-0 tables at which compaction is overdue; below Badger's NumLevelZeroTablesStall
+	manyNewTables = 10               // level-0 tables at which writes need room for a compaction
+	burstTables   = 32               // level-0 tables at which a compaction starts even during a burst of writes
+	stallTables   = 2 * burstTables  // level-0 tables at which Badger stops writing
+	overdueTables = stallTables - 4  // level-0 tables at which Open could stall, because it adds a table for each log
+	burstSpare    = 4                // a compaction waits only with this many times the space it needs; the burst uses up space
+	burstPause    = 5 * time.Second  // a burst of writes has ended when no log has filled for this long
 	compactRetry  = 10 * time.Second // delay before a failed compaction is retried
 )
 
@@ -301,12 +306,38 @@ func (c *compactor) room() (bytes uint64) {
 	return bytes
 }
 
+// awaitEndOfBurst postpones a compaction while logs fill in quick succession, as when a gateway joins a large cluster. A compaction
+// rewrites all tables, and begins again for each table that has been added meanwhile. The wait ends early if space may get short. The
+// result is false if ctx has ended.
+func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
+	pause := time.NewTimer(burstPause)
+	defer pause.Stop()
+	for tables := 0; ; {
+		if now := c.newTables(); now > tables {
+			if tables = now; tables >= burstTables || c.spare()/burstSpare < c.room() {
+				return true
+			}
+			pause.Reset(burstPause)
+		}
+		select {
+		case <-ctx.Done():
+			return false
+		case <-pause.C:
+			return true
+		case <-c.due:
+		}
+	}
+}
+
 func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 	for due, again := c.due, (<-chan time.Time)(nil); ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-due:
+			if !c.awaitEndOfBurst(ctx) {
+				return
+			}
 		case <-again: // do not wait for trigger: the writer may be stalled by now
 		}
 		due, again = c.due, nil

@@ -23,6 +23,7 @@ type idlePeer struct {
 	endpoint netip.AddrPort
 	pending  *Handshake
 	session  *Session
+	rekeyAt  time.Duration // within each IdleRekey since the boot
 }
 
 // AddPeer takes a peer's public key in base64 and its address with port, as a device's file has them.
@@ -38,6 +39,14 @@ func (d *IdleDevice) AddPeer(private [32]byte, public, endpoint string) error {
 	return err
 }
 
+// SetFirstRekey makes the device rekey with its present peers that long after the boot, and every IdleRekey from then on. The time
+// must be a multiple of IdleKeepalive; 0 stands for IdleRekey.
+func (d IdleDevice) SetFirstRekey(after time.Duration) {
+	for _, p := range d {
+		p.rekeyAt = after
+	}
+}
+
 // Run boots the device at the given time, and counts the responses that it gets until ctx is done.
 func (d IdleDevice) Run(ctx context.Context, socket *net.UDPConn, boot time.Time, answered *atomic.Int64) error {
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
@@ -47,7 +56,7 @@ func (d IdleDevice) Run(ctx context.Context, socket *net.UDPConn, boot time.Time
 			if p.session != nil {
 				socket.WriteToUDPAddrPort(p.session.Seal(nil, nil), p.endpoint)
 			}
-			if up%IdleRekey == 0 {
+			if up == 0 || up%IdleRekey == p.rekeyAt {
 				m, pending, err := p.Initiate(uint32(i), time.Now())
 				if err != nil {
 					return err

@@ -143,6 +143,11 @@ func (p *Process) Footprint() (f Footprint) {
 	return f
 }
 
+// PeakResident returns the most bytes that the process has had in memory, including mapped files.
+func (p *Process) PeakResident() int64 {
+	return sumOf(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid), "VmHWM:") << 10
+}
+
 // sumOf adds the numbers that follow some names in a file.
 func sumOf(path string, names ...string) (sum int64) {
 	text, _ := os.ReadFile(path)
