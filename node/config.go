@@ -96,6 +96,8 @@ type Config struct {
 	AllowLocalServers bool
 	// OpenFirewall allows adding rules to the host's firewall so that device traffic is forwarded.
 	OpenFirewall bool
+	// FlowOffload lets the packets of established flows bypass the host's IP stack, where that is possible; see package offload.
+	FlowOffload bool
 	// Forwarding selects what the host forwards besides device traffic, see kernel.Forwarding; "": DefaultForwarding.
 	Forwarding string
 	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if there is
@@ -222,6 +224,7 @@ func (c *Config) Flags() (all []Flag) {
 	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
 		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
 	add("open-firewall", &c.OpenFirewall, setting, "", "maintain rules in the host's firewall that allow forwarding of device traffic")
+	add("flow-offload", &c.FlowOffload, setting, "", "let the packets of established flows bypass the host's IP stack and firewall, to save CPU time")
 	add("allow-local-servers", &c.AllowLocalServers, setting, "", "allow loopback and link-local addresses for receivers, directories, probes and resolvers")
 	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
 		"start even if members reported this gateway as evicted, and ask the members again")

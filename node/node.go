@@ -337,7 +337,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.plane = plane
 	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
 	gatewayKey, _ := datadir.GatewayKey(n.key)
-	engine, err := vpn.New(vpn.Config{
+	engineConfig := vpn.Config{
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
 		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e); n.clients.OnEvent(e) },
@@ -349,7 +349,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Log: n.log.With("component", "vpn"),
 
 		InitiationTime: n.store.DurableNow,
-	})
+	}
+	offload := n.openFlowOffload(plane, &engineConfig)
+	engine, err := vpn.New(engineConfig)
 	if err != nil {
 		return explainPort(err)
 	}
@@ -406,7 +408,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
-		CheckPool: n.checkPool, Exits: n.exits.Describe, FlowLog: flows,
+		CheckPool: n.checkPool, Exits: n.exits.Describe, FlowLog: flows, FlowOffload: offload.describe,
 		CheckImport: func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		Admin:       web.describe, Authority: web.authority,
 	})
@@ -418,6 +420,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions) })
+	g.Go(func() error { return offload.run(ctx) })
 	g.Go(func() error { return n.pool.run(ctx) })
 	g.Go(func() error { return n.rules.Run(ctx) })
 	g.Go(func() error { return tracker.run(ctx, engine) })

@@ -43,6 +43,7 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 		}
 	}
 	offers := g.startHelpers(ctx, group, runtime.GOMAXPROCS(0)-1)
+	queues = g.startOffload(group, queues, mergesUDP, offers)
 	for _, q := range queues {
 		group.Go(func() error { return g.transmitSupers(ctx, q, offers) })
 	}
@@ -78,7 +79,7 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 // receiveSegments is receiveFrom for a socket that merges datagrams.
 func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
-	r := &receiver{g: g, stripe: g.count.newStripe(), super: out}
+	r := &receiver{g: g, stripe: g.count.newStripe(), super: out, offload: g.cfg.Offload}
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := socket.Receive(batch)

@@ -22,6 +22,7 @@ type Config struct {
 	Port               uint16                 // UDP; 0: any
 	Bind               conn.Bind              // nil: the fastest bind on this system
 	TUN                wgtun.Device           // carries the decrypted packets from and to devices
+	Offload            Offload                // needs its own Bind, and a TUN with queues; nil: none
 	MTU                int                    // inside the tunnel, in bytes; 0: 1420
 	Portable           bool                   // disable Linux-specific batching, for comparison
 	Lookup             LookupFunc             // required

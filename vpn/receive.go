@@ -33,6 +33,7 @@ type receiver struct {
 	reroute  func(Key) Route // see InjectTransport
 	proxy    proxying
 	fair     fairness
+	offload  Offload // is told the senders of authentic messages; may be nil
 
 	last    decision
 	tally   tally
@@ -225,6 +226,9 @@ func (r *receiver) finishRun(now time.Duration) {
 		r.g.heardTrunk(r.run.peer, r.data, now)
 	default:
 		r.heardDevice(now)
+	}
+	if r.offload != nil {
+		r.offload.Heard(r.from)
 	}
 	r.run.opener.mu.countWaits(&r.g.count.lockWaits)
 	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"os"
 	"time"
@@ -17,7 +18,7 @@ type Topic struct {
 	groups   []int
 }
 
-// The topics. Only Nftables needs CAP_NET_ADMIN.
+// The topics. Only Nftables and IPsec need CAP_NET_ADMIN.
 var (
 	// Links covers the interfaces.
 	Links = Topic{unix.NETLINK_ROUTE, []int{unix.RTNLGRP_LINK}}
@@ -29,12 +30,26 @@ var (
 		unix.RTNLGRP_IPV6_IFADDR, unix.RTNLGRP_IPV6_ROUTE, unix.RTNLGRP_IPV6_RULE, unix.RTNLGRP_IPV6_NETCONF,
 	}}
 
+	// Forwarding covers Network, and traffic control.
+	Forwarding = Topic{unix.NETLINK_ROUTE, append([]int{unix.RTNLGRP_TC, unix.RTNLGRP_NEXTHOP}, Network.groups...)}
+
+	// Neighbours covers the tables of ARP and neighbour discovery.
+	Neighbours = Topic{unix.NETLINK_ROUTE, []int{unix.RTNLGRP_NEIGH}}
+
+	// IPsec covers the IPsec policies.
+	IPsec = Topic{unix.NETLINK_XFRM, []int{xfrmPolicies}}
+
 	// Nftables covers all tables of nftables.
 	Nftables = Topic{unix.NETLINK_NETFILTER, []int{unix.NFNLGRP_NFTABLES}}
 )
 
-// Monitor receives the kernel's notifications. The caller either waits for them with Listen, or polls Changed.
-type Monitor struct{ socket *os.File }
+const xfrmPolicies = 4 // XFRMNLGRP_POLICY
+
+// Monitor receives the kernel's notifications. The caller either waits for them with Listen, or polls Changed or Drain.
+type Monitor struct {
+	socket   *os.File
+	protocol int
+}
 
 // Subscribe returns a Monitor for the calling thread's network namespace.
 func Subscribe(t Topic) (*Monitor, error) {
@@ -50,7 +65,7 @@ func Subscribe(t Topic) (*Monitor, error) {
 		_ = unix.Close(fd)
 		return nil, fmt.Errorf("watch the network: %w", err)
 	}
-	return &Monitor{os.NewFile(uintptr(fd), "netlink")}, nil
+	return &Monitor{os.NewFile(uintptr(fd), "netlink"), t.protocol}, nil
 }
 
 // Poll returns a Monitor of the topic Network, for Changed. It returns nil if the system cannot report changes.
@@ -69,7 +84,7 @@ func (m *Monitor) control(f func(fd int)) {
 	}
 }
 
-// maxMessages limits the messages read by one call of Changed, in case the host's routes change constantly. It exceeds what the
+// maxMessages limits the messages read by one call of Drain, in case the host's routes change constantly. It exceeds what the
 // socket's buffer holds.
 const maxMessages = 1024
 
@@ -80,21 +95,41 @@ func (m *Monitor) Changed() bool {
 	if m == nil {
 		return true
 	}
-	changed := true
+	changed := false
+	m.Drain(func(e Event) { changed = changed || !e.Remote.IsValid() })
+	return changed
+}
+
+// Drain calls handle for each waiting notification, and does not block. If it cannot read them all, the last Event is Lost.
+func (m *Monitor) Drain(handle func(Event)) {
+	complete := false
 	m.control(func(fd int) {
 		var start [messageStart]byte
-		seen := false
+		lost := false
 		for range maxMessages {
 			n, err := unix.Read(fd, start[:])
 			if errors.Is(err, unix.EAGAIN) {
-				changed = seen
+				complete = !lost
 				return
 			}
-			e, counts := decode(start[:max(n, 0)])
-			seen = seen || (counts && !e.Remote.IsValid())
+			if err != nil {
+				lost = true
+			} else if e, counts := m.decode(start[:n]); counts {
+				handle(e)
+			}
 		}
 	})
-	return changed
+	if !complete {
+		handle(Event{Lost: true})
+	}
+}
+
+// decode is like the function decode. The message types of other protocols have other meanings, so each of their messages counts.
+func (m *Monitor) decode(message []byte) (e Event, counts bool) {
+	if m.protocol != unix.NETLINK_ROUTE {
+		return Event{}, true
+	}
+	return decode(message)
 }
 
 // Event is one notification.
@@ -105,6 +140,9 @@ type Event struct {
 
 	Remote netip.Prefix // destination of the remote route that was added, changed or removed; zero for other changes
 	Table  int          // routing table of that route
+
+	Neighbour netip.Addr // the neighbour on Link whose entry was added, changed or removed; zero for other changes
+	MAC       [6]byte    // its Ethernet address; zero if it has none any more
 }
 
 // DefaultBits is the greatest prefix length of a default route's parts. 2000::/3 is the IPv6 internet.
@@ -136,18 +174,46 @@ func decode(message []byte) (e Event, counts bool) {
 		return Event{Link: int(order.Uint32(body[4:])), Up: order.Uint32(body[8:])&unix.IFF_UP != 0}, true // ifi_index, ifi_flags
 	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
 		return decodeRoute(body), true
+	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH:
+		return decodeNeighbour(body, order.Uint16(message[4:]) == unix.RTM_NEWNEIGH), body[0] != unix.AF_BRIDGE
 	}
 	return Event{}, true
 }
 
-// decodeRoute converts a struct rtmsg and its attributes, of which the last may be cut off.
+// attributes yields the types and values of netlink attributes, of which the last may be cut off.
+func attributes(b []byte) iter.Seq2[uint16, []byte] {
+	return func(yield func(uint16, []byte) bool) {
+		for len(b) >= unix.SizeofRtAttr {
+			size := max(int(binary.NativeEndian.Uint16(b)), unix.SizeofRtAttr)
+			if !yield(binary.NativeEndian.Uint16(b[2:]), b[unix.SizeofRtAttr:min(size, len(b))]) {
+				return
+			}
+			b = b[min((size+3)&^3, len(b)):]
+		}
+	}
+}
+
+// decodeNeighbour converts a struct ndmsg and its attributes. The kernel omits the Ethernet address of a neighbour that has failed.
+func decodeNeighbour(body []byte, exists bool) Event {
+	e := Event{Link: int(binary.NativeEndian.Uint32(body[4:]))}
+	for attribute, value := range attributes(body[unix.SizeofNdMsg:]) {
+		switch {
+		case attribute == unix.NDA_DST:
+			e.Neighbour, _ = netip.AddrFromSlice(value)
+		case attribute == unix.NDA_LLADDR && exists && len(value) == len(e.MAC):
+			e.MAC = [6]byte(value)
+		}
+	}
+	return e
+}
+
+// decodeRoute converts a struct rtmsg and its attributes.
 func decodeRoute(body []byte) Event {
 	order, bits, table, kind := binary.NativeEndian, int(body[1]), int(body[4]), int(body[7])
 	var dst netip.Addr
 	var hasLink, hasRouter bool
-	for rest := body[unix.SizeofRtMsg:]; len(rest) >= unix.SizeofRtAttr; {
-		size := max(int(order.Uint16(rest)), unix.SizeofRtAttr)
-		switch value := rest[unix.SizeofRtAttr:min(size, len(rest))]; order.Uint16(rest[2:]) {
+	for attribute, value := range attributes(body[unix.SizeofRtMsg:]) {
+		switch attribute {
 		case unix.RTA_DST:
 			dst, _ = netip.AddrFromSlice(value)
 		case unix.RTA_TABLE:
@@ -159,7 +225,6 @@ func decodeRoute(body []byte) Event {
 		case unix.RTA_GATEWAY, unix.RTA_VIA:
 			hasRouter = true
 		}
-		rest = rest[min((size+3)&^3, len(rest)):]
 	}
 	if p := netip.PrefixFrom(dst, bits); IsRemote(p, table, kind, hasLink && !hasRouter) {
 		return Event{Remote: p, Table: table}
@@ -175,7 +240,7 @@ func (m *Monitor) Listen(handle func(Event)) {
 	var start [messageStart]byte
 	for {
 		n, err := m.socket.Read(start[:])
-		switch e, counts := decode(start[:n]); {
+		switch e, counts := m.decode(start[:n]); {
 		case errors.Is(err, os.ErrClosed):
 			return
 		case err != nil:

@@ -140,6 +140,22 @@ type Status struct {
 	// that was chosen automatically.
 	PrivateEndpoint string `json:"private_endpoint"`
 	Container       bool   `json:"container"` // the gateway runs in a container
+
+	FlowOffload *FlowOffload `json:"flow_offload"` // nil: the gateway runs without --flow-offload
+}
+
+// FlowOffload says whether the packets of established flows bypass the IP stack of a gateway's host.
+type FlowOffload struct {
+	On     bool   `json:"on"`
+	Reason string `json:"reason"` // why On is false
+	// ShortLeases names the host's rules whose changes the kernel does not report: "iptables-legacy", "ipset" or "". With such
+	// rules, each flow returns to the kernel every second.
+	ShortLeases string   `json:"short_leases"`
+	Interfaces  []string `json:"interfaces"` // whose flows can be offloaded
+	Flows       int      `json:"flows"`      // offloaded now, inside and outside the tunnel
+	Received    uint64   `json:"received"`   // offloaded packets since the start; merged packets count as one
+	Sent        uint64   `json:"sent"`
+	Dropped     uint64   `json:"dropped"` // a queue was full, or the packet was damaged
 }
 
 // Disk describes the file system of a gateway's data directory.

@@ -107,6 +107,9 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("pool", "%s", st.Pool)
 	row("data plane", "%s", st.Dataplane)
+	if f := st.FlowOffload; f != nil {
+		row("offload", "%s", flowOffloadText(f))
+	}
 	if a := st.Admin; a != nil {
 		row("web page", "%s", a.URL)
 		if a.Proxied {
@@ -415,4 +418,16 @@ func eventText(e api.Event) string {
 		parts = append(parts, e.Text)
 	}
 	return strings.Join(parts, "  ")
+}
+
+func flowOffloadText(f *api.FlowOffload) string {
+	if !f.On {
+		return "off: " + f.Reason
+	}
+	text := fmt.Sprintf("on at %s: %d flows; %d packets received, %d sent, %d dropped",
+		strings.Join(f.Interfaces, ", "), f.Flows, f.Received, f.Sent, f.Dropped)
+	if f.ShortLeases != "" {
+		text += "; short leases because of " + f.ShortLeases
+	}
+	return text
 }

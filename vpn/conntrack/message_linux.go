@@ -19,7 +19,7 @@ const (
 // Attributes, from the same header. Each block is one level of nesting.
 const (
 	ctaTupleOrig, ctaTupleReply, ctaStatus, ctaProtoinfo, ctaNATSrc, ctaTimeout = 1, 2, 3, 4, 6, 7
-	ctaZone, ctaLabels                                                          = 18, 22
+	ctaHelper, ctaZone, ctaLabels                                               = 5, 18, 22
 
 	ctaTupleIP, ctaTupleProto                      = 1, 2
 	ctaIPv4Src, ctaIPv4Dst, ctaIPv6Src, ctaIPv6Dst = 1, 2, 3, 4
@@ -35,9 +35,10 @@ const (
 // Values from linux/netfilter/nf_conntrack_common.h and nf_conntrack_tcp.h.
 const (
 	statusSeenReply, statusAssured, statusConfirmed = 1 << 1, 1 << 2, 1 << 3
+	statusSeqAdjust, statusFlowtable                = 1 << 6, 1 << 14
 
 	tcpEstablished, tcpCloseWait, tcpClose = 3, 5, 8
-	tcpBeLiberal                           = 0x08
+	tcpBeLiberal, tcpMaxAckSet             = 0x08, 0x20
 )
 
 const headerSize = 4 // struct nfgenmsg
@@ -58,7 +59,9 @@ type entry struct {
 	labelled        bool          // it has the label Translated; events omit labels
 	timeout         time.Duration // remaining lifetime
 	tcpState        uint8         // 0 if an event omits the state
-	liberal         bool          // the kernel does not check TCP windows
+	status          uint32
+	helped          bool // a helper, such as that for FTP, reads the packets
+	liberal         bool // the kernel does not check TCP windows
 }
 
 func (e entry) mapping() Mapping {
@@ -99,6 +102,10 @@ func decodeEntry(b []byte) (e entry, err error) {
 			d.Nested(e.reply.decode)
 		case ctaTimeout:
 			e.timeout = time.Duration(d.Uint32()) * time.Second
+		case ctaStatus:
+			e.status = d.Uint32()
+		case ctaHelper:
+			e.helped = true
 		case ctaZone:
 			e.zoned = true
 		case ctaLabels:
@@ -198,15 +205,16 @@ func encodeTuple(e *encoder, kind uint16, t tuple) {
 }
 
 // encodeLiberal switches the checks of TCP windows off for an entry. While another host carries the connection, the entry's
-// sequence numbers become stale, and the kernel would then treat all segments as invalid. A state of 0 is omitted.
-func encodeLiberal(e *encoder, state uint8) {
+// sequence numbers become stale, and the kernel would then treat all segments as invalid. A state of 0 is omitted. The flags
+// in the argument clear are cleared.
+func encodeLiberal(e *encoder, state, clear uint8) {
 	nest(e, ctaProtoinfo, func(e *encoder) {
 		nest(e, ctaProtoinfoTCP, func(e *encoder) {
 			if state != 0 {
 				e.Uint8(ctaTCPState, state)
 			}
-			e.Bytes(ctaTCPFlagsOrig, []byte{tcpBeLiberal, tcpBeLiberal}) // flags and mask
-			e.Bytes(ctaTCPFlagsReply, []byte{tcpBeLiberal, tcpBeLiberal})
+			e.Bytes(ctaTCPFlagsOrig, []byte{tcpBeLiberal, tcpBeLiberal | clear}) // flags and mask
+			e.Bytes(ctaTCPFlagsReply, []byte{tcpBeLiberal, tcpBeLiberal | clear})
 		})
 	})
 }
@@ -215,7 +223,7 @@ func encodeLiberal(e *encoder, state uint8) {
 func encodeCopy(e *encoder, m Mapping, lifetime time.Duration) {
 	e.Uint32(ctaTimeout, uint32(lifetime/time.Second))
 	if m.Protocol == TCP {
-		encodeLiberal(e, tcpEstablished)
+		encodeLiberal(e, tcpEstablished, 0)
 	}
 }
 

@@ -332,7 +332,7 @@ func (c conn) write(flags netlink.HeaderFlags, m Mapping, more func(*encoder)) e
 }
 
 func (c conn) makeLiberal(m Mapping) error {
-	return c.write(0, m, func(e *encoder) { encodeLiberal(e, 0) })
+	return c.write(0, m, func(e *encoder) { encodeLiberal(e, 0, 0) })
 }
 
 // renew turns an existing entry into a copy with the given lifetime. It sends no status, because the kernel refuses a status that

@@ -153,6 +153,11 @@ func fold(acc uint64) uint16 {
 	return uint16(acc>>16 + acc)
 }
 
+// Sum adds b, as big-endian 16-bit words, to a ones' complement sum (RFC 1071). A checksum is the complement of the result.
+func Sum(b []byte, initial uint16) uint16 {
+	return bits.ReverseBytes16(fold(sum(b, uint64(bits.ReverseBytes16(initial)))))
+}
+
 // pseudoSum returns the pseudo header sum for n bytes of TCP or UDP (RFC 9293 §3.1, RFC 8200 §8.1). addresses is the source
 // address followed by the destination address.
 func pseudoSum(addresses []byte, protocol byte, n int) uint64 {

@@ -31,6 +31,12 @@ type Queue interface {
 	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error
 }
 
+// BufferedQueue is a Queue that can write several packets with one system call.
+type BufferedQueue interface {
+	// BufferedWriter is like Writer, but the packets may wait until flush is called.
+	BufferedWriter() (write func(header *[packet.VnetSize]byte, pieces [][]byte) error, flush func())
+}
+
 const (
 	kernelQueues = 256 // the most that Linux attaches to an interface (MAX_TAP_QUEUES)
 	// memoryPerQueue is how many bytes of the process's memory limit allow one queue. The goroutines that serve a queue and its sockets
@@ -49,12 +55,19 @@ func queuesFor(processors int, memoryLimit int64) int {
 type BatchWriter struct {
 	merger packet.Coalescer
 	to     func(header *[packet.VnetSize]byte, pieces [][]byte) error
+	flush  func() // nil if the queue is no BufferedQueue
 	header [packet.VnetSize]byte
 }
 
 // NewBatchWriter returns a writer for q. udp says whether q accepts UDP super-packets.
 func NewBatchWriter(q Queue, udp bool) *BatchWriter {
-	return &BatchWriter{merger: packet.Coalescer{UDP: udp}, to: q.Writer()}
+	w := &BatchWriter{merger: packet.Coalescer{UDP: udp}}
+	if buffered, ok := q.(BufferedQueue); ok {
+		w.to, w.flush = buffered.BufferedWriter()
+	} else {
+		w.to = q.Writer()
+	}
+	return w
 }
 
 // Write writes IP packets, each starting at offset in its buffer, and may modify their headers. It continues after errors and
@@ -69,6 +82,9 @@ func (w *BatchWriter) Write(packets [][]byte, offset int) (err error) {
 		if e := w.to(&w.header, supers[i].Pieces()); e != nil {
 			err = e
 		}
+	}
+	if w.flush != nil {
+		w.flush()
 	}
 	w.merger.Reset()
 	return err

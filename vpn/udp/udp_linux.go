@@ -249,14 +249,17 @@ func sendSegmented(works *atomic.Bool, send func(segment bool) error) error {
 }
 
 // SetMark implements conn.Bind.
-func (b *Bind) SetMark(mark uint32) (err error) {
+func (b *Bind) SetMark(mark uint32) error { return b.SetOption(unix.SO_MARK, int(mark)) }
+
+// SetOption sets an option of the level SOL_SOCKET on all sockets, until Close.
+func (b *Bind) SetOption(option, value int) (err error) {
 	s := b.open.Load()
 	if s == nil {
 		return nil
 	}
 	for _, socket := range slices.Concat(s.v4, s.v6) {
 		err = errors.Join(err, socket.raw.Control(func(fd uintptr) {
-			err = errors.Join(err, unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, int(mark)))
+			err = errors.Join(err, unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, option, value))
 		}))
 	}
 	return err
@@ -281,6 +284,11 @@ type Endpoint struct {
 	src   netip.Addr // invalid: the kernel chooses; unspecified: it chooses an address of iface
 	iface int32      // index of the receiving interface; 0: unknown
 	shard uint16     // of the receiving socket; any number if the endpoint was parsed
+}
+
+// NewEndpoint returns the endpoint of datagrams that have arrived for a local address, at the interface with the given index.
+func NewEndpoint(remote netip.AddrPort, local netip.Addr, index int) *Endpoint {
+	return &Endpoint{AddrPort: remote, src: local, iface: int32(index), shard: remote.Port()}
 }
 
 // WithSource returns a copy of the endpoint with another local address, which must be of the same address family.

@@ -24,7 +24,7 @@ var mayImport = map[string][]string{
 	"node": {
 		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
-		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
+		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/offload", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
 		"node/internal/monitor/flowlog",
 		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "vpn/agent/control",
 		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/internal/clientkind", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
@@ -113,6 +113,7 @@ var mayImport = map[string][]string{
 	"vpn/netstack":             {"vpn/packet", "vpn/poll", "vpn/stacklink", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
 	"vpn/stacklink":            {"vpn/packet", "+vpn/packet/packettest"},
 	"vpn/kernel":               {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/tun/tuntest"},
+	"vpn/offload":              {"vpn", "vpn/conntrack", "vpn/packet", "vpn/poll", "vpn/tun", "vpn/udp"},
 	"vpn/host":                 {"vpn/host/nft"},
 	"vpn/host/nft":             {"vpn/conntrack"},
 	"vpn/filter":               {"+vpn/packet", "+vpn/vpntest"},
@@ -226,7 +227,7 @@ func TestImports(t *testing.T) {
 	}
 }
 
-// TestEngineImports keeps gVisor and nftables out of the engine, the filter, and all packages that they import.
+// TestEngineImports keeps gVisor, nftables and eBPF out of the engine, the filter, and all packages that they import.
 func TestEngineImports(t *testing.T) {
 	files := slices.DeleteFunc(sourceFiles(t), func(f sourceFile) bool { return strings.HasSuffix(f.path, "_test.go") })
 	reached := []string{"vpn", "vpn/filter"}
@@ -241,7 +242,7 @@ func TestEngineImports(t *testing.T) {
 				}
 			}
 			for _, name := range f.foreign {
-				if strings.HasPrefix(name, "gvisor.dev/") || strings.Contains(name, "/nftables") {
+				if strings.HasPrefix(name, "gvisor.dev/") || strings.Contains(name, "/nftables") || strings.Contains(name, "/ebpf") {
 					t.Errorf("%s imports %s, which the engine must not depend on", f.path, name)
 				}
 			}

@@ -95,6 +95,7 @@ type Running struct {
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 	FlowLog     *flowlog.Log
+	FlowOffload func() *api.FlowOffload // returns nil without --flow-offload
 
 	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
 

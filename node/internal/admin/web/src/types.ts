@@ -813,6 +813,17 @@ export interface FlowEnd {
   bytes: number
 }
 
+export interface FlowOffload {
+  on: boolean
+  reason: string
+  short_leases: string
+  interfaces: Array<string> | null
+  flows: number
+  received: number
+  sent: number
+  dropped: number
+}
+
 export interface FlowVerdict {
   from: string
   to: string
@@ -1896,6 +1907,7 @@ export interface Status {
   earlier_pools: Array<string> | null
   private_endpoint: string
   container: boolean
+  flow_offload: FlowOffload | null
 }
 
 export interface Sync {
