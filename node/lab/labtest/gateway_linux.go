@@ -143,7 +143,8 @@ func (g *Gateway) Start(flags ...string) {
 			[]string{"--bounding-set=" + caps, "--inh-caps=" + caps, "--ambient-caps=" + caps})
 	}
 	args = append(args, g.binary, "up", "--data", g.Data)
-	g.Process = g.Node.Start("gatemesh-"+g.Name, g.env(), slices.Concat(g.wrapper, args, flags)...)
+	g.Process = g.Node.Start("gatemesh-"+g.Name, append(g.env(), offloadEnv()...), slices.Concat(g.wrapper, args, flags)...)
+	g.lab.tb.Cleanup(g.countOffloaded) // before the process is ended
 }
 
 func (g *Gateway) env() []string { return []string{"HOME=" + g.Data, "XDG_RUNTIME_DIR=" + g.Data} }
@@ -189,6 +190,7 @@ func (g *Gateway) Kill() (at time.Time) { return g.Process.Kill() }
 // Stop asks the gateway to end; see [Process.Stop].
 func (g *Gateway) Stop() {
 	g.lab.tb.Helper()
+	g.countOffloaded()
 	g.Process.Stop()
 }
 
@@ -314,6 +316,8 @@ type StatusInfo struct {
 	Sessions     int
 	Dataplane    string
 	AuthFailures *uint64 `json:"auth_failures"` // nil: this gateway does not say
+
+	FlowOffload *OffloadInfo `json:"flow_offload"` // nil: without --flow-offload
 }
 
 // Devices returns the devices as the gateway sees them.

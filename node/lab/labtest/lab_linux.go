@@ -89,6 +89,8 @@ type Lab struct {
 	bridges map[int]int // network to interface index of its bridge
 
 	gateways, clients, hosts, ports, pings int // made so far
+
+	offloaded map[*Process]uint64 // packets of each gateway with a TUN interface; see -lab.offload
 }
 
 // labs counts the labs of this process. The counter interfaces numbers the TUN devices. Their names must be unique on the whole
@@ -117,6 +119,7 @@ func New(tb testing.TB) *Lab {
 			tb.Errorf("remove lab directory: %v", err)
 		}
 	})
+	tb.Cleanup(l.logOffloaded)
 	l.addSwitch()
 	return l
 }

@@ -85,6 +85,9 @@ func (p *Process) close() {
 	}
 }
 
+// PID returns the process ID.
+func (p *Process) PID() int { return p.cmd.Process.Pid }
+
 // Ended says whether the process is gone.
 func (p *Process) Ended() bool {
 	select {

@@ -1,0 +1,60 @@
+package labtest
+
+import (
+	_ "embed"
+	"fmt"
+	"io"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+//go:embed machine.sh
+var machineScript string
+
+// A Machine is an emulated host on both networks, with the program gatemesh and busybox.
+type Machine struct {
+	Addr, LAN netip.Addr
+
+	outside *Node
+}
+
+// Machine boots the kernel of the given release with the n-th address of each network, and needs what [Home.Kernel] needs. model is
+// QEMU's name of the network cards, such as virtio-net-pci. If tagged is set, one card carries both networks as VLANs.
+func (l *Lab) Machine(name string, n int, release, model string, tagged bool) *Machine {
+	l.tb.Helper()
+	program, err := buildGatemesh()
+	if err != nil {
+		l.tb.Fatalf("gatemesh: %v", err)
+	}
+	m := &Machine{Addr: address(Internet, n).Addr(), LAN: address(LAN, n).Addr(), outside: l.Node(name, Internet|LAN, MaxGateways-n)}
+	env := []string{
+		"RELEASE=" + release, "DIR=" + filepath.Join(l.dir, name+"-machine"), "PROGRAM=" + program, "MODEL=" + model, fmt.Sprint("TAGGED=", tagged),
+		"INTERNET=" + address(Internet, n).String(), "LAN=" + address(LAN, n).String(), "OUTSIDE=" + address(LAN, MaxGateways-n).String(),
+	}
+	p := m.outside.Start("qemu", env, "sh", "-euc", machineScript)
+	l.Eventually(2*bootLimit, name+": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "machine ready") })
+	if p.Ended() {
+		l.tb.Fatalf("%s: the machine has ended:\n%s", name, p.Log())
+	}
+	return m
+}
+
+// Run runs a shell command in the machine, and returns its output and its error messages.
+func (m *Machine) Run(command string) string {
+	l := m.outside.lab
+	l.tb.Helper()
+	var out []byte
+	conn, err := m.outside.Dial(netip.AddrPortFrom(m.LAN, 1), runLimit)
+	if err == nil {
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(bootLimit))
+		fmt.Fprintf(conn, "exec 2>&1\n%s\nexit\n", command) // an error shows when reading
+		out, err = io.ReadAll(conn)
+	}
+	if err != nil {
+		l.tb.Fatalf("%s: %s: %v", m.outside.Name, command, err)
+	}
+	return string(out)
+}
