@@ -77,6 +77,9 @@ func (l *lab) startForwarding(c candidate, core int, devices []device, links ...
 		}
 		threads = append(threads, thread)
 	}
+	if _, err := l.in(gatewayNS, "", "conntrack", "-F"); err != nil { // the previous gateway's devices had the same ports
+		return nil, err
+	}
 	g, err := c.start(l, core, devices)
 	if err != nil {
 		return nil, err

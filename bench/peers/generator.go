@@ -29,11 +29,13 @@ var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
 const (
 	udpHeaders = 20 + 8                // IPv4 and UDP
 	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
+	warmUpTime = 2 * time.Second       // at least; flow offload begins anew with a flow whose sender has changed its MAC address
 
 	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway that is offered
 	// more spends its time on packets that it then drops.
 	fleetWindow = 256
-	warmUp      = 30   // packets per device before the first load, so that the flows are established
+	warmUp      = 150  // packets per device before the first load, so that the flows are established
+	talkers     = 10   // devices that make the round trips
 	roundTrips  = 1000 // after the last load
 )
 
@@ -68,7 +70,7 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 	}
 	g.preparePackets()
 	err = setMAC(deafMAC)
-	for sent := 0; err == nil && sent < warmUp*len(g.devices); {
+	for sent, begin := 0, time.Now(); err == nil && (sent < warmUp*len(g.devices) || time.Since(begin) < warmUpTime); {
 		var got outcome
 		got, err = g.run(fleetLoad{Up: true, Down: true, Length: 300 * time.Millisecond})
 		sent += got.Sent
@@ -80,7 +82,12 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 		if err := setMAC(farMAC); err != nil {
 			return outcome{}, err
 		}
-		return g.roundTrips(roundTrips)
+		for begin := time.Now(); time.Since(begin) < time.Second; { // the new address is a new sender
+			if _, err := g.roundTrips(talkers, talkers); err != nil {
+				return outcome{}, err
+			}
+		}
+		return g.roundTrips(talkers, roundTrips)
 	}), err
 }
 
@@ -91,13 +98,14 @@ func setMAC(address string) error {
 	return nil
 }
 
-// roundTrips lets the devices in turn exchange a packet with the server, n times in all. The packets pass ordinary sockets, which proves
-// that the gateway forwards them correctly. In the outcome, Waits has the round trips.
-func (g *generator) roundTrips(n int) (got outcome, err error) {
+// roundTrips lets that many of the devices in turn exchange a packet with the server, n times in all. The packets pass ordinary sockets,
+// which proves that the gateway forwards them correctly. In the outcome, Waits has the round trips.
+func (g *generator) roundTrips(devices, n int) (got outcome, err error) {
+	devices = min(devices, len(g.devices))
 	for i := range n {
-		d, begin := &g.devices[i%len(g.devices)], time.Now()
+		d, begin := &g.devices[i%devices], time.Now()
 		if err := d.exchange(g.server); err != nil {
-			return got, fmt.Errorf("round trip of device %d: %w", i%len(g.devices), err)
+			return got, fmt.Errorf("round trip of device %d: %w", i%devices, err)
 		}
 		got.Waits = append(got.Waits, time.Since(begin).Seconds())
 		if err := d.keepalive(); err != nil { // or the gateway would begin handshakes after 15 s
@@ -124,7 +132,7 @@ func newGenerator(players []player, gateway [32]byte) (g *generator, err error) 
 	if err := handshakes.Wait(); err != nil {
 		return nil, fmt.Errorf("handshake: %w", err)
 	}
-	if _, err := g.roundTrips(len(g.devices)); err != nil {
+	if _, err := g.roundTrips(len(g.devices), len(g.devices)); err != nil {
 		return nil, err
 	}
 	g.link, err = openLink(players[0].To.Addr())

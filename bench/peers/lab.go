@@ -59,7 +59,7 @@ func check(gateways []string) error {
 		return &hintError{errors.New("network namespaces need root"), "run it with sudo"}
 	}
 	programs := map[string]string{"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping", "sysctl": "procps"}
-	programs["nft"], programs["ethtool"] = "nftables", "ethtool"
+	programs["nft"], programs["ethtool"], programs["conntrack"] = "nftables", "ethtool", "conntrack"
 	for _, g := range gateways {
 		if g == "openvpn" {
 			programs["openvpn"] = "openvpn"
