@@ -23,7 +23,7 @@ const (
 // reorderFilter keeps the stack from taking a late packet for a lost one.
 //
 // A receiver reports a gap in its data with duplicate ACKs. After the third, the stack retransmits and shrinks its congestion window,
-// and it never undoes that. So the filter holds these ACKs for a quarter of the round trip, the reordering window of RFC 8985, and
+// and it never undoes that. So the filter holds these ACKs for up to a quarter of the round trip, the reordering window of RFC 8985, and
 // drops them if the gap closes meanwhile. Where the filter cannot hold on, it delivers the ACKs, and the gap counts as a loss.
 type reorderFilter struct {
 	clock   tcpip.Clock
@@ -151,7 +151,7 @@ func reorderWindow(s *stack.Stack, id stack.TransportEndpointID) time.Duration {
 func parseTCP(ip []byte) (id stack.TransportEndpointID, segment header.TCP) {
 	if v4 := header.IPv4(ip); v4.IsValid(len(ip)) && v4.TransportProtocol() == header.TCPProtocolNumber && !v4.More() && v4.FragmentOffset() == 0 {
 		id.RemoteAddress, id.LocalAddress, segment = v4.SourceAddress(), v4.DestinationAddress(), v4.Payload()
-	} else if v6 := header.IPv6(ip); v6.IsValid(len(ip)) && v6.TransportProtocol() == header.TCPProtocolNumber {
+	} else if v6 := header.IPv6(ip); v6.IsValid(len(ip)) && v6.NextHeader() == uint8(header.TCPProtocolNumber) {
 		id.RemoteAddress, id.LocalAddress, segment = v6.SourceAddress(), v6.DestinationAddress(), v6.Payload()
 	}
 	if len(segment) < header.TCPMinimumSize || segment.DataOffset() < header.TCPMinimumSize || int(segment.DataOffset()) > len(segment) {
