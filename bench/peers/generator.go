@@ -29,7 +29,7 @@ var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
 const (
 	udpHeaders = 20 + 8                // IPv4 and UDP
 	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
-	warmUpTime = 2 * time.Second       // at least; flow offload begins anew with a flow whose sender has changed its MAC address
+	warmUpTime = 2 * time.Second       // at least; flow offload restarts a flow whose sender has changed its MAC address
 
 	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway that is offered
 	// more spends its time on packets that it then drops.

@@ -424,8 +424,8 @@ func flowOffloadText(f *api.FlowOffload) string {
 	if !f.On {
 		return "off: " + f.Reason
 	}
-	text := fmt.Sprintf("on at %s: %d flows; %d packets received, %d sent, %d dropped",
-		strings.Join(f.Interfaces, ", "), f.Flows, f.Received, f.Sent, f.Dropped)
+	text := fmt.Sprintf("on at %s: %s; %d packets received, %d sent, %d dropped",
+		strings.Join(f.Interfaces, ", "), count(f.Flows, "flow"), f.Received, f.Sent, f.Dropped)
 	if f.ShortLeases != "" {
 		text += "; short leases because of " + f.ShortLeases
 	}

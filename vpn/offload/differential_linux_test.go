@@ -126,13 +126,13 @@ func fragments(p []byte, id uint16) (both [][]byte) {
 			q = slices.Concat(p[:40], []byte{p[6], 0, 0, byte(i*cut | (1 - i)), 0, 1, byte(id >> 8), byte(id)}, [][]byte{p[40:][:cut], p[40+cut:]}[i])
 			q[6] = 44
 		}
-		both = append(both, mend(q, len(q)))
+		both = append(both, setLength(q, len(q)))
 	}
 	return both
 }
 
-// mend sets the length in the IP header, and the header's checksum.
-func mend(p []byte, length int) []byte {
+// setLength sets the length in the IP header, and the header's checksum.
+func setLength(p []byte, length int) []byte {
 	if p[0]>>4 == 6 {
 		be.PutUint16(p[4:], uint16(length-40))
 		return p
@@ -167,13 +167,13 @@ func damage(random *rand.Rand, packetOf *[]byte) string {
 	case how == "padded":
 		p = append(p, 1, 2, 3)
 	case how == "short length":
-		mend(p, max(ip+1, len(p)-1-random.IntN(30)))
+		setLength(p, max(ip+1, len(p)-1-random.IntN(30)))
 	case how == "options" && ip == 20:
 		p[0]++
-		p = mend(slices.Insert(p, ip, 1, 1, 1, 0), len(p)+4)
+		p = setLength(slices.Insert(p, ip, 1, 1, 1, 0), len(p)+4)
 	case how == "options":
 		p[6] = 60
-		p = mend(slices.Insert(p, ip, protocol, 0, 1, 4, 0, 0, 0, 0), len(p)+8)
+		p = setLength(slices.Insert(p, ip, protocol, 0, 1, 4, 0, 0, 0, 0), len(p)+8)
 	case how == "transport length" && protocol == packet.ProtocolTCP:
 		be.PutUint16(p[field:], add(be.Uint16(p[field:]), 0x1000)) // the checksum stays right
 		p[ip+12] -= 0x10

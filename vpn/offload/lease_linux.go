@@ -215,7 +215,7 @@ func (f *flow) noteActivity(now time.Duration) {
 	}
 }
 
-// check grants the leases that the sightings of a flow justify. It returns false if the flow must begin anew.
+// check grants the leases that the sightings of a flow justify. It returns false if the flow must start again.
 func (l *leases) check(f *flow) bool {
 	if f.inbound == nil {
 		l.watch(f)
@@ -339,7 +339,7 @@ func (l *leases) leaseOutbound(f *flow, length time.Duration) {
 }
 
 // leaseInbound has the gate divert packets like the last that the kernel has delivered to the engine. It returns false if the flow
-// must begin anew because frames have come from several senders: it is then unknown whose frames the kernel accepts.
+// must start again because frames have come from several senders: it is then unknown whose frames the kernel accepts.
 func (l *leases) leaseInbound(f *flow, length time.Duration) bool {
 	s := l.programs.sightings.get(f.id.reversed())
 	g := l.programs.gates.get(f.inbound.wire) // read second, so that it knows the sender of the sighting

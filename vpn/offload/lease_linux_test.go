@@ -151,7 +151,7 @@ func TestNoRenewalByOffloadedPackets(t *testing.T) {
 	}
 }
 
-// TestSecondSender checks that a sender whom the host refuses gets no lease from the packets of the accepted sender.
+// TestSecondSender checks that a sender that the host refuses gets no lease from the packets of the accepted sender.
 func TestSecondSender(t *testing.T) {
 	r := newRig(t)
 	forged := framed(udp4.inbound(usual))
