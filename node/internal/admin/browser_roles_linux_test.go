@@ -27,7 +27,7 @@ func TestBrowserRoles(t *testing.T) {
 	g.AddDevice("till")
 	const (
 		everybody = "Skip to content, Add my device, Log out, Change password, Set up codes, Download certificate"
-		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable"
+		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable, Trace"
 		reading   = "Verify, Run checks"
 		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom in, Zoom out, "
 		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, Removed, Networks, Access rules, Who reaches what, My devices, "
