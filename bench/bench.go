@@ -278,7 +278,6 @@ func Describe(cfg Config, c *Cluster) string {
 		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
 	step("remove the added devices; the history and the audit log keep their records")
-	step("add them to the gateway's list of the last 1,000 removals, which may push real devices off that list; those devices can then no longer be restored")
 	return b.String()
 }
 
