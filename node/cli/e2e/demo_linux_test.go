@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -140,13 +141,16 @@ func TestDemoInTerminal(t *testing.T) {
 func TestDemoLeavesNothingBehind(t *testing.T) {
 	t.Parallel()
 	signals := []syscall.Signal{syscall.SIGKILL, syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM}
-	for _, signal := range signals[:testenv.Size(1, len(signals))] {
-		t.Run(signal.String(), func(t *testing.T) {
+	for _, sig := range signals[:testenv.Size(1, len(signals))] {
+		t.Run(sig.String(), func(t *testing.T) {
+			if sig == syscall.SIGHUP && signal.Ignored(sig) {
+				t.Skip("under nohup the demo ignores SIGHUP, too")
+			}
 			d := startDemo(t)
 			d.press("k")
 			d.expect("Killed gw")
-			d.must(d.cmd.Process.Signal(signal))
-			if signal != syscall.SIGKILL {
+			d.must(d.cmd.Process.Signal(sig))
+			if sig != syscall.SIGKILL {
 				d.checkCleanExit()
 				return
 			}
