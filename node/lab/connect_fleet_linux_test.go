@@ -35,6 +35,7 @@ type fleetClient struct {
 	store    *agent.Store
 	tun      *vpntest.TUN
 	settings atomic.Pointer[host.Settings]
+	answered bool // connected has seen a gateway answer the client
 }
 
 func (c *fleetClient) Device() tun.Device          { return c.tun }
@@ -68,10 +69,10 @@ func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key 
 	return c
 }
 
-// connected counts the clients that have a default route, which a client sets only after a ping was answered.
-func connected(clients []*fleetClient) (n int) {
+// connected counts the clients whose ping a gateway has answered, at this call or an earlier one.
+func connected(ctx context.Context, clients []*fleetClient) (n int) {
 	for _, c := range clients {
-		if slices.ContainsFunc(c.settings.Load().Routes, host.IsDefault) {
+		if c.answered = c.answered || c.Status(ctx).Gateway != ""; c.answered {
 			n++
 		}
 	}
@@ -118,11 +119,11 @@ func TestLabConnectFleet(t *testing.T) {
 	start := time.Now()
 	for i, c := range clients {
 		if i >= starting {
-			lab.Eventually(recoverLimit, "a client connects", func() bool { return connected(clients[:i]) > i-starting })
+			lab.Eventually(recoverLimit, "a client connects", func() bool { return connected(t.Context(), clients[:i]) > i-starting })
 		}
 		running.Go(func() error { return c.Run(t.Context()) })
 	}
-	lab.Eventually(recoverLimit, "all clients connect", func() bool { return connected(clients) == n })
+	lab.Eventually(recoverLimit, "all clients connect", func() bool { return connected(t.Context(), clients) == n })
 	t.Logf("%d clients enrolled and connected in %v", n, labtest.Round(time.Since(start)))
 	lab.Observe(10 * time.Second)
 	load := map[string]int{}

@@ -89,7 +89,7 @@ func (r *reader) startTills(first, last int) {
 		}
 	})
 	for i, c := range clients {
-		r.Eventually(stepLimit, "a thin client connects", func() bool { return connected(clients[:i]) > i-starting })
+		r.Eventually(stepLimit, "a thin client connects", func() bool { return connected(r.t.Context(), clients[:i]) > i-starting })
 		running.Go(func() error { return c.Run(r.t.Context()) })
 	}
 }
