@@ -15,6 +15,6 @@ ENV PATH=/usr/local/bin GATEMESH_DATA=/data container=oci
 USER 65532:65532
 VOLUME /data
 EXPOSE 51820/udp 51820/tcp 7946/tcp 7946/udp 7443/tcp
-HEALTHCHECK --interval=15s --timeout=10s --start-period=60s CMD ["gatemesh", "healthcheck"]
+HEALTHCHECK --interval=15s --timeout=10s --start-period=60s CMD ["gatemesh", "gateway", "healthcheck"]
 ENTRYPOINT ["gatemesh"]
 CMD ["up"]

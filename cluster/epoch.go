@@ -43,7 +43,7 @@ func epochRef(id epoch.ID) ref { return crdt.RefOf(kindEpoch, id[:]) }
 // Refusals of [Store.BeginEpoch].
 var (
 	ErrNeedsSignature error = &refusal{
-		"the cluster's signing key is offline, and this change needs it", "invalid", "add --signing-key FILE",
+		"the cluster's signing key is offline, and this change needs it", "invalid", "add --signing-key file:PATH",
 	}
 	ErrWrongSignature error = &refusal{
 		"the change is not signed with the cluster's signing key", "invalid",

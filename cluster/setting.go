@@ -192,7 +192,7 @@ var AdminSettings = []AdminSetting{
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
 	{SettingOwnerGraceHours, "168", "", "hours until a person's devices are disabled if the directory does not confirm the person", between(1, 2160)},
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
-	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", atMost(maxPreferences, ParsePreferences)},
+	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh gateway policy`", atMost(maxPreferences, ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
 	{SettingRebalance, "on", "", "whether connected devices move to gateways and sites that join or return: on or off", oneOf("on", "off")},
 	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", atMost(maxLoginEntries, ParseLoginRequirements)},

@@ -280,7 +280,7 @@ func TestDirectorySecrets(t *testing.T) {
 		}
 		shown := []string{
 			conflicts, audit, c.sent(a.SetDirectory(ctx, settings("127.0.0.1:4"))), c.sent(a.Directory(ctx)),
-			c.sent(a.Config(ctx, true)), c.sent(a.PoolConfig(ctx, true)), c.sent(a.ListSettings(ctx)), c.sent(a.ListEvictions(ctx)),
+			c.sent(a.Config(ctx, true)), c.sent(a.GatewayConfig(ctx, true)), c.sent(a.ListSettings(ctx)), c.sent(a.ListEvictions(ctx)),
 		}
 		if i := slices.IndexFunc(shown, func(s string) bool { return strings.Contains(s, "hush") }); i >= 0 || c.Logged("hush") > 0 {
 			t.Errorf("a secret is in the log, or in answer %d", i)

@@ -240,7 +240,7 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	b, err := n.service.SharedMetrics(r.Context())
 	if err != nil { // the error may reveal file paths
-		http.Error(w, "metrics are unavailable; run `gatemesh metrics` on the gateway to see why", http.StatusServiceUnavailable)
+		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` on the gateway to see why", http.StatusServiceUnavailable)
 		return
 	}
 	w.Header().Set("Content-Type", api.MetricsText)

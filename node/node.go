@@ -618,7 +618,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 	return m
 }
 
-// ownDiagnostics returns the data for `gatemesh diagnostics` that is available only in the Node.
+// ownDiagnostics returns the data for `gatemesh cluster diagnostics` that is available only in the Node.
 func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 	c := &n.cfg
 	gatewayKey, _ := datadir.GatewayKey(n.key)

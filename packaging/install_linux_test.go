@@ -88,7 +88,7 @@ func TestDebianPackage(t *testing.T) {
 		h.receive(next, "gatemesh_*.deb", "checksums.txt")
 		h.admin(install)
 		lab.Eventually(debianLimit, h.Name+" passes the health check", func() bool {
-			_, err := h.try("admin", "sudo gatemesh healthcheck")
+			_, err := h.try("admin", "sudo gatemesh gateway healthcheck")
 			return err == nil
 		})
 	})
@@ -122,7 +122,7 @@ func TestDebianBackupTimer(t *testing.T) {
 	lab.Must(err != nil && len(files) == 1, "a failed backup deletes no old backup: %v", files)
 	files, err = backUp(key.Recipient().String())
 	lab.Must(err == nil && len(files) == 1 && files[0] != "gatemesh-old.age", "a new backup replaces the old backup: %v, %v", files, err)
-	listed := h.root("gatemesh device remove till; gatemesh restore --list --identity-file backup.key /var/lib/gatemesh-backup/*.age")
+	listed := h.root("gatemesh device remove till; gatemesh restore --list --identity file:backup.key /var/lib/gatemesh-backup/*.age")
 	lab.Must(strings.Contains(listed, "device:till"), "the backup has the device: %s", listed)
 	h.root(`systemctl enable --now gatemesh-backup.timer; systemctl list-timers | grep gatemesh-backup.service
 		dpkg --purge gatemesh; test -z "$(systemctl list-timers --all | grep gatemesh)"; ls /var/lib/gatemesh-backup/*.age`)
@@ -296,11 +296,11 @@ func TestDebianReverseProxy(t *testing.T) {
 		fmt.Sprintf(nginxServer, blocks[1]), h.Addr.String())
 
 	const curl = "curl --silent --show-error --fail --cacert example.pem "
-	link := strings.Fields(h.root("gatemesh setup-link"))[0]
+	link := strings.Fields(h.root("gatemesh user setup-link"))[0]
 	lab.Must(strings.HasPrefix(link, "https://example.com/vpn/"), "the setup link leads to the proxy")
 	lab.Must(strings.Contains(h.admin(curl+`"$1"`, link), "<script"), "the page arrives through nginx")
-	h.root(`GATEMESH_TOKEN=$(gatemesh api-token create test --role admin)
-		export GATEMESH_TOKEN SSL_CERT_FILE=example.pem
+	h.root(`GATEMESH_API_TOKEN=$(gatemesh api-token create test --role admin)
+		export GATEMESH_API_TOKEN SSL_CERT_FILE=example.pem
 		gatemesh --server https://example.com/vpn device add phone`)
 	source := h.root(`gatemesh audit export | grep --only-matching 'api token from [^"]*'`)
 	lab.Must(source == "api token from "+h.Addr.String()+"\n", "the audit log has the client's address, not that of the proxy: %s", source)

@@ -117,7 +117,7 @@ type NewReceiver struct {
 	Secret      string   `json:"secret,omitempty"`                                                                                                                       // the password of User. If User is empty, it is the service's key or a bearer token.
 	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the CA that signed the server's certificate (default the system's CAs)"` // PEM; "": the system's CAs
 	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server requires one"`
-	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of the client certificate's private key"` // PEM
+	Key         string   `json:"key,omitempty" multiline:"true" flag:"key file:PATH" help:"the client certificate's private key, in PEM"` // PEM
 	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
 	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
 	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"recipients of e-mail, separated by commas"`

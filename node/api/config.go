@@ -17,8 +17,8 @@ var (
 	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
 	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document", untimed, largeBody)
-	// ShowPoolConfig returns the settings for further gateways, with the cluster key if Secrets is set.
-	ShowPoolConfig = op[SecretsQuery, PoolConfig]("GET /v1/pool", admins, "Get the settings for additional gateways")
+	// ShowGatewayConfig returns the settings for further gateways, with the cluster key if Secrets is set.
+	ShowGatewayConfig = op[SecretsQuery, GatewayConfig]("GET /v1/gateway-config", admins, "Get the settings for additional gateways")
 )
 
 // Config is the configuration of a cluster. Lists are sorted by name, and devices then by key, so equal configurations are equal
@@ -93,8 +93,8 @@ func FieldChangeText(name, was, is string) string {
 	return name + ": " + cmp.Or(was, "none") + " → " + cmp.Or(is, "none")
 }
 
-// PoolConfig is the settings for further gateways.
-type PoolConfig struct {
+// GatewayConfig is the settings for further gateways.
+type GatewayConfig struct {
 	Key       string `json:"key"`  // cluster key; "" unless secrets were asked for
 	Join      string `json:"join"` // host:port of the gateways, this one first, separated by commas
 	Listen    string `json:"listen"`

@@ -153,8 +153,9 @@ func printAlertRule(o *output, r api.AlertRule) error {
 }
 
 var (
-	receiverURL    = secret{what: "URL", env: []string{"GATEMESH_RECEIVER_URL"}, hint: "use --url file:PATH or GATEMESH_RECEIVER_URL"}
-	receiverSecret = secret{what: "secret", env: []string{"GATEMESH_RECEIVER_SECRET"}, hint: "use --secret file:PATH or GATEMESH_RECEIVER_SECRET"}
+	receiverURL    = secret{what: "URL", flag: "url", env: "GATEMESH_RECEIVER_URL"}
+	receiverSecret = secret{what: "secret", flag: "secret", env: "GATEMESH_RECEIVER_SECRET"}
+	receiverKey    = secret{what: "private key", flag: "key", optional: true, multiline: true}
 )
 
 func receiverCommand() *cli.Command {
@@ -166,7 +167,7 @@ func receiverCommand() *cli.Command {
 				"The URL of a webhook or chat is a secret: it is read from a file, from GATEMESH_RECEIVER_URL or from a prompt.\n" +
 				"Example: gatemesh alert receiver add ops email --url smtp://mail.example.org --from vpn@example.org --to ops@example.org",
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "secret", Usage: "`file:PATH` password, key or token; " + fmt.Sprintf(fromEnvOrAsked, receiverSecret.env[0])},
+				receiverSecret.newFlag("password, API key or bearer token of the receiver"),
 				&cli.StringFlag{Name: "categories", Usage: "`NAMES` categories to send, any of " + strings.Join(api.AlertCategories, ", "), DefaultText: "all"},
 			},
 		}, readReceiver, func(o *output, r api.Receiver) error {
@@ -181,7 +182,7 @@ func receiverCommand() *cli.Command {
 func readReceiver(c *cli.Context, r *api.NewReceiver) error {
 	r.Categories = commaFields(c.String("categories"))
 	err := readReceiverSecrets(c, r)
-	for _, field := range []*string{&r.CA, &r.Certificate, &r.Key} {
+	for _, field := range []*string{&r.CA, &r.Certificate} {
 		if err == nil && *field != "" {
 			*field, err = readSecretFile(*field)
 		}
@@ -192,13 +193,16 @@ func readReceiver(c *cli.Context, r *api.NewReceiver) error {
 // readReceiverSecrets reads only the secrets that this kind of receiver needs. The gateway rejects unknown kinds.
 func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 	isSecret := slices.Contains([]string{api.ToWebhook, api.ToSlack, api.ToTeams, api.ToDiscord, api.ToNtfy}, r.Kind)
-	if isSecret || strings.HasPrefix(r.URL, "file:") || (r.URL == "" && os.Getenv(receiverURL.env[0]) != "") {
-		if r.URL, err = receiverURL.readUnlessKept(c, "url", false); err != nil {
+	if isSecret || strings.HasPrefix(r.URL, fileReference) || (r.URL == "" && os.Getenv(receiverURL.env) != "") {
+		if r.URL, err = receiverURL.read(c); err != nil {
 			return err
 		}
 	}
+	if r.Key, err = receiverKey.read(c); err != nil {
+		return err
+	}
 	needed := r.User != "" || r.Kind == api.ToPagerDuty || r.Kind == api.ToOpsgenie
-	r.Secret, err = receiverSecret.readUnlessKept(c, "secret", !needed)
+	r.Secret, err = receiverSecret.unlessKept(!needed).read(c)
 	return err
 }
 

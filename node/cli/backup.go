@@ -101,7 +101,7 @@ func restoreCommand() *cli.Command {
 			&cli.BoolFlag{Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing"},
 			yesFlag,
 			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently"},
-			&cli.StringFlag{Name: "identity-file", Usage: "`PATH` file with age identities, AGE-SECRET-KEY-1…"},
+			ageIdentity.newFlag("age identities, AGE-SECRET-KEY-1…"),
 			passphraseFlag,
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
 			jsonFlag,
@@ -286,28 +286,20 @@ func openBackup(c *cli.Context, path string) (*os.File, error) {
 	return f, nil
 }
 
-const passphraseEnv = "GATEMESH_PASSPHRASE"
+var (
+	newPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--recipient", twice: true}
+	passphrase    = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity"}
+	ageIdentity   = secret{what: "identity", flag: "identity", optional: true, multiline: true}
 
-var passphraseFlag = &cli.StringFlag{
-	Name: "passphrase-file", Usage: "`PATH` file with the passphrase; " + fmt.Sprintf(fromEnvOrAsked, passphraseEnv),
-}
-
-// readPassphrase returns the passphrase of a backup. The parameter other names a flag that can be used instead of a passphrase; that
-// flag is mentioned in the hint.
-func readPassphrase(c *cli.Context, other string, twice bool) (string, error) {
-	s := secret{
-		what: "passphrase", env: []string{passphraseEnv}, twice: twice,
-		hint: "use --passphrase-file, " + passphraseEnv + " or " + other,
-	}
-	return s.read(c, c.String(passphraseFlag.Name))
-}
+	passphraseFlag = passphrase.newFlag("the passphrase")
+)
 
 // recipients returns the age recipients to encrypt a backup for: the keys given with --recipient or, without that flag, a
 // passphrase.
 func recipients(c *cli.Context) ([]age.Recipient, error) {
 	given := c.StringSlice("recipient")
 	if len(given) == 0 {
-		p, err := readPassphrase(c, "--recipient", true)
+		p, err := newPassphrase.read(c)
 		if err != nil {
 			return nil, err
 		}
@@ -315,7 +307,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 		return []age.Recipient{r}, err
 	}
 	if c.IsSet(passphraseFlag.Name) {
-		return nil, usagef("use either --recipient or --passphrase-file")
+		return nil, usagef("use either --recipient or --passphrase")
 	}
 	var out []age.Recipient
 	for _, s := range given {
@@ -329,11 +321,10 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 	return out, nil
 }
 
-// identities returns the keys that decrypt a backup: those in --identity-file, or else a passphrase.
+// identities returns the keys that decrypt a backup: those in --identity, or else a passphrase.
 func identities(c *cli.Context) ([]age.Identity, error) {
-	path := c.String("identity-file")
-	if path == "" {
-		p, err := readPassphrase(c, "--identity-file", false)
+	if !ageIdentity.isGiven(c) {
+		p, err := passphrase.read(c)
 		if err != nil {
 			return nil, err
 		}
@@ -341,15 +332,15 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 		return []age.Identity{id}, err
 	}
 	if c.IsSet(passphraseFlag.Name) {
-		return nil, usagef("use either --identity-file or --passphrase-file")
+		return nil, usagef("use either --identity or --passphrase")
 	}
-	text, err := readSecretFile(path)
+	text, err := ageIdentity.read(c)
 	if err != nil {
-		return nil, fmt.Errorf("read identities: %w", err)
+		return nil, err
 	}
 	ids, err := age.ParseIdentities(strings.NewReader(text))
 	if err != nil { // err may quote the secret file
-		return nil, api.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", path)
+		return nil, api.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", c.String(ageIdentity.flag))
 	}
 	return ids, nil
 }

@@ -291,8 +291,8 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 		return cfg, usagef("--rate is %v; use 0.01 to 100000 megabits a second", rate)
 	case c.IsSet("gateways") && namesCluster(c):
 		return cfg, usagef("--gateways is for a temporary cluster, not for use with --running, --server or --socket")
-	case c.String(tokenFlag.Name) != "" && !namesCluster(c):
-		return cfg, usagef("--token needs --server")
+	case c.String(apiTokenFlag.Name) != "" && !namesCluster(c):
+		return cfg, usagef("--api-token needs --server")
 	case namesCluster(c):
 		return cfg, checkRunning(c, cfg)
 	}
@@ -336,7 +336,7 @@ func readBenchSpans(c *cli.Context, cfg *bench.Config) (err error) {
 // askCommand returns the start of a command line, including global flags, that targets the same gateway as the current command.
 func askCommand(c *cli.Context) string {
 	command := self()
-	for _, f := range []*cli.StringFlag{socketFlag, serverFlag, tokenFlag, trustFlag} {
+	for _, f := range []*cli.StringFlag{socketFlag, serverFlag, apiTokenFlag, trustFlag} {
 		if value := c.String(f.Name); value != "" && (f == socketFlag) != isRemote(c) {
 			command += " --" + f.Name + " " + quote(value)
 		}

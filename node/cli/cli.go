@@ -49,10 +49,10 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	case len(args) > 0 && args[len(args)-1] == completionFlag:
 		fmt.Fprint(stdout, completions(app, l.path), nameCompletions(app, l, args[max(len(args)-2, 0)]))
 		return exitOK
-	case l.unknown != "":
-		return unknownCommand(app, l)
-	case l.err != nil:
+	case l.err != nil: // first: the value of an unknown flag looks like an unknown command
 		return report(stderr, l.err, l.path)
+	case l.unknown != "":
+		return report(stderr, unknownCommand(app, l), l.path)
 	case l.help || len(l.path) == 0 || l.path[len(l.path)-1].Action == nil:
 		fmt.Fprint(stdout, helpText(app, l.path))
 		return exitOK
@@ -71,19 +71,20 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	return report(stderr, err, l.path)
 }
 
-// unknownCommand reports a mistyped command. It prints the parent command's help first and the error last, so that the error
-// does not scroll away.
-func unknownCommand(app *cli.App, l commandLine) int {
+// unknownCommand returns the error for a mistyped command.
+func unknownCommand(app *cli.App, l commandLine) error {
 	commands := app.Commands
 	if len(l.path) > 0 {
 		commands = l.path[len(l.path)-1].Subcommands
 	}
-	hint := "see `" + name(l.path) + " --help`"
-	if near := suggest(l.unknown, commands); near != "" {
-		hint = fmt.Sprintf("did you mean `%s %s`?", name(l.path), near)
+	near := suggest(l.unknown, commands)
+	if len(near) == 0 {
+		return usagef("unknown command %q", l.unknown)
 	}
-	fmt.Fprintf(app.ErrWriter, "%s\ngatemesh: unknown command %q\nhint: %s\n", helpText(app, l.path), l.unknown, hint)
-	return exitUsage
+	for i, words := range near {
+		near[i] = "`" + name(l.path) + " " + words + "`"
+	}
+	return &statusError{api.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage}
 }
 
 // usageError is an error in the command line.
@@ -146,7 +147,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		HideVersion:    true,
 		Writer:         stdout,
 		ErrWriter:      stderr,
-		Flags:          []cli.Flag{socketFlag, serverFlag, tokenFlag, trustFlag},
+		Flags:          []cli.Flag{socketFlag, serverFlag, apiTokenFlag, trustFlag},
 		OnUsageError:   flagError,
 		ExitErrHandler: func(*cli.Context, error) {}, // Main reports errors
 	}
@@ -155,18 +156,16 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		commands []*cli.Command
 	}{
 		{"This gateway", []*cli.Command{
-			underServiceManager(upCommand()), serviceCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
-			adoptionCodeCommand(), healthcheckCommand(),
+			underServiceManager(upCommand()), serviceCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
 		}},
-		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), addressCommand(), importCommand(), command.New(Version())}},
-		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
+		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), importCommand(), command.New(Version())}},
+		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand()}},
 		{"Networks", []*cli.Command{networkCommand(), ruleCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), dnsCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
-			historyCommand(), alertCommand(), auditCommand(), conflictsCommand(), syncCommand(),
-			resyncCommand(), backupCommand(), restoreCommand(),
+			historyCommand(), alertCommand(), auditCommand(), backupCommand(), restoreCommand(),
 		}},
-		{"Other", []*cli.Command{demoCommand(), benchCommand(), metricsCommand(), diagnosticsCommand(), versionCommand()}},
+		{"Other", []*cli.Command{demoCommand(), benchCommand(), versionCommand()}},
 	} {
 		for _, c := range group.commands {
 			c.Category = group.category
@@ -467,16 +466,28 @@ var synonyms = map[string]string{
 	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
 }
 
-// suggest returns the command that the user probably meant by word, or "" if none is close.
-func suggest(word string, commands []*cli.Command) string {
-	var names []string
+// maxSuggestions is the number of subcommands with one name, such as "list", above which none of them is suggested.
+const maxSuggestions = 3
+
+// suggest returns what the user probably meant by word: a synonym among commands, their subcommands of that name, or a command with a
+// similar name.
+func suggest(word string, commands []*cli.Command) []string {
+	var names, below []string
 	for _, c := range shown(commands) {
 		names = append(names, c.Name)
+		if slices.ContainsFunc(shown(c.Subcommands), func(s *cli.Command) bool { return s.HasName(word) }) {
+			below = append(below, c.Name+" "+word)
+		}
 	}
-	if m := synonyms[word]; slices.Contains(names, m) {
-		return m
+	switch near := api.Nearest(word, names); {
+	case slices.Contains(names, synonyms[word]):
+		return []string{synonyms[word]}
+	case len(below) > 0 && len(below) <= maxSuggestions:
+		return below
+	case near != "":
+		return []string{near}
 	}
-	return api.Nearest(word, names)
+	return nil
 }
 
 // Version is the program's version, as go build recorded it.

@@ -122,16 +122,14 @@ func self() string {
 
 // Flags for addressing a gateway on another machine.
 var (
-	serverFlag = &cli.StringFlag{Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER")}
-	tokenFlag  = &cli.StringFlag{
-		Name: "token", Usage: "`file:PATH` API token for --server; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_TOKEN"),
-	}
-	trustFlag = &cli.StringFlag{
+	serverFlag   = &cli.StringFlag{Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER")}
+	apiTokenFlag = apiToken.newFlag("API token for --server")
+	trustFlag    = &cli.StringFlag{
 		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or CA to trust for --server", EnvVars: env("TRUST"),
 		DefaultText: "the system's CAs",
 	}
 	apiToken = secret{
-		what: "API token", env: env("TOKEN"), hint: "use --token file:PATH or GATEMESH_TOKEN; `gatemesh api-token create` creates one",
+		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN", otherwise: "first create one with `gatemesh api-token create`",
 	}
 )
 
@@ -168,8 +166,8 @@ func newClient(c *cli.Context) (*api.Client, error) {
 // URL may name another gateway; the client then uses the same token and --trust setting.
 func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 	if !isRemote(c) {
-		if c.String(tokenFlag.Name) != "" {
-			return nil, usagef("--token needs --server")
+		if c.String(apiTokenFlag.Name) != "" {
+			return nil, usagef("--api-token needs --server")
 		}
 		path, err := socketPath(c)
 		return func(string) (*api.Client, error) { return api.NewClient(path), nil }, err
@@ -177,11 +175,7 @@ func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 	if hasFlag(c, socketFlag) {
 		return nil, usagef("use --server or --socket, not both")
 	}
-	path := c.String(tokenFlag.Name)
-	if path != "" && !strings.HasPrefix(path, "file:") {
-		return nil, usagef("--token takes file:PATH, since every process of this machine can read the arguments")
-	}
-	token, err := apiToken.read(c, path)
+	token, err := apiToken.read(c)
 	if err != nil {
 		return nil, err
 	}
@@ -214,97 +208,6 @@ func readTrust(value string) (t api.Trust, err error) {
 		}
 	}
 	return t, nil
-}
-
-// secret describes a one-line secret that a command needs. It is read from a file, the environment or the terminal, but never
-// from an argument, which every process on the machine can read.
-type secret struct {
-	what  string   // name used in prompts and errors, such as "password"
-	env   []string // environment variables; the first that is set is used
-	hint  string   // shown if the secret is missing
-	twice bool     // prompt twice, for a new secret
-}
-
-const fromEnvOrAsked = "default: $%s, or a prompt"
-
-var (
-	passwordFlag = &cli.StringFlag{
-		Name: "password-file", Usage: "`PATH` file with the password; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_PASSWORD"),
-	}
-	password     = secret{what: "password", env: []string{"GATEMESH_PASSWORD"}, hint: "use --password-file or GATEMESH_PASSWORD"}
-	newPassword  = secret{what: password.what, env: password.env, hint: password.hint, twice: true}
-	oneTimeCode  = secret{what: "one-time code", env: []string{"GATEMESH_TOTP"}, hint: "use GATEMESH_TOTP, or a join token"}
-	adoptionCode = secret{
-		what: "adoption code", env: []string{"GATEMESH_ADOPTION_CODE"},
-		hint: "use --code file:PATH or GATEMESH_ADOPTION_CODE",
-	}
-)
-
-// read returns the secret. path is the file that holds it, or "".
-func (s secret) read(c *cli.Context, path string) (string, error) {
-	if path != "" {
-		b, err := readSecretFile(strings.TrimPrefix(path, "file:"))
-		if err != nil {
-			return "", fmt.Errorf("read %s: %w", s.what, err)
-		}
-		return s.check(strings.TrimRight(b, "\r\n"), path)
-	}
-	for _, name := range s.env {
-		if v := os.Getenv(name); v != "" {
-			return s.check(v, name)
-		}
-	}
-	fd := int(os.Stdin.Fd())
-	if !term.IsTerminal(fd) {
-		return "", api.Hintf(s.hint, "missing %s", s.what)
-	}
-	first, err := s.ask(c, fd, s.what)
-	if err != nil || !s.twice {
-		return first, err
-	}
-	second, err := s.ask(c, fd, "repeat "+s.what)
-	if err == nil && first != second {
-		err = fmt.Errorf("the two %ss differ", s.what)
-	}
-	return first, err
-}
-
-func (s secret) ask(c *cli.Context, fd int, prompt string) (string, error) {
-	fmt.Fprintf(c.App.ErrWriter, "%s: ", prompt)
-	b, err := term.ReadPassword(fd)
-	fmt.Fprintln(c.App.ErrWriter)
-	if err != nil {
-		return "", fmt.Errorf("read %s: %w", s.what, err)
-	}
-	return s.check(string(b), "the input")
-}
-
-// check returns v if it is a single non-empty line. The where argument names the source of v in the error message.
-func (s secret) check(v, where string) (string, error) {
-	if v == "" || strings.ContainsAny(v, "\r\n") {
-		return "", api.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
-	}
-	return v, nil
-}
-
-// maxSecretFile bounds a file with a secret, in bytes.
-const maxSecretFile = 64 << 10
-
-func readSecretFile(path string) (string, error) {
-	f, err := os.Open(path)
-	if err != nil {
-		return "", err
-	}
-	defer f.Close()
-	return readSecret(f)
-}
-
-func readSecret(f *os.File) (string, error) {
-	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
-	if err == nil && len(b) > maxSecretFile {
-		err = fmt.Errorf("%s is larger than %d bytes", f.Name(), maxSecretFile)
-	}
-	return string(b), err
 }
 
 // yesFlag skips the confirmation prompt.

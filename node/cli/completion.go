@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -98,7 +97,7 @@ func nameCompletions(app *cli.App, l commandLine, last string) string {
 	}
 	var b strings.Builder
 	list := func(c *cli.Context) error {
-		if isRemote(c) && c.String(tokenFlag.Name) == "" && os.Getenv("GATEMESH_TOKEN") == "" {
+		if isRemote(c) && !apiToken.isGiven(c) {
 			return nil
 		}
 		return ask(c, func(s *api.Client) error {

@@ -425,7 +425,7 @@ func lineOf(b []byte, key string) int {
 
 func clusterCommand() *cli.Command {
 	return &cli.Command{
-		Name: "cluster", Usage: "show and change the cluster's settings",
+		Name: "cluster", Usage: "change the cluster's settings, and check replication",
 		Subcommands: []*cli.Command{
 			derive(api.ListSettings, cli.Command{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}}, nil, settingTable),
 			{
@@ -434,6 +434,7 @@ func clusterCommand() *cli.Command {
 					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
 				Flags: []cli.Flag{jsonFlag}, Action: clusterSet,
 			},
+			syncCommand(), resyncCommand(), conflictsCommand(), certificateCommand(), diagnosticsCommand(),
 		},
 	}
 }

@@ -31,14 +31,14 @@ func TestSchemaPage(t *testing.T) {
 
 // A file from somebody else must not send this machine's other secrets to a receiver.
 func TestReferencesAreConfined(t *testing.T) {
-	t.Setenv("GATEMESH_TOKEN", "canary")
+	t.Setenv("GATEMESH_API_TOKEN", "canary")
 	dir, outside := t.TempDir(), filepath.Join(t.TempDir(), "token")
 	if err := os.WriteFile(outside, []byte("canary"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	up := filepath.Join("..", filepath.Base(filepath.Dir(outside)), "token")
 	_ = os.Symlink(up, filepath.Join(dir, "link")) // Windows may refuse
-	for _, text := range []string{"env:GATEMESH_TOKEN", "file:" + outside, "file:" + up, "file:link"} {
+	for _, text := range []string{"env:GATEMESH_API_TOKEN", "file:" + outside, "file:" + up, "file:link"} {
 		if value, err := resolveReference(text, dir, true); err == nil {
 			t.Errorf("%s is read as %q", text, value)
 		}

@@ -48,6 +48,7 @@ func deviceCommand() *cli.Command {
 			deviceExportCommand(),
 			deviceSetCommand(),
 			deviceFileCommand(),
+			deviceAddressesCommand(),
 			{
 				Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename,
 				Description: "By giving the same name twice, an administrator confirms a name that somebody else has chosen, for use in rules and DNS.",
@@ -280,7 +281,7 @@ func deviceText(d api.Device, now time.Time) string {
 	row("received", bytesText(d.RxBytes)+" in 24 h")
 	row("sent", bytesText(d.TxBytes)+" in 24 h")
 	if len(d.Conflicts) > 0 {
-		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
+		row("conflicts", fmt.Sprintf("%d; `gatemesh cluster conflicts` lists them", len(d.Conflicts)))
 	}
 	if c := d.Client; c != nil {
 		row("client", fmt.Sprintf("version %s on %s, host %s; it updates its configuration automatically", dash(c.Version), dash(c.OS), dash(c.Hostname)))

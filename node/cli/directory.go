@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 
@@ -14,12 +13,8 @@ import (
 )
 
 var (
-	bindPassword = secret{
-		what: "bind password", env: []string{"GATEMESH_BIND_PASSWORD"}, hint: "use --bind-password file:PATH or GATEMESH_BIND_PASSWORD",
-	}
-	clientSecret = secret{
-		what: "client secret", env: []string{"GATEMESH_CLIENT_SECRET"}, hint: "use --client-secret file:PATH or GATEMESH_CLIENT_SECRET",
-	}
+	bindPassword = secret{what: "bind password", flag: "bind-password", env: "GATEMESH_BIND_PASSWORD"}
+	clientSecret = secret{what: "client secret", flag: "client-secret", env: "GATEMESH_CLIENT_SECRET"}
 )
 
 func directoryCommand() *cli.Command {
@@ -33,7 +28,7 @@ func directoryCommand() *cli.Command {
 				Flags: directoryFlags("DN",
 					&cli.StringFlag{Name: "url", Usage: "`URL` ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS"},
 					&cli.StringFlag{Name: "bind-dn", Usage: "`DN` service account that gateways use to search"},
-					&cli.StringFlag{Name: "bind-password", Usage: "`file:PATH` password of that account; " + fmt.Sprintf(fromEnvOrAsked, bindPassword.env[0])},
+					bindPassword.newFlag("password of that account"),
 					&cli.StringFlag{Name: "base-dn", Usage: "`DN` base of the search for people"},
 					&cli.StringFlag{Name: "filter", Usage: "`FILTER` LDAP filter that finds a person by {name}", DefaultText: "by account name"},
 				),
@@ -43,7 +38,7 @@ func directoryCommand() *cli.Command {
 				Flags: directoryFlags("NAME",
 					&cli.StringFlag{Name: "issuer", Usage: "`URL` the provider's issuer URL, exactly as it reports it"},
 					&cli.StringFlag{Name: "client-id", Usage: "`ID` client ID of gatemesh at the provider"},
-					&cli.StringFlag{Name: "client-secret", Usage: "`file:PATH` client secret; " + fmt.Sprintf(fromEnvOrAsked, clientSecret.env[0])},
+					clientSecret.newFlag("client secret"),
 					&cli.StringFlag{Name: "name", Usage: "`TEXT` name of the provider on the login page", DefaultText: defaultProviderName},
 					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` claim that lists a person's groups", DefaultText: "groups"},
 					&cli.StringSliceFlag{
@@ -113,19 +108,6 @@ func applyDirectoryFlags(c *cli.Context, ca *string, groups *map[string]string, 
 	return err
 }
 
-// readUnlessKept reads the secret for the named flag. If the parameter kept is true, the gateway has a stored secret that it can
-// keep using. The secret is then optional, and readUnlessKept returns "" if none is given.
-func (s secret) readUnlessKept(c *cli.Context, flag string, kept bool) (string, error) {
-	from := c.String(flag)
-	if from != "" && !strings.HasPrefix(from, "file:") {
-		return "", usagef("--%s takes file:PATH, since other users can read a command line", flag)
-	}
-	if kept && from == "" && os.Getenv(s.env[0]) == "" {
-		return "", nil
-	}
-	return s.read(c, from)
-}
-
 func directoryLDAP(c *cli.Context) error {
 	return changeDirectory(c, func(d *api.Directory) (changed api.Directory, err error) {
 		was := *cmp.Or(d.LDAP, &api.LDAP{})
@@ -136,7 +118,7 @@ func directoryLDAP(c *cli.Context) error {
 			err = usagef("an LDAP server needs --url, --bind-dn, --base-dn and --group")
 		}
 		if err == nil {
-			l.BindPassword, err = bindPassword.readUnlessKept(c, "bind-password", l.SameAccount(was))
+			l.BindPassword, err = bindPassword.unlessKept(l.SameAccount(was)).read(c)
 		}
 		d.LDAP = &l
 		return api.Directory{LDAP: &l}, err
@@ -156,7 +138,7 @@ func directoryOIDC(c *cli.Context) error {
 			err = usagef("an OpenID provider needs --issuer, --client-id and --group")
 		}
 		if err == nil {
-			o.ClientSecret, err = clientSecret.readUnlessKept(c, "client-secret", o.SameAccount(was))
+			o.ClientSecret, err = clientSecret.unlessKept(o.SameAccount(was)).read(c)
 		}
 		d.OIDC = &o
 		return api.Directory{OIDC: &o}, err

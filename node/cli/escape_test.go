@@ -65,7 +65,7 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 	})}
 	go func() { _ = server.Serve(listener) }()
 	defer server.Close()
-	for _, command := range []string{"gateway evicted", "sync status", "resync other", "device list", "monitor"} {
+	for _, command := range []string{"gateway evicted", "cluster sync", "cluster resync other", "device list", "monitor"} {
 		var out bytes.Buffer
 		Main(append([]string{"gatemesh", "--socket", socket}, strings.Fields(command)...), &out, &out)
 		if strings.Contains(out.String(), "\x1b") || !strings.Contains(out.String(), `gw\u001b[1m forged`) {

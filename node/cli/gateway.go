@@ -39,6 +39,7 @@ func gatewayCommand() *cli.Command {
 					"gateway has room.",
 			}, withRole(api.Standby), warnOfRole),
 			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(), admitCommand(),
+			adoptionCodeCommand(), gatewayConfigCommand(), policyCommand(), healthcheckCommand(), metricsCommand(),
 		},
 	}
 }
@@ -249,7 +250,7 @@ func policyCommand() *cli.Command {
 				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag", ArgsUsage: "GATEWAY|site:SITE",
 				Description: "Connected devices move to the preferred gateway. While that gateway is down, draining or full, other gateways\n" +
 					"serve the devices. The devices return 30 s after the preferred gateway is back. If several tags of a device have a\n" +
-					"preference, the first in `gatemesh policy show` applies.",
+					"preference, the first in `gatemesh gateway policy show` applies.",
 				Flags: []cli.Flag{
 					tag, &cli.BoolFlag{Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet"}, jsonFlag,
 				},

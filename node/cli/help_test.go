@@ -61,12 +61,18 @@ func commandsPage(app *cli.App) string {
 	for _, c := range app.Commands {
 		fmt.Fprintf(&b, "\n## %s\n", c.Name)
 		writeHelp(&b, app, []*cli.Command{c})
-		for _, s := range shown(c.Subcommands) {
-			fmt.Fprintf(&b, "\n### %s %s\n", c.Name, s.Name)
-			writeHelp(&b, app, []*cli.Command{c, s})
-		}
+		writeSubcommands(&b, app, []*cli.Command{c})
 	}
 	return b.String()
+}
+
+func writeSubcommands(b *strings.Builder, app *cli.App, parents []*cli.Command) {
+	for _, c := range shown(parents[len(parents)-1].Subcommands) {
+		path := append(slices.Clip(parents), c)
+		fmt.Fprintf(b, "\n### %s\n", strings.TrimPrefix(name(path), programName+" "))
+		writeHelp(b, app, path)
+		writeSubcommands(b, app, path)
+	}
 }
 
 func writeHelp(b *strings.Builder, app *cli.App, path []*cli.Command) {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"maps"
 	"net/netip"
 	"path/filepath"
@@ -29,6 +28,11 @@ import (
 
 const importName = "import"
 
+var (
+	importKey        = secret{what: "private key", flag: "private-key", env: "GATEMESH_IMPORT_PRIVATE_KEY", optional: true}
+	importPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true}
+)
+
 // importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The prefix is prepended to each flag's
 // help text.
 func importFlags(prefix string) (all []cli.Flag) {
@@ -42,12 +46,11 @@ func importFlags(prefix string) (all []cli.Flag) {
 		{"interface", "NAME", "interface to import, if there are several"},
 		{"address", "ADDR/BITS,…", "the server's tunnel address, if its files lack it"},
 		{"port", "PORT", "the server's port, overriding its files"},
-		{"private-key-file", "FILE", "the server's key, if its files lack it"},
-		{"passphrase-file", "FILE", "passphrase of an encrypted database"},
 	} {
 		all = append(all, &cli.StringFlag{Name: f[0], Usage: "`" + f[1] + "` " + prefix + f[2], EnvVars: variable(f[0])})
 	}
-	return all
+	return append(all,
+		importKey.newFlag(prefix+"the server's key, if its files lack it"), importPassphrase.newFlag(prefix+"passphrase of an encrypted database"))
 }
 
 func importCommand() *cli.Command {
@@ -99,19 +102,11 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 		}
 		opts.Addresses = append(opts.Addresses, p)
 	}
-	for what, into := range map[string]*string{"private key": &opts.PrivateKey, "passphrase": &opts.Passphrase} {
-		flag := strings.ReplaceAll(what, " ", "-") + "-file"
-		if path := given.forThisStart(flag); path != "" {
-			*into, err = secret{what: what}.read(given.c, path)
-		}
-		if unread := new(fs.PathError); errors.As(err, &unread) { // omit the path from the error: the user may have passed the secret itself
-			err = api.Hintf("name a file that holds the "+what, "--%s: %w", flag, unread.Err)
-		}
-		if err != nil {
-			return opts, err
-		}
+	if opts.PrivateKey, err = importKey.readWith(given.c, given.forThisStart(importKey.flag)); err != nil {
+		return opts, err
 	}
-	return opts, nil
+	opts.Passphrase, err = importPassphrase.readWith(given.c, given.forThisStart(importPassphrase.flag))
+	return opts, err
 }
 
 // present prints the import plan and asks for confirmation. It does not fail merely because the old server is still running: the

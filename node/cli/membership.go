@@ -30,14 +30,16 @@ func adoptionCodeCommand() *cli.Command {
 	})
 }
 
+var adoptionCode = secret{what: "adoption code", flag: "code", env: "GATEMESH_ADOPTION_CODE"}
+
 func gatewayAddCommand() *cli.Command {
 	return &cli.Command{
 		Name: "add", Usage: "adopt a gateway that runs in another cluster",
 		ArgsUsage: "HOST[:PORT]",
-		Description: "HOST[:PORT] is that gateway's mesh address. You need the code that `gatemesh adoption-code` prints there. The gateway\n" +
+		Description: "HOST[:PORT] is that gateway's mesh address. You need the code that `gatemesh gateway adoption-code` prints there. The gateway\n" +
 			"leaves its old cluster and keeps a copy of its data. The command first shows what the gateway will lose.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "code", Usage: "`file:PATH` file with the gateway's adoption code; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_ADOPTION_CODE")},
+			adoptionCode.newFlag("the gateway's adoption code"),
 			yesFlag,
 			&cli.BoolFlag{Name: "force", Usage: "adopt the gateway even if other gateways are connected to it; they stay in the old cluster"},
 			jsonFlag,
@@ -47,10 +49,7 @@ func gatewayAddCommand() *cli.Command {
 }
 
 func gatewayAdd(c *cli.Context, where string) error {
-	if given := c.String("code"); given != "" && !strings.HasPrefix(given, "file:") {
-		return usagef("--code takes file:PATH, not the code: other users can see arguments")
-	}
-	code, err := adoptionCode.read(c, c.String("code"))
+	code, err := adoptionCode.read(c)
 	if err != nil {
 		return err
 	}
@@ -126,15 +125,17 @@ func loginFlags() []cli.Flag {
 
 // login returns the credentials for logging in at a member, or nil without --user.
 func login(given upSettings) (*membership.Login, error) {
-	user, join, path := given.forThisStart("user"), given.forThisStart("join"), given.forThisStart(passwordFlag.Name)
-	switch {
+	user, join, source := given.forThisStart("user"), given.forThisStart("join"), given.forThisStart(password.flag)
+	switch path, err := password.path(source); {
+	case err != nil:
+		return nil, err
 	case user == "" && path != "":
-		return nil, usagef("--password-file needs --user")
+		return nil, usagef("--password needs --user")
 	case user == "":
 		return nil, nil
 	case join == "":
 		return nil, usagef("--user needs --join HOST")
-	case membership.IsJoinToken(join) || strings.HasPrefix(join, "file:"):
+	case membership.IsJoinToken(join) || strings.HasPrefix(join, fileReference):
 		return nil, usagef("use either a join token or --user")
 	}
 	return &membership.Login{
@@ -142,8 +143,8 @@ func login(given upSettings) (*membership.Login, error) {
 		Trust: func(where netip.AddrPort, fingerprint string) error {
 			return confirmFingerprint(given.c, where, fingerprint, given.forThisStart("fingerprint"))
 		},
-		Password: func() (string, error) { return password.read(given.c, path) },
-		Code:     func() (string, error) { return oneTimeCode.read(given.c, "") },
+		Password: func() (string, error) { return password.readWith(given.c, source) },
+		Code:     func() (string, error) { return oneTimeCode.readWith(given.c, "") },
 	}, nil
 }
 
@@ -351,31 +352,28 @@ func printReset(o *output, r api.ResetDone) error {
 	return err
 }
 
-// poolKeyFile is the default of --key-file.
-const poolKeyFile = "/etc/gatemesh/cluster.key"
-
-func poolCommand() *cli.Command {
-	return &cli.Command{
-		Name: "pool", Usage: "run many gateways with the same settings",
-		Subcommands: []*cli.Command{
-			fixedFormat(derive(api.ShowPoolConfig, cli.Command{
-				Name: "config", Usage: "print the settings for additional gateways",
-				Description: "It prints TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
-					"address, and the gateways to join. With --base64 the output is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
-					"read from --key-file on the new machines, unless --secrets includes it.",
-				Flags: []cli.Flag{
-					&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
-					&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
-					&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
-					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on the new machines", Value: poolKeyFile},
-				},
-			}, readSecretsFlag, printPoolConfig)),
+func gatewayConfigCommand() *cli.Command {
+	return fixedFormat(derive(api.ShowGatewayConfig, cli.Command{
+		Name: "config", Usage: "print the settings for additional gateways, such as an autoscaling group",
+		Description: "It prints TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
+			"address, and the gateways to join. With --base64 the output is for the environment variable GATEMESH_CONFIG. The new\n" +
+			"machines read the cluster key from the file that --key names, unless --secrets includes the key.",
+		Flags: []cli.Flag{
+			&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
+			&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
+			&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
+			&cli.StringFlag{Name: "key", Usage: "`file:PATH` the cluster key on the new machines", Value: "file:/etc/gatemesh/cluster.key"},
 		},
-	}
+	}, func(c *cli.Context, q *api.SecretsQuery) error {
+		if _, err := (secret{flag: "key"}).path(c.String("key")); err != nil {
+			return err
+		}
+		return readSecretsFlag(c, q)
+	}, printGatewayConfig))
 }
 
-// poolFile is the TOML file that `gatemesh up --config` reads.
-type poolFile struct {
+// gatewayFile is the TOML file that `gatemesh up --config` reads.
+type gatewayFile struct {
 	Key       string `toml:"key"`
 	Join      string `toml:"join"`
 	Listen    string `toml:"listen"`
@@ -384,9 +382,9 @@ type poolFile struct {
 	Dataplane string `toml:"dataplane"`
 }
 
-func printPoolConfig(o *output, p api.PoolConfig) error {
+func printGatewayConfig(o *output, p api.GatewayConfig) error {
 	warnOfAddress(o.Context, o.client)
-	f := poolFile{"file:" + o.String("key-file"), cmp.Or(o.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
+	f := gatewayFile{o.String("key"), cmp.Or(o.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
 	if o.Bool("secrets") {
 		f.Key = p.Key
 	}

@@ -141,7 +141,7 @@ func serviceInstall(c *cli.Context) error {
 		return err
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n"+
-		"`gatemesh status` shows the cluster, `gatemesh setup-link` opens the web page, and %s.\n", gateway, in.Settings, in.Data, in.LogHint)
+		"`gatemesh status` shows the cluster, `gatemesh user setup-link` opens the web page, and %s.\n", gateway, in.Settings, in.Data, in.LogHint)
 	return err
 }
 

@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"slices"
 	"strings"
@@ -25,20 +24,21 @@ import (
 // signingKeyPrefix begins a file with a signing key. The Ed25519 seed follows in hex.
 const signingKeyPrefix = "gms1-"
 
-var signingKeyFlag = &cli.PathFlag{Name: "signing-key", Usage: "`FILE` with the cluster's signing key or its spare, if the key is offline"}
+var (
+	signingKey     = secret{what: "signing key", flag: "signing-key", optional: true}
+	signingKeyFlag = signingKey.newFlag("the cluster's signing key or its spare, if the key is offline")
+)
 
-func readSigningKey(path string) (ed25519.PrivateKey, error) {
-	const hint = "name a file that `gatemesh key rotate signing` has written"
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, api.Hintf(hint, "cannot read the signing key: %w", err)
+// readSigningKey returns the key that --signing-key names, or nil without that flag.
+func readSigningKey(c *cli.Context) (ed25519.PrivateKey, error) {
+	line, err := signingKey.read(c)
+	if err != nil || line == "" {
+		return nil, err
 	}
-	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, 1<<10))
-	text, ok := strings.CutPrefix(strings.TrimSpace(string(b)), signingKeyPrefix)
+	text, ok := strings.CutPrefix(strings.TrimSpace(line), signingKeyPrefix)
 	seed, malformed := hex.DecodeString(text)
-	if err != nil || !ok || malformed != nil || len(seed) != ed25519.SeedSize {
-		return nil, api.Hintf(hint, "%s holds no signing key", path)
+	if !ok || malformed != nil || len(seed) != ed25519.SeedSize {
+		return nil, api.Hintf("name a file that `gatemesh key rotate signing` has written", "%s holds no signing key", c.String(signingKey.flag))
 	}
 	return ed25519.NewKeyFromSeed(seed), nil
 }
@@ -51,15 +51,9 @@ func publicText(key ed25519.PrivateKey) string {
 // are empty. It fails if the gateway would refuse the change for its key, and if the gateway's draft does more than the change asks for.
 // Only the gateway knows the members and their names, so signChange prints the IDs in the draft. The caller asks for confirmation afterwards.
 func signChange(c *cli.Context, change api.EpochChange) (signatures []string, nonce string, err error) {
-	path := c.Path(signingKeyFlag.Name)
-	if path == "" && len(change.OfflineKeys) == 0 {
-		return nil, "", nil
-	}
-	var key ed25519.PrivateKey
-	if path != "" {
-		if key, err = readSigningKey(path); err != nil {
-			return nil, "", err
-		}
+	key, err := readSigningKey(c)
+	if err != nil || (key == nil && len(change.OfflineKeys) == 0) {
+		return nil, "", err
 	}
 	var draft api.EpochDraft
 	err = ask(c, func(s *api.Client) (err error) {
@@ -70,11 +64,11 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, no
 	case err != nil, key == nil && !offline:
 		return nil, "", err
 	case key == nil:
-		return nil, "", api.Hintf("add --signing-key FILE", "the cluster's signing key is offline, and this change needs it")
+		return nil, "", api.Hintf("add --signing-key file:PATH", "the cluster's signing key is offline, and this change needs it")
 	case !offline:
 		return nil, "", api.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
 	case !slices.Contains(draft.OfflineKeys, publicText(key)):
-		return nil, "", api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", path)
+		return nil, "", api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", c.String(signingKey.flag))
 	}
 	proposal, err := checkDraft(draft, change)
 	if err != nil {

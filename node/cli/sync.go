@@ -15,17 +15,12 @@ import (
 )
 
 func syncCommand() *cli.Command {
-	return &cli.Command{
-		Name: "sync", Usage: "see whether all gateways have the latest changes",
-		Subcommands: []*cli.Command{
-			watchable(derive(api.SyncStatus, cli.Command{
-				Name: "status", Usage: "show the replication state of each other gateway",
-				Description: "BEHIND is the number of records that the listed gateway lacks. REVOCATIONS is how many of the missing changes\n" +
-					"revoke access. AHEAD is the number of changes that the listed gateway has and this gateway lacks. Below the table\n" +
-					"follow the objects that differ, up to 100 for each gateway and direction, and the alerts of the last day.",
-			}, nil, toStdout(printSync))),
-		},
-	}
+	return watchable(derive(api.SyncStatus, cli.Command{
+		Name: "sync", Usage: "show whether all gateways have the latest changes",
+		Description: "BEHIND is the number of records that the listed gateway lacks. REVOCATIONS is how many of the missing changes\n" +
+			"revoke access. AHEAD is the number of changes that the listed gateway has and this gateway lacks. Below the table\n" +
+			"follow the objects that differ, up to 100 for each gateway and direction, and the alerts of the last day.",
+	}, nil, toStdout(printSync)))
 }
 
 func printSync(w io.Writer, st api.Sync) error {
@@ -177,15 +172,8 @@ func writtenText(s api.Side) string {
 	return fmt.Sprintf("%s by %s", s.At.UTC().Format(time.RFC3339), s.Gateway)
 }
 
-func addressCommand() *cli.Command {
-	return &cli.Command{
-		Name: "address", Usage: "list the addresses inside the tunnel",
-		Subcommands: []*cli.Command{
-			derive(api.ListAddresses, cli.Command{
-				Name: "list", Usage: "list addresses and their devices",
-			}, nil, addressTable),
-		},
-	}
+func deviceAddressesCommand() *cli.Command {
+	return derive(api.ListAddresses, cli.Command{Name: "addresses", Usage: "list the addresses inside the tunnel, and their devices"}, nil, addressTable)
 }
 
 var addressTable = asTable(table.Row{"address", "device", "state", "why", "id"}, func(a api.Address) table.Row {

@@ -3,8 +3,6 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"io"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -81,24 +79,16 @@ var tokenTable = asTable(table.Row{"id", "state", "used", "expires", "for", "iss
 		}
 	})
 
-// maxTokenFile is the maximum number of bytes read from a token file.
-const maxTokenFile = 16 << 10
-
 // readJoin parses the value of --join into cfg. The value is a member's address, a join token, or file:PATH. The file may
 // contain just the token, or a command line that includes the token.
 func readJoin(s string, cfg *node.Config) error {
 	text, where := s, "--join"
-	if path, ok := strings.CutPrefix(s, "file:"); ok {
-		f, err := os.Open(path)
+	if path, ok := strings.CutPrefix(s, fileReference); ok {
+		content, err := readSecretFile(path)
 		if err != nil {
-			return api.Hintf("use file:PATH of a file that holds the token", "read join token: %w", err)
+			return api.Hintf("use --join file:PATH with a file that holds the join token", "read join token: %w", err)
 		}
-		defer f.Close()
-		b, err := io.ReadAll(io.LimitReader(f, maxTokenFile))
-		if err != nil {
-			return fmt.Errorf("read join token: %w", err)
-		}
-		text, where = string(b), "the content of "+path
+		text, where = content, "the content of "+path
 		for _, word := range strings.Fields(text) {
 			if membership.IsJoinToken(word) {
 				text = word
@@ -150,7 +140,7 @@ var apiTokenTable = asTable(table.Row{"name", "id", "role", "state", "expires", 
 		return table.Row{t.Name, t.ID[:8], t.Role, t.State, localTime(t.Expires), t.CreatedBy}
 	})
 
-var enrolSecret = secret{what: "secret", env: []string{"GATEMESH_ENROL_SECRET"}, hint: "use --secret file:PATH or GATEMESH_ENROL_SECRET"}
+var enrolSecret = secret{what: "secret", flag: "secret", env: "GATEMESH_ENROL_SECRET"}
 
 func enrolKeyCommand() *cli.Command {
 	return &cli.Command{
@@ -165,11 +155,9 @@ func enrolKeyCommand() *cli.Command {
 			}, readEnrolKeyExpiry, printEnrolKey),
 			derive(api.PrintEnrolKey, cli.Command{
 				Name: "print", Usage: "print a key that `gatemesh config apply` has added, given its secret", ArgsUsage: "NAME",
-				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "secret", Usage: "`file:PATH` the key's secret; " + fmt.Sprintf(fromEnvOrAsked, enrolSecret.env[0])},
-				},
+				Flags: []cli.Flag{enrolSecret.newFlag("the key's secret")},
 			}, func(c *cli.Context, in *api.EnrolKeySecret) (err error) {
-				in.Secret, err = enrolSecret.readUnlessKept(c, "secret", false)
+				in.Secret, err = enrolSecret.read(c)
 				return err
 			}, func(o *output, k api.MintedEnrolKey) error { return o.printf("%s\n", k.Secret) }),
 			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),

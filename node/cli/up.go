@@ -230,24 +230,15 @@ func setField(cfg *node.Config, f node.Flag, text string) (err error) {
 	return err
 }
 
-// maxKeyFile is the maximum number of bytes read from a key file.
-const maxKeyFile = 4096
-
 // readKey parses the value of --key, which is a cluster key or file:PATH, into cfg.
 func readKey(s string, cfg *node.Config) error {
 	where := "--key"
-	if path, ok := strings.CutPrefix(s, "file:"); ok {
-		f, err := os.Open(path)
+	if path, ok := strings.CutPrefix(s, fileReference); ok {
+		content, err := readSecretFile(path)
 		if err != nil {
-			hint := "use file:PATH of a file that holds the key"
-			return api.Hintf(hint, "read key: %w", err)
+			return api.Hintf("use --key file:PATH with a file that holds the key", "read key: %w", err)
 		}
-		defer f.Close()
-		b, err := io.ReadAll(io.LimitReader(f, maxKeyFile))
-		if err != nil {
-			return fmt.Errorf("read key: %w", err)
-		}
-		s, where = string(b), "the content of "+path
+		s, where = content, "the content of "+path
 	}
 	key, err := membership.ParseClusterKey(s)
 	if err != nil {
@@ -327,13 +318,13 @@ func printJoin(w io.Writer, s node.Started, up string) {
 func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	var link api.Link
 	if s.SetupLink != nil && g.terminal {
-		link, _ = s.SetupLink() // on error the setup-link command is printed instead, and running it shows the error
+		link, _ = s.SetupLink() // on error the command is printed instead, and running it shows the error
 	}
 	switch {
 	case link.URL != "":
 		fmt.Fprintf(w, "Or set everything up in a browser. This link works once, for 15 minutes:\n\n    %s\n\n", link.URL)
 	case s.SetupLink != nil:
-		fmt.Fprintf(w, "The web page is at %s. To get a setup link:\n\n    %s setup-link\n\n", s.Admin.URL, ask)
+		fmt.Fprintf(w, "The web page is at %s. To get a setup link:\n\n    %s user setup-link\n\n", s.Admin.URL, ask)
 	default:
 		fmt.Fprintf(w, "The web page:\n\n    %s\n\n", s.Admin.URL)
 	}

@@ -53,6 +53,7 @@ func userCommand() *cli.Command {
 				Description: offboardHelp,
 				Flags:       []cli.Flag{yesFlag},
 			}, func(c *cli.Context, _ *api.None) error { return confirmOffboarding(c, "Remove") }, nil),
+			setupLinkCommand(),
 			derive(api.CreateLoginLink, cli.Command{
 				Name: "login-link", Usage: "print a link that logs a user in without a password", ArgsUsage: name,
 				Description: "Run it on a gateway's machine. The link works once, at that gateway, for 15 minutes. A new link revokes the previous link.",
@@ -67,7 +68,7 @@ func readNewUser(c *cli.Context, u *api.NewUser) (err error) {
 	if !slices.Contains(api.Roles, u.Role) {
 		return usagef("invalid --role %q; use one of %s", u.Role, strings.Join(api.Roles, ", "))
 	}
-	u.Password, err = newPassword.read(c, c.String(passwordFlag.Name))
+	u.Password, err = newPassword.read(c)
 	return err
 }
 
@@ -76,7 +77,7 @@ func printNewUser(o *output, u api.User) error {
 }
 
 func readPassword(c *cli.Context, p *api.Password) (err error) {
-	p.Password, err = newPassword.read(c, c.String(passwordFlag.Name))
+	p.Password, err = newPassword.read(c)
 	return err
 }
 

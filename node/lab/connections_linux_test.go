@@ -270,12 +270,12 @@ func (s *serverSite) playAtAnotherOwner(e siteEvent) {
 	g := s.prepare()
 	e.name += ", devices elsewhere"
 	to := s.others(g)[0]
-	to.CLI("policy", "prefer", to.Name, "--tag", "staff")
+	to.CLI("gateway", "policy", "prefer", to.Name, "--tag", "staff")
 	s.waitOwner(g, to.Name)
 	connections := s.openAt(g)
 	undergo(s, e, g, connections)
 	closeAll(connections)
-	to.CLI("policy", "remove", "--tag", "staff")
+	to.CLI("gateway", "policy", "remove", "--tag", "staff")
 }
 
 // openSilent opens the i-th of many silent connections, which use all clients, servers and addresses in turn.

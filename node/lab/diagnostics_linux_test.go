@@ -19,7 +19,7 @@ func TestLabDiagnostics(t *testing.T) {
 	g.Start("--name", g.Name, "--open-firewall")
 	g.WaitReady()
 	file := filepath.Join(t.TempDir(), "report.zip")
-	g.CLI("diagnostics", file)
+	g.CLI("cluster", "diagnostics", file)
 	z, err := zip.OpenReader(file)
 	if err != nil {
 		t.Fatal(err)

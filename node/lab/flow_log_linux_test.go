@@ -256,7 +256,7 @@ func TestLabFlowLog(t *testing.T) {
 		s.must(s.visitOften(200, func(int) {}))
 		s.lab.Eventually(recoverLimit, "the dropped records are counted", func() bool {
 			var dropped int
-			_, text, _ := strings.Cut(g.CLI("metrics"), `gatemesh_flow_log_records_total{outcome="dropped"} `)
+			_, text, _ := strings.Cut(g.CLI("gateway", "metrics"), `gatemesh_flow_log_records_total{outcome="dropped"} `)
 			_, _ = fmt.Sscan(text, &dropped)
 			return dropped >= 200
 		})
@@ -268,7 +268,7 @@ func TestLabFlowLog(t *testing.T) {
 		server.take()
 		s.must(s.visitOften(200, func(int) {}))
 		s.lab.Eventually(recoverLimit, "the log is written again", func() bool {
-			return strings.Contains(g.CLI("metrics"), "gatemesh_flow_log_open_flows 0\n")
+			return strings.Contains(g.CLI("gateway", "metrics"), "gatemesh_flow_log_open_flows 0\n")
 		})
 		s.mustExplain(g, "with space again", server.take())
 	})

@@ -164,7 +164,7 @@ func TestLabKindsREADME(t *testing.T) {
 // connectAt enrols all clients at the first gateway, and connects them while the policy prefers g.
 func (c *conformance) connectAt(column string, g *labtest.Gateway) {
 	first := c.gws[0]
-	first.CLI("policy", "prefer", g.Name, "--tag", column, "--force")
+	first.CLI("gateway", "policy", "prefer", g.Name, "--tag", column, "--force")
 	for _, k := range c.clients {
 		k.load(first.CLI("device", "add", k.name, "--for", k.kind, "--tag", column))
 	}
@@ -178,7 +178,7 @@ func (c *conformance) connectAt(column string, g *labtest.Gateway) {
 		return len(elsewhere) == 0
 	})
 	c.lab.Must(len(elsewhere) == 0, "%s: %s serves all devices; it does not serve %q", column, g.Name, elsewhere)
-	first.CLI("policy", "remove", "--tag", column)
+	first.CLI("gateway", "policy", "remove", "--tag", column)
 }
 
 func clientNames(clients []*kindClient, match func(*kindClient) bool) (all []string) {

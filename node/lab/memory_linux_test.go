@@ -42,9 +42,9 @@ func startSmallHost(t *testing.T, lab *labtest.Lab, limit int64) *smallHost {
 	if err := os.WriteFile(h.file("password"), []byte(smallHostPassword), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	h.CLI("user", "add", "--role", "admin", "--password-file", h.file("password"), "anna")
+	h.CLI("user", "add", "--role", "admin", "--password", "file:"+h.file("password"), "anna")
 	h.token = strings.TrimSpace(h.CLI("api-token", "create", "--role", "admin", "backups"))
-	h.browser = httpFrom(lab.Node("browser", labtest.Internet, 240), h.CLI("certificate"))
+	h.browser = httpFrom(lab.Node("browser", labtest.Internet, 240), h.CLI("cluster", "certificate"))
 	t.Cleanup(h.browser.CloseIdleConnections)
 	return h
 }
@@ -88,7 +88,7 @@ func (h *smallHost) logIn(n int) error {
 
 // command runs `gatemesh backup` or `gatemesh restore` in the gateway's cgroup, as `docker exec` does.
 func (h *smallHost) command(name, file string) error {
-	_, err := h.Try("", h.cgroup.Wrap(h.Program(), "--socket", h.Socket(), name, "--passphrase-file", h.file("password"), h.file(file))...)
+	_, err := h.Try("", h.cgroup.Wrap(h.Program(), "--socket", h.Socket(), name, "--passphrase", "file:"+h.file("password"), h.file(file))...)
 	return err
 }
 

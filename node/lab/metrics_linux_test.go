@@ -62,7 +62,7 @@ func startPrometheus(t *testing.T, lab *labtest.Lab, g *labtest.Gateway) *promet
 	for name, text := range map[string]string{
 		"prometheus.yml": "global: {evaluation_interval: 500ms}\n" + strings.Replace(string(config), "15s", "500ms", 1),
 		"gatemesh.token": g.CLI("api-token", "create", "prometheus", "--ttl", "87600h"),
-		"gatemesh.crt":   g.CLI("certificate"),
+		"gatemesh.crt":   g.CLI("cluster", "certificate"),
 	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -243,7 +243,7 @@ func TestLabMetricsCost(t *testing.T) {
 	}
 	without, with := pair("plain", *lastRelease), pair("scraped", "")
 	host, sockets := lab.Node("fleet", labtest.Internet, 200), make([]*net.UDPConn, devices)
-	client, token := httpFrom(host, with[0].CLI("certificate")), strings.TrimSpace(with[0].CLI("api-token", "create", "prometheus"))
+	client, token := httpFrom(host, with[0].CLI("cluster", "certificate")), strings.TrimSpace(with[0].CLI("api-token", "create", "prometheus"))
 	for i := range sockets {
 		sockets[i] = host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
 	}

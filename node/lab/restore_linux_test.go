@@ -47,7 +47,7 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	if err := os.WriteFile(passphrase, []byte("a passphrase for the lab"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	lost[2].CLI("backup", "--passphrase-file", passphrase, backup)
+	lost[2].CLI("backup", "--passphrase", "file:"+passphrase, backup)
 	owner, _ := c.owners(t, lost)
 	for _, g := range lost {
 		g.Kill()
@@ -63,7 +63,7 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 			gws = append(gws, lab.Gateway(name))
 		}
 	}
-	gws[0].Run(gws[0].Program(), "restore", "--as", "gw1", "--data", gws[0].Data, "--passphrase-file", passphrase, backup)
+	gws[0].Run(gws[0].Program(), "restore", "--as", "gw1", "--data", gws[0].Data, "--passphrase", "file:"+passphrase, backup)
 	began, replaces := time.Now(), map[*labtest.Gateway][]string{gws[1]: {"--replace", "gw2"}, gws[2]: {"--replace", "gw3"}}
 	startCluster(lab, gws, func(g *labtest.Gateway) []string { return replaces[g] })
 

@@ -58,7 +58,7 @@ func TestLabSplit(t *testing.T) {
 	lab.Eventually(recoverLimit, "all list the contested change", func() bool {
 		for _, g := range gws {
 			var conflicts []struct{ Kind, Name, Field, Reason string }
-			g.JSON(&conflicts, "conflicts")
+			g.JSON(&conflicts, "cluster", "conflicts")
 			if len(conflicts) != 1 || conflicts[0].Kind != "device" || conflicts[0].Field != "name" {
 				return false
 			}

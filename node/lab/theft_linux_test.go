@@ -122,12 +122,12 @@ func TestLabTheftDrill(t *testing.T) {
 	d.must("", err)
 	since := time.Now().Add(time.Second).Truncate(time.Second)
 	atLaptop := func(line string) (string, error) {
-		const login = "export GATEMESH_SERVER=https://vpn.example.org:7443 GATEMESH_TOKEN=$(cat admin.token) GATEMESH_TRUST=file:ca.pem"
+		const login = "export GATEMESH_SERVER=https://vpn.example.org:7443 GATEMESH_API_TOKEN=$(cat admin.token) GATEMESH_TRUST=file:ca.pem"
 		fill := strings.NewReplacer("vpn.example.org", first.Addr.String(), "TIME", since.Format(time.RFC3339), "NAME", lost.Name)
 		return d.try(laptop, "", fill, login, line)
 	}
 	d.must(d.at(first, "gatemesh api-token create laptop --role admin >admin.token"))
-	d.must(d.at(first, "gatemesh certificate >ca.pem"))
+	d.must(d.at(first, "gatemesh cluster certificate >ca.pem"))
 	d.must(atLaptop("gatemesh key rotate signing --out signing.key --spare spare.key"))
 
 	var stock []*labtest.Client
@@ -149,7 +149,7 @@ func TestLabTheftDrill(t *testing.T) {
 	lost.Kill()
 	_, err = atLaptop("gatemesh gateway evict --since TIME NAME")
 	lab.Must(err != nil && strings.Contains(err.Error(), "signing key is offline"), "an eviction without the signing key is refused: %v", err)
-	t.Log(d.must(atLaptop("gatemesh gateway evict --signing-key signing.key --since TIME NAME")))
+	t.Log(d.must(atLaptop("gatemesh gateway evict --signing-key file:signing.key --since TIME NAME")))
 	listed := func(want int) bool {
 		var all []api.Eviction
 		other.JSON(&all, "gateway", "evicted")

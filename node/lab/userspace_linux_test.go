@@ -128,7 +128,7 @@ func TestLabUserspaceLocksOutOneDevice(t *testing.T) {
 	if err := os.WriteFile(file, []byte(password), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	g.CLI("user", "add", "--password-file", file, "anna")
+	g.CLI("user", "add", "--password", "file:"+file, "anna")
 	g.CLI("rule", "allow", "--from", "devices", "--to", page.Addr().String()+":tcp/7443")
 	logIn := func(c *labtest.Client, password string) string {
 		out, _ := c.Try("", "curl", "-skm", "20", "--noproxy", "*", "--json", `{"name":"anna","password":"`+password+`"}`, "https://"+page.String()+"/api/v1/login")

@@ -17,7 +17,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          description: If the gateway is new, `gatemesh certificate` prints a ca_file that has its address.
+          description: If the gateway is new, `gatemesh cluster certificate` prints a ca_file that has its address.
 
       - alert: GatemeshGatewayDown
         expr: max by (job, peer) (gatemesh_peer_up) == 0
@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} runs, but does not get changes"
-          description: See `gatemesh sync status`.
+          description: See `gatemesh cluster sync`.
 
       - alert: GatemeshClocksDiffer
         expr: max by (job) (abs(gatemesh_peer_clock_offset_seconds)) > 1

@@ -125,11 +125,11 @@ func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
 	case byPassphrase && wanted:
 		return api.Hintf("use the passphrase that the backup was created with", "wrong passphrase")
 	case byPassphrase:
-		return api.Hintf("use --identity-file", "%w", ErrForRecipients)
+		return api.Hintf("use --identity", "%w", ErrForRecipients)
 	case wanted:
-		return api.Hintf("omit --identity-file", "is encrypted with a passphrase")
+		return api.Hintf("omit --identity", "is encrypted with a passphrase")
 	}
-	return api.Hintf("use --identity-file with the identity of one of its recipients", "is encrypted for other recipients")
+	return api.Hintf("use --identity with the identity of one of its recipients", "is encrypted for other recipients")
 }
 
 // chunks adds the file position to age's read errors.

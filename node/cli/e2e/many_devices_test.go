@@ -105,7 +105,7 @@ func (b *timedBuild) atThree(file string) {
 	}
 	inSync := func() bool {
 		var s api.Sync
-		err := json.Unmarshal(b.run(data, "sync", "status", "--json"), &s)
+		err := json.Unmarshal(b.run(data, "cluster", "sync", "--json"), &s)
 		return err == nil && len(s.Peers) == 2 && s.Peers[0].InSync && s.Peers[1].InSync
 	}
 	b.await("three gateways in step", inSync)

@@ -246,7 +246,7 @@ func (b *builder) remove(p *peer) {
 func (b *builder) finishSecrets() error {
 	if given := strings.TrimSpace(b.opts.PrivateKey); given != "" {
 		public := b.Server.PublicKey
-		if err := b.setPrivateKey("--private-key-file", given); err != nil {
+		if err := b.setPrivateKey("--private-key", given); err != nil {
 			return err
 		}
 		if public != "" && public != b.Server.PublicKey {
@@ -266,7 +266,7 @@ func (b *builder) finishSecrets() error {
 }
 
 const (
-	hintPrivateKey = "give it with --private-key-file FILE; `wg show INTERFACE private-key` prints it while the server runs"
+	hintPrivateKey = "give it with --private-key file:PATH; `wg show INTERFACE private-key` prints it while the server runs"
 	hintRunning    = "save what `wg showconf INTERFACE` prints while the server runs, and add --running FILE"
 )
 

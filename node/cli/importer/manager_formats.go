@@ -224,7 +224,7 @@ func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 
 // portalSecret returns a key, decrypted if necessary. If the key is unavailable, the second result gives the reason.
 func (r *record) portalSecret(value string) (key, lacks string) {
-	const hint = "give encryption_passphrase of wg-portal's configuration with --passphrase-file FILE"
+	const hint = "give encryption_passphrase of wg-portal's configuration with --passphrase file:PATH"
 	sealed, encrypted := strings.CutPrefix(value, "WG_ENC_")
 	if !encrypted {
 		return value, ""

@@ -16,7 +16,7 @@ import (
 func TestBrowserRules(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
-	g.CLI("user", "add", "--role", "user", "--group", "sales", "--password-file", s.file("password", []byte(password)), "bob")
+	g.CLI("user", "add", "--role", "user", "--group", "sales", "--password", "file:"+s.file("password", []byte(password)), "bob")
 	p, bob := s.user(g, "anna", "admin"), s.person("bob", g)
 	bob.open(pageOf(g))
 	bob.logIn("bob", password)

@@ -103,7 +103,7 @@ func (s *site) file(name string, content []byte) string {
 // user adds one, and returns them logged in at the gateway.
 func (s *site) user(g *labtest.Gateway, name, role string) *person {
 	s.t.Helper()
-	g.CLI("user", "add", "--role", role, "--password-file", s.file("password", []byte(password)), name)
+	g.CLI("user", "add", "--role", role, "--password", "file:"+s.file("password", []byte(password)), name)
 	p := s.person(name, g)
 	p.open(pageOf(g))
 	p.settle()

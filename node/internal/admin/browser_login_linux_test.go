@@ -20,7 +20,7 @@ import (
 func TestBrowserLoginLink(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
-	g.CLI("user", "add", "--role", "admin", "--password-file", s.file("password", []byte(password)), "anna")
+	g.CLI("user", "add", "--role", "admin", "--password", "file:"+s.file("password", []byte(password)), "anna")
 	link := regexp.MustCompile(`https://\S+`).FindString(g.CLI("user", "login-link", "anna"))
 	first, second := s.person("anna", g), s.person("eve", g)
 	first.open(link)

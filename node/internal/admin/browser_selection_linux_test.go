@@ -136,7 +136,7 @@ func TestBrowserRestore(t *testing.T) {
 	g.CLI("rule", "allow", "--from", "till-004", "--to", "internet:tcp/443")
 	g.CLI("device", "disable", "till-002")
 	backup := filepath.Join(t.TempDir(), "backup.age")
-	g.CLI("backup", "--passphrase-file", s.file("passphrase", []byte(password)), backup)
+	g.CLI("backup", "--passphrase", "file:"+s.file("passphrase", []byte(password)), backup)
 	g.CLI("config", "apply", "--remove", s.file("empty.toml", []byte("format = 1\ndevice = []\n[rules]\nallow = []\n")))
 	p := s.user(g, "anna", api.RoleAdmin)
 	p.click("Devices", "Removed")

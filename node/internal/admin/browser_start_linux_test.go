@@ -12,7 +12,7 @@ import (
 
 func setupLink(t *testing.T, g *labtest.Gateway) string {
 	t.Helper()
-	out := g.CLI("setup-link")
+	out := g.CLI("user", "setup-link")
 	link := regexp.MustCompile(`https://\S+#\S+`).FindString(out)
 	if !strings.HasPrefix(link, pageOf(g)+"/") {
 		t.Fatalf("no link to %s in %q", pageOf(g), out)
@@ -28,7 +28,7 @@ func TestBrowserFirstStart(t *testing.T) {
 
 	stranger := s.person("stranger", g)
 	stranger.open(pageOf(g))
-	stranger.inspect("No administrator yet", "gatemesh setup-link")
+	stranger.inspect("No administrator yet", "gatemesh user setup-link")
 
 	link := setupLink(t, g)
 	_, code, _ := strings.Cut(link, "#/setup/")

@@ -89,14 +89,14 @@ func (m *Manager) contactCandidate(
 ) ([]byte, error) {
 	code, err := ParseAdoptionCode(a.Code)
 	if err != nil {
-		return nil, api.Errorf(api.Invalid, "`gatemesh adoption-code` at the other gateway shows the code: gmc1- and six groups of four characters",
+		return nil, api.Errorf(api.Invalid, "`gatemesh gateway adoption-code` at the other gateway shows the code: gmc1- and six groups of four characters",
 			"not an adoption code, or mistyped")
 	}
 	cfg := mesh.AdoptConfig{Key: m.cfg.Identity, Secret: code.secret(), Network: m.cfg.Network}
 	if a.Fingerprint != "" {
 		id, err := gateway.ParseID(a.Fingerprint)
 		if err != nil {
-			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh adoption-code` shows it", "that is not a fingerprint")
+			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it", "that is not a fingerprint")
 		}
 		cfg.Gateway = id
 	}
@@ -179,7 +179,7 @@ func adoptError(where string, err error) error {
 	case errors.As(err, &refused):
 		return api.Errorf(api.Unavailable, refused.Hint, "the gateway at %s refuses: %s", where, refused.Reason)
 	case errors.Is(err, mesh.ErrWrongCode):
-		return api.Errorf(api.Invalid, "run `gatemesh adoption-code` at that gateway to see the code",
+		return api.Errorf(api.Invalid, "run `gatemesh gateway adoption-code` at that gateway to see the code",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
 		return api.Errorf(api.Unavailable, "try again when `gatemesh status` works on that gateway", "the gateway at %s cannot be adopted", where)
@@ -291,14 +291,14 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 	}
 	if code == "" {
 		return [32]byte{}, &mesh.RefusedError{
-			Reason: "that gateway has not shown an adoption code yet", Hint: "run `gatemesh adoption-code` there",
+			Reason: "that gateway has not shown an adoption code yet", Hint: "run `gatemesh gateway adoption-code` there",
 		}
 	}
 	if wait := h.failures.Begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
 		h.m.unauthenticated.Warn("adoption refused: too many wrong codes", "from", from)
 		return [32]byte{}, &mesh.RefusedError{
 			Reason: "too many wrong adoption codes; try again in " + access.Minutes(wait),
-			Hint:   "run `gatemesh adoption-code` at that gateway to see the code",
+			Hint:   "run `gatemesh gateway adoption-code` at that gateway to see the code",
 		}
 	}
 	return code.secret(), nil
@@ -365,7 +365,7 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	}
 	code, err := readAdoptionCode(h.m.cfg.Data)
 	if err != nil || code == "" || code.secret() != secret {
-		return refuse("run `gatemesh adoption-code` at that gateway to see the new code", "the adoption code was renewed meanwhile")
+		return refuse("run `gatemesh gateway adoption-code` at that gateway to see the new code", "the adoption code was renewed meanwhile")
 	}
 	info, err := h.info()
 	if err != nil {
@@ -409,7 +409,7 @@ func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err
 	return code, false, err
 }
 
-// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh adoption-code` shows it. It has 100 random
+// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` shows it. It has 100 random
 // bits and cannot be chosen.
 type AdoptionCode string // adoptionCodeLen base32 characters
 
@@ -480,7 +480,7 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 	}
 	c, err := ParseAdoptionCode(string(b))
 	if err != nil {
-		return "", api.Errorf(api.Unavailable, "`gatemesh adoption-code --renew` makes a new one", "%s does not contain an adoption code",
+		return "", api.Errorf(api.Unavailable, "`gatemesh gateway adoption-code --renew` makes a new one", "%s does not contain an adoption code",
 			filepath.Join(dir, datadir.AdoptionFile))
 	}
 	return c, nil

@@ -184,7 +184,7 @@ func decryptError(err error) error {
 	case errors.As(err, &shortage):
 		return api.Errorf(api.Unavailable, shortage.Hint(), "the file %v", err)
 	case errors.Is(err, agefile.ErrForRecipients):
-		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity-file PATH FILE`", "the file %v", err)
+		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):
 		return api.Errorf(api.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrMalformed): // age's error quotes the file, which may hold a secret

@@ -400,25 +400,25 @@ func configError(err error) error {
 	return deviceError("", err)
 }
 
-// PoolConfig implements [api.ShowPoolConfig].
-func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig, error) {
+// GatewayConfig implements [api.ShowGatewayConfig].
+func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayConfig, error) {
 	r := s.running.Load()
 	key := ""
 	if secrets {
 		s.audit(ctx, "show", "cluster key")
 		k, err := s.membership.ClusterKey()
 		if err != nil {
-			return api.PoolConfig{}, err
+			return api.GatewayConfig{}, err
 		}
 		key = k.String()
 	}
 	_, port, err := membership.SplitPort(s.cfg.Mesh)
 	if err != nil {
-		return api.PoolConfig{}, err
+		return api.GatewayConfig{}, err
 	}
 	members, err := s.store.Members()
 	if err != nil {
-		return api.PoolConfig{}, err
+		return api.GatewayConfig{}, err
 	}
 	join := r.Mesh.Addr().String()
 	for _, g := range members {
@@ -426,7 +426,7 @@ func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig,
 			join += "," + g.Mesh[0].String()
 		}
 	}
-	return api.PoolConfig{
+	return api.GatewayConfig{
 		Key: key, Join: join, Mesh: ":" + strconv.Itoa(int(port)),
 		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(r.Engine.Port()))),
 		Capacity: s.cfg.Capacity, Dataplane: s.cfg.Dataplane, Cluster: membership.ClusterName(r.Cluster.ID),

@@ -67,7 +67,7 @@ func (s *Service) checkConflicts() []api.Check {
 	var all []api.Check
 	for _, c := range x.all {
 		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
-		all = append(all, problem.Conflict.About(c.ID, text, "`gatemesh conflicts` shows both changes, and lets you choose"))
+		all = append(all, problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
 	}
 	return all
 }
@@ -91,7 +91,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	case errors.As(err, &exists):
 		return api.Conflict{}, api.Errorf(api.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
 	case errors.Is(err, cluster.ErrNotFound):
-		return api.Conflict{}, api.Errorf(api.NotFound, "`gatemesh conflicts` lists them", "no conflict has an id that begins with %q", id)
+		return api.Conflict{}, api.Errorf(api.NotFound, "`gatemesh cluster conflicts` lists them", "no conflict has an id that begins with %q", id)
 	case err != nil:
 		return api.Conflict{}, deviceError(id, err)
 	}

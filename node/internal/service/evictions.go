@@ -180,7 +180,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		{What: "gossip key", Remedy: "replaced", Done: true},
 		{
 			What:   "key of the certificate authority for the web page",
-			Remedy: "replaced; remove the old CA certificate from browsers, and import the output of `gatemesh certificate`",
+			Remedy: "replaced; remove the old CA certificate from browsers, and import the output of `gatemesh cluster certificate`",
 		},
 		wireGuard,
 		{

@@ -125,7 +125,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	}
 	p, err := cluster.NewPreference(tag, want.Prefer)
 	if err != nil {
-		return api.Policy{}, api.Errorf(api.Invalid, "write `gatemesh policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
+		return api.Policy{}, api.Errorf(api.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
 	}
 	if !want.Force {
 		if err := cmp.Or(checkPreferred(p, members), s.checkTagged(tag)); err != nil {
@@ -181,7 +181,7 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 		return slices.DeleteFunc(all, func(p cluster.Preference) bool { return p.Tag == tag })
 	})
 	if err == nil && tags != nil && !slices.Contains(tags, tag) { // tags is nil if this is a retry of a completed request
-		hint := api.DidYouMean(tag, tags, "`gatemesh policy show` lists them")
+		hint := api.DidYouMean(tag, tags, "`gatemesh gateway policy show` lists them")
 		return p, api.Errorf(api.NotFound, hint, "the tag %.40q has no preference", tag)
 	}
 	return p, err
@@ -209,7 +209,7 @@ func (s *Service) checkPolicy() (all []api.Check) {
 	for _, p := range policy.Preferences {
 		text := fmt.Sprintf("devices with the tag %s prefer %s, but %s", p.Tag, p.Prefer, p.Problem)
 		if len(p.Gateways) == 0 {
-			warn(text, fmt.Sprintf("choose another gateway with `gatemesh policy prefer GATEWAY --tag %s`, or remove the preference with `gatemesh policy remove --tag %[1]s`", p.Tag))
+			warn(text, fmt.Sprintf("choose another gateway with `gatemesh gateway policy prefer GATEWAY --tag %s`, or remove the preference with `gatemesh gateway policy remove --tag %[1]s`", p.Tag))
 		} else if p.Problem != "" {
 			warn(text, "other gateways serve these devices in the meantime")
 		}

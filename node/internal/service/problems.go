@@ -91,7 +91,7 @@ func absentProblem(g peers.Gateway, self string) api.Check {
 
 func unknownProblems(name string) api.Check {
 	return problem.GatewayUnknown.About(name, name+" has not reported its problems",
-		"wait until it has synced with this gateway; if that takes more than a few seconds, see `gatemesh sync status`")
+		"wait until it has synced with this gateway; if that takes more than a few seconds, see `gatemesh cluster sync`")
 }
 
 // allProblems returns the problems in a gateway's status and those of its peers, critical ones first. A problem that every gateway

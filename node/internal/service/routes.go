@@ -146,7 +146,7 @@ func (s *Service) configRoutes(r *api.Router) {
 	})
 	api.ExportConfig.Serve(r, withSecrets(s.Config))
 	api.ApplyConfig.Serve(r, byInput(s.ApplyConfig))
-	api.ShowPoolConfig.Serve(r, withSecrets(s.PoolConfig))
+	api.ShowGatewayConfig.Serve(r, withSecrets(s.GatewayConfig))
 	api.ListConflicts.Serve(r, noInput(s.ListConflicts))
 	api.ResolveConflict.Serve(r, s.ResolveConflict)
 	api.SyncStatus.Serve(r, noInput(s.SyncStatus))

@@ -321,7 +321,7 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
 	case errors.As(err, new(*cluster.AmbiguousError)):
-		return d, api.Errorf(api.Ambiguous, "rename one of them; see `gatemesh conflicts`", "several devices are called %q", name)
+		return d, api.Errorf(api.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`", "several devices are called %q", name)
 	case err == nil && d.Name == name, err != nil && !errors.Is(err, cluster.ErrNotFound):
 		return d, err
 	}

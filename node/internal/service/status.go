@@ -163,7 +163,7 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 	}
 	done, err := r.Replication.Repair(ctx, g.Node)
 	if err != nil {
-		return api.Resynced{}, api.Errorf(api.Unavailable, "check with `gatemesh sync status` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
+		return api.Resynced{}, api.Errorf(api.Unavailable, "check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
 	}
 	return done, nil
 }

@@ -350,7 +350,7 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 	token := newSecret(loginPrefix)
 	if !m.endSetupIfDone() || !m.setup.spend(cluster.GrantIDOf(code), cluster.GrantIDOf(token), m.setupEnd()) {
 		return api.NewLogin{}, api.Errorf(api.Unauthenticated,
-			"log in, or run `gatemesh setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
+			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
 	}
 	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "log in", "setup link"); err != nil {
 		return api.NewLogin{}, err

@@ -148,7 +148,7 @@ func (d *Doctor) checkReplicas() (all []api.Check) {
 	for _, m := range d.cfg.Peers.View().Linked() {
 		linked[m.ID.String()] = true
 	}
-	const hint = "see `gatemesh sync status`"
+	const hint = "see `gatemesh cluster sync`"
 	for _, a := range d.parts.Replication.Alerts(names) {
 		switch text := fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind); {
 		case a.Resolved != nil:

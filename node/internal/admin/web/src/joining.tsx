@@ -42,7 +42,7 @@ export function AddGateway() {
             required
             hint={
               <>
-                <code>gatemesh adoption-code</code> prints it there.
+                <code>gatemesh gateway adoption-code</code> prints it there.
               </>
             }
           />

@@ -48,7 +48,7 @@ export function Login() {
       {methods?.setup && (
         <>
           <p>Run this on the gateway's machine, and open the link that it prints.</p>
-          <Copyable text="gatemesh setup-link" what="command" />
+          <Copyable text="gatemesh user setup-link" what="command" />
         </>
       )}
       {methods?.oidc && (

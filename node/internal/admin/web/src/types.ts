@@ -894,6 +894,16 @@ export interface GatewayChange {
   no_nat?: string | null
 }
 
+export interface GatewayConfig {
+  key: string
+  join: string
+  listen: string
+  mesh: string
+  capacity: number
+  dataplane: string
+  cluster: string
+}
+
 export interface GatewayLink {
   from: string
   to: string
@@ -1480,6 +1490,7 @@ export interface Operations {
   showDevice: { args: [ref: string, query?: { transitions?: boolean }]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }
+  showGatewayConfig: { args: [query?: { secrets?: boolean }]; out: GatewayConfig }
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number; top?: number }]; out: History }
   showKeyRing: { args: []; out: KeyRing }
   showLoginMethods: { args: []; out: LoginMethods }
@@ -1488,7 +1499,6 @@ export interface Operations {
   showOverview: { args: []; out: Overview }
   showPerson: { args: [ref: string]; out: PersonDetails }
   showPolicy: { args: []; out: Policy }
-  showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
   showProgress: { args: []; out: Progress }
   showStatus: { args: []; out: Status }
   syncStatus: { args: []; out: Sync }
@@ -1585,16 +1595,6 @@ export interface Policy {
 
 export interface PolicyChange {
   policy: string
-}
-
-export interface PoolConfig {
-  key: string
-  join: string
-  listen: string
-  mesh: string
-  capacity: number
-  dataplane: string
-  cluster: string
 }
 
 export interface Preference {

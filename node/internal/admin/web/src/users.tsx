@@ -335,7 +335,7 @@ const createToken = () =>
             <p>It is shown only now. Put it into a file that only you can read.</p>
             <Copyable text={t.token} what="token" />
             <p>
-              Then, from any machine: <code>gatemesh --server {ownPage} --token file:PATH status</code>
+              Then, from any machine: <code>gatemesh --server {ownPage} --api-token file:PATH status</code>
             </p>
             <Done />
           </Dialog>,

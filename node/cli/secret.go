@@ -1,0 +1,150 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+	"golang.org/x/term"
+
+	"gatemesh/node/api"
+)
+
+// secret describes a secret that a command needs. The secret comes from the first of: the file that its flag names as file:PATH, its
+// environment variable, a prompt. It never comes from an argument, which every process on the machine can read.
+type secret struct {
+	what      string // name in prompts and errors, such as "password"
+	flag      string // "": there is no flag
+	env       string // "": there is no environment variable
+	otherwise string // another way out if the secret is missing, for the hint; may be ""
+	twice     bool   // prompt twice, for a new secret
+	optional  bool   // never prompt; a missing secret is ""
+	multiline bool   // the secret may have several lines
+}
+
+var (
+	password    = secret{what: "password", flag: "password", env: "GATEMESH_PASSWORD"}
+	newPassword = secret{what: password.what, flag: password.flag, env: password.env, twice: true}
+	oneTimeCode = secret{what: "one-time code", env: "GATEMESH_TOTP", otherwise: "a join token"}
+
+	passwordFlag = password.newFlag("the password")
+)
+
+// newFlag returns the flag of s, with the given description.
+func (s secret) newFlag(usage string) *cli.StringFlag {
+	if s.env != "" {
+		usage += "; default: $" + s.env
+	}
+	if !s.optional {
+		usage += ", or a prompt"
+	}
+	return &cli.StringFlag{Name: s.flag, Usage: "`file:PATH` " + usage}
+}
+
+// isGiven reports whether the flag or the environment variable of s is set.
+func (s secret) isGiven(c *cli.Context) bool { return c.String(s.flag) != "" || os.Getenv(s.env) != "" }
+
+// unlessKept returns s as an optional secret if the gateway has a stored secret that it can keep using.
+func (s secret) unlessKept(kept bool) secret {
+	s.optional = kept
+	return s
+}
+
+// read returns the secret.
+func (s secret) read(c *cli.Context) (string, error) { return s.readWith(c, c.String(s.flag)) }
+
+// readWith is like read for a flag whose value may come from a configuration file.
+func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
+	path, err := s.path(flagValue)
+	switch {
+	case err != nil:
+		return "", err
+	case path != "":
+		text, err := readSecretFile(path)
+		if err != nil {
+			return "", api.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
+		}
+		return s.check(text, path)
+	case os.Getenv(s.env) != "":
+		return s.check(os.Getenv(s.env), s.env)
+	case s.optional:
+		return "", nil
+	case !term.IsTerminal(int(os.Stdin.Fd())):
+		return "", api.Hintf(s.hint(), "missing %s", s.what)
+	}
+	first, err := s.ask(c, s.what)
+	if err != nil || !s.twice {
+		return first, err
+	}
+	second, err := s.ask(c, "repeat "+s.what)
+	if err == nil && first != second {
+		err = fmt.Errorf("the two %ss differ", s.what)
+	}
+	return first, err
+}
+
+// path returns the path in the value of the flag, or "" for an empty value. The error does not quote the value.
+func (s secret) path(flagValue string) (string, error) {
+	path, ok := strings.CutPrefix(flagValue, fileReference)
+	if flagValue != "" && (!ok || path == "") {
+		return "", usagef("--%s takes file:PATH, since other users can read a command line", s.flag)
+	}
+	return path, nil
+}
+
+func (s secret) hint() string {
+	hint := "use " + s.env
+	if s.flag != "" {
+		hint = "use --" + s.flag + " file:PATH or " + s.env
+	}
+	if s.otherwise != "" {
+		hint += ", or " + s.otherwise
+	}
+	return hint
+}
+
+func (s secret) ask(c *cli.Context, prompt string) (string, error) {
+	fmt.Fprintf(c.App.ErrWriter, "%s: ", prompt)
+	b, err := term.ReadPassword(int(os.Stdin.Fd()))
+	fmt.Fprintln(c.App.ErrWriter)
+	if err != nil {
+		return "", fmt.Errorf("read %s: %w", s.what, err)
+	}
+	return s.check(string(b), "the input")
+}
+
+// check validates text, and removes the line ending of a one-line secret. The where argument names the source of text in the error.
+func (s secret) check(text, where string) (string, error) {
+	line := strings.TrimRight(text, "\r\n")
+	switch {
+	case s.multiline && line == "":
+		return "", fmt.Errorf("%s is empty", where)
+	case s.multiline:
+		return text, nil
+	case line == "" || strings.ContainsAny(line, "\r\n"):
+		return "", api.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
+	}
+	return line, nil
+}
+
+// maxSecretFile bounds a file with a secret, in bytes.
+const maxSecretFile = 64 << 10
+
+func readSecretFile(path string) (string, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	return readSecret(f)
+}
+
+func readSecret(f *os.File) (string, error) {
+	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
+	if err == nil && len(b) > maxSecretFile {
+		err = fmt.Errorf("%s is larger than %d bytes", f.Name(), maxSecretFile)
+	}
+	return string(b), err
+}
