@@ -168,7 +168,17 @@ type Flag struct {
 	Options FlagOptions
 	Default string // if the default is "none", passing "none" leaves Field zero
 	Usage   string // begins with the name of the value in backquotes, unless Field is a *bool
+	Group   string // heading in the help; "" for the common flags
 }
+
+// Values of Flag.Group.
+const (
+	GroupJoining    = "Creating and joining a cluster"
+	GroupAddresses  = "Addresses and ports"
+	GroupTraffic    = "Devices and their traffic"
+	GroupPage       = "Web page and API"
+	GroupMonitoring = "Monitoring"
+)
 
 // FlagOptions is a set of properties of a [Flag].
 type FlagOptions uint8
@@ -188,21 +198,30 @@ func (f Flag) Has(o FlagOptions) bool { return f.Options&o != 0 }
 
 // Flags returns the flags that set the fields of c, in the order of the help text.
 func (c *Config) Flags() (all []Flag) {
+	group := "" // the common flags come first
 	add := func(name string, field any, options FlagOptions, def, usage string) {
-		all = append(all, Flag{name, field, options, def, usage})
+		all = append(all, Flag{name, field, options, def, usage, group})
 	}
 	const setting = FlagSaved | FlagPublic
 	add("key", &c.Key, 0, "", "`KEY` cluster key, gmk1-…, gmn1-… or file:PATH")
 	add("join", &c.Join, FlagPublic, "", // a token goes to c.Token
 		"`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or comma-separated member addresses, with --key or --user")
+	add("name", &c.Name, setting|FlagComputed, "the host's", "`NAME` name of this gateway")
+	add("public", &c.Public, setting|FlagComputed, "follows the host", "`HOST:PORT` address that devices connect to")
+	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home", "`DIR` data directory")
+
+	group = GroupJoining
 	add("bootstrap-expect", &c.BootstrapExpect, FlagPublic|FlagComputed, "never",
 		"`N` create the cluster once --join finds N gateways (including this one), none of them in a cluster yet")
+	add("replace", &c.Replace, 0, "", "`GATEWAY` failed gateway to replace on joining: take its name, settings and networks, and remove it")
 	add("ephemeral", &c.Ephemeral, FlagPublic, "", "for a temporary data directory: leave the cluster on stop, never act as a backup gateway")
-	add("name", &c.Name, setting|FlagComputed, "the host's", "`NAME` name of this gateway")
-	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home", "`DIR` data directory")
+	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
+		"start even if members reported this gateway as evicted, and ask the members again")
+	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool, "`PREFIX` address pool for devices; only when a cluster is created")
+
+	group = GroupAddresses
 	add("listen", &c.Listen, setting|FlagComputed, fmt.Sprintf("the cluster's gateway-port, or :%d", DefaultPort),
 		"`:PORT` UDP port for devices")
-	add("public", &c.Public, setting|FlagComputed, "follows the host", "`HOST:PORT` address that devices connect to")
 	add("tcp", &c.TCP, setting, TCPAuto, "`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it")
 	add("tcp-public", &c.TCPPublic, setting, "none", "`HOST:PORT` address that is forwarded or proxied to --tcp")
 	add("mesh", &c.Mesh, setting, DefaultMesh, "`[ADDR]:PORT` TCP and UDP address for other gateways")
@@ -213,21 +232,19 @@ func (c *Config) Flags() (all []Flag) {
 	add("virtual-address-hook", &c.VirtualHook, FlagSaved, "none",
 		"`COMMAND` command that makes a cloud provider move a virtual address to this host; arguments: address, interface")
 	add("dns", &c.DNS, setting, "none", "`[ADDR]:PORT` UDP and TCP address for DNS queries about the cluster's public name")
-	add("health", &c.Health, setting, "none", "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
-	add("health-metrics", &c.HealthMetrics, setting, "", "also serve /metrics on the --health address, without authentication")
-	add("replace", &c.Replace, 0, "", "`GATEWAY` failed gateway to replace on joining: take its name, settings and networks, and remove it")
+
+	group = GroupTraffic
 	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` maximum number of devices to serve")
 	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has free capacity")
 	add("site", &c.Site, setting, "none", "`NAME` location of this gateway; devices stay at a site while it has capacity")
-	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool, "`PREFIX` address pool for devices; only when a cluster is created")
 	add("dataplane", &c.Dataplane, setting, DefaultDataplane, "`MODE` auto, tun or userspace")
 	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
 		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
 	add("open-firewall", &c.OpenFirewall, setting, "", "maintain rules in the host's firewall that allow forwarding of device traffic")
 	add("flow-offload", &c.FlowOffload, setting, "", "let the packets of established flows bypass the host's IP stack and firewall, to save CPU time")
 	add("allow-local-servers", &c.AllowLocalServers, setting, "", "allow loopback and link-local addresses for receivers, directories, probes and resolvers")
-	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
-		"start even if members reported this gateway as evicted, and ask the members again")
+
+	group = GroupPage
 	add("admin", &c.Admin, setting, DefaultAdmin, "`[ADDR]:PORT|off` TCP address of the web page and the API")
 	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none", "`FILE` PEM certificate and chain for the web page, instead of the cluster's own")
 	add("admin-key", &c.AdminKey, FlagSaved|FlagFile, "", "`FILE` private key for --admin-cert")
@@ -237,6 +254,10 @@ func (c *Config) Flags() (all []Flag) {
 	add("admin-url", &c.AdminURL, FlagSaved, "none", "`URL` web page's URL behind a reverse proxy, for links and redirects; may include a path")
 	add("trusted-proxy", &c.TrustedProxies, FlagSaved, "none",
 		"`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For header the web page trusts")
+
+	group = GroupMonitoring
+	add("health", &c.Health, setting, "none", "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
+	add("health-metrics", &c.HealthMetrics, setting, "", "also serve /metrics on the --health address, without authentication")
 	return all
 }
 

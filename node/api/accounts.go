@@ -106,7 +106,7 @@ var (
 // NewAPIToken describes a token to create.
 type NewAPIToken struct {
 	Name string `json:"name" arg:"NAME"`
-	Role string `json:"role" flag:"role ROLE" help:"role of the token: admin, operator or viewer" preset:"viewer"`
+	Role string `json:"role" flag:"role ROLE" help:"role of the API token: admin, operator or viewer" preset:"viewer"`
 	TTL  int    `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"` // seconds; 0: 90 days
 }
 

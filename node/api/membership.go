@@ -236,9 +236,9 @@ var (
 // NewToken describes a token to create. Zero values are the defaults.
 type NewToken struct {
 	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
-	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the token" preset:"1" min:"1"`
+	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the join token" preset:"1" min:"1"`
 	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
-	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with the token become standby gateways"`
+	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with the join token become standby gateways"`
 	Label   string   `json:"label,omitempty" flag:"label TEXT" help:"description"`
 	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"additional address at which joining gateways can reach this gateway; may be repeated" repeat:"true"`
 }

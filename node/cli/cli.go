@@ -10,7 +10,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,7 +141,6 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	app := &cli.App{
 		Name:           programName,
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
-		Description:    "`gatemesh demo` shows a failover. `gatemesh up` starts a gateway. The other commands talk to the gateway\nthat runs on this machine, or the one at --server.",
 		HideHelp:       true, // Main prints the help
 		HideVersion:    true,
 		Writer:         stdout,
@@ -155,17 +153,15 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		category string
 		commands []*cli.Command
 	}{
-		{"This gateway", []*cli.Command{
-			underServiceManager(upCommand()), serviceCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
+		{"Start", []*cli.Command{demoCommand(), underServiceManager(upCommand()), serviceCommand(), importCommand(), command.New(Version())}},
+		{"Configure", []*cli.Command{
+			deviceCommand(), enrolKeyCommand(), gatewayCommand(), tokenCommand(), keyCommand(), networkCommand(), ruleCommand(), userCommand(),
+			clusterCommand(), configCommand(),
 		}},
-		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), importCommand(), command.New(Version())}},
-		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand()}},
-		{"Networks", []*cli.Command{networkCommand(), ruleCommand()}},
-		{"Cluster", []*cli.Command{
-			clusterCommand(), dnsCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
-			historyCommand(), alertCommand(), auditCommand(), backupCommand(), restoreCommand(),
+		{"Operate", []*cli.Command{
+			statusCommand(), doctorCommand(), monitorCommand(), historyCommand(), alertCommand(), drainCommand(), backupCommand(), restoreCommand(),
 		}},
-		{"Other", []*cli.Command{demoCommand(), benchCommand(), versionCommand()}},
+		{otherCommands, []*cli.Command{apiTokenCommand(), auditCommand(), benchCommand(), directoryCommand(), dnsCommand(), versionCommand()}},
 	} {
 		for _, c := range group.commands {
 			c.Category = group.category
@@ -357,137 +353,6 @@ func name(path []*cli.Command) string {
 		words = append(words, c.Name)
 	}
 	return strings.Join(words, " ")
-}
-
-// helpText is the help of the command at path; an empty path is the program itself.
-func helpText(app *cli.App, path []*cli.Command) string {
-	c := &cli.Command{Usage: app.Usage, Description: app.Description, Subcommands: app.Commands}
-	if len(path) > 0 {
-		c = path[len(path)-1]
-	}
-	var b strings.Builder
-	fmt.Fprintf(&b, "%s: %s\n\nUsage: %s\n", name(path), c.Usage, usageLine(path, c))
-	if c.Description != "" {
-		fmt.Fprintf(&b, "\n%s\n", c.Description)
-	}
-	writeCommands(&b, c.Subcommands)
-	flags := c.Flags
-	if len(path) == 0 {
-		flags = slices.Concat(app.Flags, []cli.Flag{
-			&cli.BoolFlag{Name: "version", Usage: "print the version"},
-			&cli.BoolFlag{Name: "help", Aliases: []string{"h"}, Usage: "print the help of any command"},
-		})
-	}
-	if len(flags) > 0 {
-		b.WriteString("\nFlags:\n")
-		rows := make([][2]string, 0, len(flags))
-		for _, f := range flags {
-			rows = append(rows, flagRow(f))
-		}
-		writeColumns(&b, rows)
-	}
-	return b.String()
-}
-
-func usageLine(path []*cli.Command, c *cli.Command) string {
-	words := []string{name(path)}
-	if c.Action == nil {
-		return words[0] + " COMMAND"
-	}
-	if len(c.Flags) > 0 {
-		words = append(words, "[FLAGS]")
-	}
-	if c.ArgsUsage != "" {
-		words = append(words, c.ArgsUsage)
-	}
-	return strings.Join(words, " ")
-}
-
-// writeCommands lists commands by category, in the order in which they are defined.
-func writeCommands(b *strings.Builder, commands []*cli.Command) {
-	commands = shown(commands)
-	for len(commands) > 0 {
-		category := commands[0].Category
-		var rows [][2]string
-		for _, c := range commands {
-			if c.Category == category {
-				rows = append(rows, [2]string{strings.Join(append([]string{c.Name}, c.Aliases...), ", "), c.Usage})
-			}
-		}
-		fmt.Fprintf(b, "\n%s:\n", cmp.Or(category, "Commands"))
-		writeColumns(b, rows)
-		commands = slices.DeleteFunc(commands, func(c *cli.Command) bool { return c.Category == category })
-	}
-}
-
-// shown returns the commands that are not hidden.
-func shown(commands []*cli.Command) []*cli.Command {
-	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
-}
-
-// flagRow returns the two help columns of a flag: its name with the value placeholder, and its description. The placeholder is
-// in backquotes at the start of the flag's Usage.
-func flagRow(f cli.Flag) [2]string {
-	d, ok := f.(cli.DocGenerationFlag)
-	if !ok {
-		return [2]string{"--" + f.Names()[0]}
-	}
-	text, value := d.GetUsage(), ""
-	if before, after, ok := strings.Cut(strings.TrimPrefix(text, "`"), "`"); ok && text[0] == '`' {
-		value, text = " "+before, strings.TrimSpace(after)
-	}
-	left := "--" + f.Names()[0] + value
-	for _, short := range f.Names()[1:] {
-		left = "-" + short + ", " + left
-	}
-	if def := strings.Trim(d.GetDefaultText(), `"`); d.TakesValue() && def != "" && def != "0" {
-		text += " (default " + def + ")"
-	}
-	for _, e := range d.GetEnvVars() {
-		text += " [$" + e + "]"
-	}
-	return [2]string{left, text}
-}
-
-func writeColumns(b *strings.Builder, rows [][2]string) {
-	width := 0
-	for _, r := range rows {
-		width = max(width, len(r[0]))
-	}
-	for _, r := range rows {
-		fmt.Fprintf(b, "  %-*s  %s\n", width, r[0], r[1])
-	}
-}
-
-// synonyms maps command names that users often try to the actual commands.
-var synonyms = map[string]string{
-	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
-	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
-	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
-}
-
-// maxSuggestions is the number of subcommands with one name, such as "list", above which none of them is suggested.
-const maxSuggestions = 3
-
-// suggest returns what the user probably meant by word: a synonym among commands, their subcommands of that name, or a command with a
-// similar name.
-func suggest(word string, commands []*cli.Command) []string {
-	var names, below []string
-	for _, c := range shown(commands) {
-		names = append(names, c.Name)
-		if slices.ContainsFunc(shown(c.Subcommands), func(s *cli.Command) bool { return s.HasName(word) }) {
-			below = append(below, c.Name+" "+word)
-		}
-	}
-	switch near := api.Nearest(word, names); {
-	case slices.Contains(names, synonyms[word]):
-		return []string{synonyms[word]}
-	case len(below) > 0 && len(below) <= maxSuggestions:
-		return below
-	case near != "":
-		return []string{near}
-	}
-	return nil
 }
 
 // Version is the program's version, as go build recorded it.

@@ -35,6 +35,12 @@ func TestCommandsPage(t *testing.T) {
 	}
 }
 
+func TestFirstHelpFitsAScreen(t *testing.T) {
+	if n := strings.Count(helpText(newApp(io.Discard, io.Discard), nil), "\n"); n > 40 {
+		t.Errorf("the help has %d lines, want at most 40; put a rare command under its noun", n)
+	}
+}
+
 func TestCompletions(t *testing.T) {
 	for typed, want := range map[string]string{
 		"":                     "device",

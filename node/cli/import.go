@@ -26,20 +26,23 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-const importName = "import"
+const (
+	importName  = "import"
+	importGroup = "Importing a WireGuard server (all need --import)"
+)
 
 var (
 	importKey        = secret{what: "private key", flag: "private-key", env: "GATEMESH_IMPORT_PRIVATE_KEY", optional: true}
 	importPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true}
 )
 
-// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The prefix is prepended to each flag's
-// help text.
-func importFlags(prefix string) (all []cli.Flag) {
+// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The category is their heading in the
+// help.
+func importFlags(category string) (all []cli.Flag) {
 	variable := func(name string) []string { return env("import-" + name) }
 	all = []cli.Flag{
-		&cli.BoolFlag{Name: "dry-run", Usage: prefix + "show what the import would do, and change nothing", EnvVars: variable("dry-run")},
-		&cli.BoolFlag{Name: yesFlag.Name, Usage: prefix + yesFlag.Usage, EnvVars: variable(yesFlag.Name)},
+		&cli.BoolFlag{Name: "dry-run", Category: category, Usage: "show what the import would do, and change nothing", EnvVars: variable("dry-run")},
+		&cli.BoolFlag{Name: yesFlag.Name, Category: category, Usage: yesFlag.Usage, EnvVars: variable(yesFlag.Name)},
 	}
 	for _, f := range [][3]string{
 		{"running", "FILE", "output of `wg showconf`; the gateway initiates handshakes with its clients at once"},
@@ -47,10 +50,11 @@ func importFlags(prefix string) (all []cli.Flag) {
 		{"address", "ADDR/BITS,…", "the server's tunnel address, if its files lack it"},
 		{"port", "PORT", "the server's port, overriding its files"},
 	} {
-		all = append(all, &cli.StringFlag{Name: f[0], Usage: "`" + f[1] + "` " + prefix + f[2], EnvVars: variable(f[0])})
+		all = append(all, &cli.StringFlag{Name: f[0], Category: category, Usage: "`" + f[1] + "` " + f[2], EnvVars: variable(f[0])})
 	}
-	return append(all,
-		importKey.newFlag(prefix+"the server's key, if its files lack it"), importPassphrase.newFlag(prefix+"passphrase of an encrypted database"))
+	key, phrase := importKey.newFlag("the server's key, if its files lack it"), importPassphrase.newFlag("passphrase of an encrypted database")
+	key.Category, phrase.Category = category, category
+	return append(all, key, phrase)
 }
 
 func importCommand() *cli.Command {

@@ -14,6 +14,7 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 )
@@ -113,13 +114,18 @@ func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want st
 
 // loginFlags returns the flags for joining with an administrator's password.
 func loginFlags() []cli.Flag {
+	userPassword := password.newFlag("password of --user")
+	userPassword.Category = node.GroupJoining
 	return []cli.Flag{
 		&cli.StringFlag{
-			Name: "user", Usage: "`NAME` log in at --join as this administrator, instead of using a key or token",
-			EnvVars: env("USER"),
+			Name: "user", Category: node.GroupJoining, EnvVars: env("USER"),
+			Usage: "`NAME` log in at --join as this administrator, instead of using a key or join token",
 		},
-		passwordFlag,
-		&cli.StringFlag{Name: "fingerprint", Usage: "`ID` expected ID of the gateway at --join; without it you are asked to confirm the ID", EnvVars: env("FINGERPRINT")},
+		userPassword,
+		&cli.StringFlag{
+			Name: "fingerprint", Category: node.GroupJoining, EnvVars: env("FINGERPRINT"),
+			Usage: "`ID` expected ID of the gateway at --join; without it you are asked to confirm the ID",
+		},
 	}
 }
 

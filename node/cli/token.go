@@ -21,14 +21,14 @@ func tokenCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			derive(api.CreateToken, cli.Command{
 				Name: "create", Usage: "print the command that joins a new gateway to the cluster",
-				Description: "A token lets one gateway join, without the cluster key. This gateway counts the token's uses and must be running when the token\n" +
+				Description: "A join token lets one gateway join, without the cluster key. This gateway counts its uses and must be running when it\n" +
 					"is used.",
-				Flags: []cli.Flag{&cli.BoolFlag{Name: "quiet", Aliases: []string{"q"}, Usage: "print only the token"}},
+				Flags: []cli.Flag{&cli.BoolFlag{Name: "quiet", Aliases: []string{"q"}, Usage: "print only the join token"}},
 			}, nil, printToken),
-			derive(api.ListTokens, cli.Command{Name: "list", Usage: "list tokens"}, nil, tokenTable),
+			derive(api.ListTokens, cli.Command{Name: "list", Usage: "list join tokens"}, nil, tokenTable),
 			derive(api.RevokeToken, cli.Command{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke a token", ArgsUsage: "ID",
-				Description: "ID is a prefix of a token's id, at least 6 digits. Gateways that joined with the token remain members.",
+				Name: "revoke", Aliases: removeAliases, Usage: "revoke a join token", ArgsUsage: "ID",
+				Description: "ID is a prefix of a join token's id, at least 6 digits. Gateways that joined with the token remain members.",
 			}, nil, nil),
 		},
 	}
@@ -47,7 +47,7 @@ func printToken(o *output, t api.MintedToken) error {
 	if o.Bool("quiet") {
 		return o.printf("%s\n", t.Secret)
 	}
-	o.notef("Token %s for %s, valid until %s. On the new machine run:\n\n", t.ID[:8], forText(t.Token),
+	o.notef("Join token %s for %s, valid until %s. On the new machine run:\n\n", t.ID[:8], forText(t.Token),
 		t.Expires.Local().Format("2006-01-02 15:04:05 MST"))
 	if err := o.printf("%s\n", join); err != nil {
 		return err
@@ -105,7 +105,7 @@ func readJoin(s string, cfg *node.Config) error {
 	}
 	t, err := membership.ParseJoinToken(text)
 	if errors.Is(err, membership.ErrToken) {
-		return api.Hintf("copy the whole token that `gatemesh token create` prints at a member: gmt1-…",
+		return api.Hintf("copy the whole join token that `gatemesh token create` prints at a member: gmt1-…",
 			"%s is not a complete join token", where)
 	}
 	cfg.Token = &t
@@ -122,7 +122,7 @@ func apiTokenCommand() *cli.Command {
 			derive(api.ListAPITokens, cli.Command{Name: "list", Usage: "list API tokens"}, nil, apiTokenTable),
 			derive(api.RevokeAPIToken, cli.Command{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke an API token", ArgsUsage: "NAME",
-				Description: "The API tokens, invitations, enrol keys and join tokens that were created with the token stop working, too.",
+				Description: "The API tokens, invitations, enrol keys and join tokens that were created with the API token stop working, too.",
 			}, nil, nil),
 		},
 	}

@@ -36,9 +36,11 @@ func upCommand() *cli.Command {
 		Description: "Without flags it creates a cluster, or rejoins the cluster that it already belongs to. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
 			"saved in the data directory: a restart needs only --data.",
-		Flags: slices.Concat([]cli.Flag{configFlag}, gatewayFlags(), loginFlags(), []cli.Flag{
-			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
-		}, importFlags("with --import: ")),
+		Flags: slices.Concat(gatewayFlags(), []cli.Flag{configFlag}, loginFlags(), []cli.Flag{
+			&cli.StringFlag{
+				Name: importName, Category: importGroup, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT"),
+			},
+		}, importFlags(importGroup)),
 		Action: up,
 	}
 }
@@ -52,18 +54,18 @@ func gatewayFlags() (all []cli.Flag) {
 		}
 		switch _, isBool := f.Field.(*bool); {
 		case isBool:
-			all = append(all, &cli.BoolFlag{Name: f.Name, Usage: f.Usage, EnvVars: variable})
+			all = append(all, &cli.BoolFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, EnvVars: variable})
 		case f.Has(node.FlagRepeatable):
-			all = append(all, &cli.StringSliceFlag{Name: f.Name, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+			all = append(all, &cli.StringSliceFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
 		case f.Has(node.FlagComputed):
-			all = append(all, &cli.StringFlag{Name: f.Name, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+			all = append(all, &cli.StringFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
 		default:
-			all = append(all, &cli.StringFlag{Name: f.Name, Usage: f.Usage, Value: f.Default, EnvVars: variable})
+			all = append(all, &cli.StringFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, Value: f.Default, EnvVars: variable})
 		}
 	}
 	return append(all,
-		&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
-		&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")})
+		&cli.StringFlag{Name: "log", Category: node.GroupMonitoring, Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
+		&cli.BoolFlag{Name: "debug", Category: node.GroupMonitoring, Usage: "log debug messages", EnvVars: env("DEBUG")})
 }
 
 func up(c *cli.Context) error {

@@ -457,7 +457,7 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer gateway.ID, id clus
 		}
 		return &mesh.RefusedError{
 			Reason: fmt.Sprintf("gateway %s, which issued the join token and counts its uses, cannot be reached", name),
-			Hint:   "try again when it is back, or create a token at another gateway",
+			Hint:   "try again when it is back, or create a join token at another gateway",
 		}
 	}
 	if reply.Reason != "" {

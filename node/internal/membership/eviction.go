@@ -38,7 +38,7 @@ const (
 
 // rejoinHint is the hint in errors about an evicted gateway.
 const rejoinHint = "its identity is permanently blocked: to use this machine again, start it with an empty --data directory " +
-	"and a new key or token"
+	"and a new key or join token"
 
 // errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
 // changes.
@@ -350,7 +350,7 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	text, hint := "this gateway was evicted from its cluster", rejoinHint
 	if e.Removed {
 		text = "this gateway was removed from its cluster"
-		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a token"
+		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a join token"
 	}
 	if e.Left {
 		text = "another host with this gateway's data has left the cluster, so this gateway's membership ended"

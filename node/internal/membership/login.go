@@ -37,7 +37,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	token, err := m.issueTokenFor(ctx, c.Key, parent, "login of "+user)
 	if err := cmp.Or(err, sameEpoch()); err != nil {
 		log.Error("cannot create the token for a login", "err", err)
-		return nil, &mesh.RefusedError{Reason: "cannot create a token", Hint: "the log of that gateway says why"}
+		return nil, &mesh.RefusedError{Reason: "cannot create a join token", Hint: "the log of that gateway says why"}
 	}
 	log.Info("login accepted")
 	return []byte(token.Secret.String()), nil
@@ -53,7 +53,7 @@ func loginRefusal(err error, code string) *mesh.RefusedError {
 	case !ok:
 		return &mesh.RefusedError{Reason: "the login could not be checked", Hint: "try again in a minute; the log of that gateway says why"}
 	case known.Code == api.NeedsCode && code == "":
-		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a token: `gatemesh token create`"}
+		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`"}
 	}
 	return &mesh.RefusedError{Reason: known.Message, Hint: known.Hint}
 }

@@ -60,7 +60,7 @@ func (r round) failure(token *JoinToken) error {
 			at = append(at, a.String())
 		}
 		return gradedError{api.Errorf(api.Invalid,
-			"create another token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
+			"create another join token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
 			"the gateway at %v is not the one that issued the join token", api.NameFew(at)), mismatch}
 	}
 	worst := cmp.Or(r.err, errNoMember)

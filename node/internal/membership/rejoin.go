@@ -158,7 +158,7 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 	case j.Token != "":
 		token, err := ParseJoinToken(j.Token)
 		if err != nil {
-			return joinSecret{}, api.Errorf(api.Invalid, "copy the whole token that `gatemesh token create` prints: gmt1-…",
+			return joinSecret{}, api.Errorf(api.Invalid, "copy the whole join token that `gatemesh token create` prints: gmt1-…",
 				"that is not a join token, or mistyped")
 		}
 		return joinSecret{token: &token}, nil

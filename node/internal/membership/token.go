@@ -299,14 +299,14 @@ func checkNewToken(t *api.NewToken) error {
 	t.Uses = cmp.Or(t.Uses, 1)
 	switch ttl := time.Duration(t.TTL) * time.Second; {
 	case t.TTL < int(minTokenTTL.Seconds()) || t.TTL > int(maxTokenTTL.Seconds()):
-		return api.Errorf(api.Invalid, "use --ttl from 1m to 720h", "a token cannot be valid for %v", ttl)
+		return api.Errorf(api.Invalid, "use --ttl from 1m to 720h", "a join token cannot be valid for %v", ttl)
 	case t.Uses < 1 || t.Uses > cluster.MaxUses:
 		return api.Errorf(api.Invalid, fmt.Sprintf("use --uses 1 to %d", cluster.MaxUses),
-			"a token cannot have %d uses", t.Uses)
+			"a join token cannot have %d uses", t.Uses)
 	case len(t.Label) > 255:
 		return api.Errorf(api.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
 	case len(t.Address) > maxTokenMembers/2:
-		return api.Errorf(api.Invalid, "give fewer addresses", "%d addresses are too many for a token", len(t.Address))
+		return api.Errorf(api.Invalid, "give fewer addresses", "%d addresses are too many for a join token", len(t.Address))
 	}
 	if t.Host != "" {
 		p, err := cluster.ParseHost(t.Host)

@@ -121,7 +121,7 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	}
 	switch len(found) {
 	case 0:
-		return id, api.Errorf(api.NotFound, "`gatemesh token list` lists them", "no token has an id that begins with %q", ref)
+		return id, api.Errorf(api.NotFound, "`gatemesh token list` lists them", "no join token has an id that begins with %q", ref)
 	case 1:
 		return id, nil
 	}

@@ -54,7 +54,7 @@ func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User
 		return err
 	}
 	if required && u.TOTP == "" {
-		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a token: `gatemesh token create`",
+		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a join token: `gatemesh token create`",
 			"administrators must use one-time codes, and the user has none")
 	}
 	return m.checkCode(ctx, u.Codes(), c.Code, false)
@@ -77,7 +77,7 @@ func (m *Manager) checkJoinPassword(ctx context.Context, who attempt, u cluster.
 		return errWrongJoinPassword
 	}
 	if limited, ok := errors.AsType[*api.Error](err); ok {
-		return api.Errorf(limited.Code, "wait, log in at another gateway, or use a token: `gatemesh token create`", "%s", limited.Message)
+		return api.Errorf(limited.Code, "wait, log in at another gateway, or use a join token: `gatemesh token create`", "%s", limited.Message)
 	}
 	return err
 }

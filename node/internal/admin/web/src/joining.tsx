@@ -53,7 +53,7 @@ export function AddGateway() {
           <More>
             <div class="pair">
               <Select
-                label="Token is valid for"
+                label="Join token is valid for"
                 name="ttl"
                 options={[
                   [3600, "1 hour"],
@@ -83,7 +83,7 @@ function JoinCommand({ token }: { token: MintedToken }) {
         {moment(token.expires)}, while {token.gateway} runs. Keep it secret until then.
       </p>
       {token.state == "waiting" && (
-        <Note tone="warn">{token.gateway} accepts tokens only after it has connected to another gateway.</Note>
+        <Note tone="warn">{token.gateway} accepts join tokens only after it has connected to another gateway.</Note>
       )}
       {badAddress.length > 0 && <Checks checks={badAddress} />}
       <p class={joined?.length ? "watch ok" : "watch"} role="status">
@@ -162,9 +162,9 @@ export const showAdoptionCode = () =>
 
 const revoke = (t: Token) =>
   confirm("Revoke this join token?", <p>No more gateways can join with it. Gateways that have joined remain members.</p>, {
-    submit: "Revoke token",
+    submit: "Revoke join token",
     danger: true,
-    run: () => call("revokeToken", t.id).then(() => "Revoked the token."),
+    run: () => call("revokeToken", t.id).then(() => "Revoked the join token."),
   })
 
 export function JoinTokens() {
@@ -185,7 +185,7 @@ export function JoinTokens() {
         id={t => t.id}
         columns={[
           {
-            head: "Token",
+            head: "Join token",
             cell: t => (
               <>
                 {t.label || t.id.slice(0, 8)}

@@ -143,7 +143,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
   },
   Gateways: {
-    joins: { label: "New gateways may join", help: "While this is off, no key or token admits a gateway.", input: onOff },
+    joins: { label: "New gateways may join", help: "While this is off, no key or join token admits a gateway.", input: onOff },
     "join-hosts": {
       label: "Join only from",
       help: "The addresses, prefixes and host names from which gateways may join.",

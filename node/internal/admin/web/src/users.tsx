@@ -333,7 +333,7 @@ const createToken = () =>
         show(
           <Dialog title={"API token " + t.name}>
             <p>It is shown only now. Put it into a file that only you can read.</p>
-            <Copyable text={t.token} what="token" />
+            <Copyable text={t.token} what="API token" />
             <p>
               Then, from any machine: <code>gatemesh --server {ownPage} --api-token file:PATH status</code>
             </p>
@@ -347,8 +347,8 @@ const createToken = () =>
 const revokeToken = (t: APIToken) =>
   confirm(
     `Revoke ${t.name}?`,
-    <p>Programs that use it are refused at once. The tokens, invitations and enrol keys that it has created stop working.</p>,
-    { submit: "Revoke token", danger: true, run: () => call("revokeAPIToken", t.id).then(() => `Revoked ${t.name}.`) },
+    <p>Programs that use it are refused at once. The API tokens, invitations and enrol keys that it has created stop working.</p>,
+    { submit: "Revoke API token", danger: true, run: () => call("revokeAPIToken", t.id).then(() => `Revoked ${t.name}.`) },
   )
 
 export const APITokens = () => (

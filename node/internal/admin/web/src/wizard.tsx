@@ -103,7 +103,7 @@ function Cluster() {
               initial={by}
               onChange={setBy}
               options={[
-                ["token", "Token"],
+                ["token", "Join token"],
                 ["key", "Key"],
                 ["login", "Login"],
               ]}
