@@ -210,7 +210,12 @@ type DetailError struct {
 func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.Detail, e.Err) }
 
 // Refusal implements [Refusal].
-func (e *DetailError) Refusal() (code, hint string) { return "invalid", "" }
+func (e *DetailError) Refusal() (code, hint string) {
+	if r, ok := errors.AsType[Refusal](e.Err); ok {
+		return r.Refusal()
+	}
+	return "invalid", ""
+}
 
 // NormalDetails normalizes detail texts to the form of [Details.Texts], or returns a *DetailError. Empty texts are kept.
 func NormalDetails(texts map[string]string) (map[string]string, error) {

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"math"
 	"regexp"
@@ -39,7 +38,7 @@ func ParseSpeed(s string) (Speed, error) {
 			return Speed(bits), nil
 		}
 	}
-	return 0, errors.New("want bits per second from 100k to 100G, such as 20M, or none")
+	return 0, &refusal{"want bits per second from 100k to 100G", "invalid", "write a speed such as 500k or 20M, or none; 1 MB/s is 8M"}
 }
 
 // String returns a text that ParseSpeed reads, such as "2.5Mb/s"; "" for 0.

@@ -206,7 +206,7 @@ func (p *adminPort) setClosed(err error) {
 		err = errors.Unwrap(err)
 	}
 	c := new(problem.AdminPort.New(fmt.Sprintf("the web page is not served: TCP port %s: %v", p.cfg.Admin, err),
-		"the gateway keeps retrying; choose another port with --admin, or disable it with --admin off"))
+		"the gateway keeps retrying; start it with --admin and another port, or with --admin off"))
 	if p.closed.Swap(c) == nil {
 		p.log.Warn("admin port is not open; devices are still served", "admin", p.cfg.Admin, "err", err, "hint", c.Hint)
 	}

@@ -87,6 +87,8 @@ type Config struct {
 	Ephemeral bool
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
+	// FlagAdvice completes the hints that ask for another flag.
+	FlagAdvice api.FlagAdvice
 	// Import is a WireGuard server to import before any device is served, unless it was imported earlier. It may be nil.
 	Import *api.WireGuardServer
 	// ForgetEviction allows a gateway to start although it stopped earlier because members reported its eviction. If the gateway

@@ -420,7 +420,7 @@ func (p *devicePort) check() []api.Check {
 	switch s := p.State(); {
 	case s.Err != nil:
 		return []api.Check{problem.TCPPort.New(fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
-			"the gateway keeps retrying; choose another port with --tcp, or disable it with --tcp off")}
+			"the gateway keeps retrying; start it with --tcp and another port, or with --tcp off")}
 	case s.Open:
 		return []api.Check{problem.Passed("tcp", "listening for clients at TCP %s", p.address)}
 	}

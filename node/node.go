@@ -175,7 +175,7 @@ func New(cfg Config) (*Node, error) {
 		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
-		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container,
+		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, FlagAdvice: cfg.FlagAdvice,
 	})
 	n.clients = follow.New(follow.Config{
 		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },
@@ -590,7 +590,7 @@ func (n *Node) newSessions() {
 
 // openProblems creates the table of problems, with the checks that work from the start.
 func (n *Node) openProblems() {
-	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Departed: func(id gateway.ID) bool {
+	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: func(id gateway.ID) bool {
 		gone, err := n.store.Departed(id)
 		return gone && err == nil
 	}})

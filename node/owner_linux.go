@@ -20,6 +20,6 @@ func checkOwner(dir, service string) error {
 	if err != nil || owner.Username != service {
 		return nil // another owner, as with a container volume
 	}
-	return api.Hintf("use `systemctl start gatemesh`, or run this with `sudo -u "+service+"` and --data",
+	return api.Hintf("`gatemesh service install` starts the service, and takes the same flags; for a single start use `sudo -u "+service+"` and --data",
 		"data directory %s belongs to the user %s; root must not run a gateway in it", dir, service)
 }

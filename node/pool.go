@@ -423,7 +423,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 		if slices.Contains(r.plan.routed, c.prefix) {
 			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
 		}
-		return collides("move the pool with `gatemesh cluster set pool OTHER`, then remove and re-add the devices in that prefix, or run with --dataplane userspace",
+		return collides("move the pool with `gatemesh cluster set pool OTHER`, then remove and re-add the devices in that prefix, or start with --dataplane userspace",
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)

@@ -159,14 +159,13 @@ func TestDebianPurge(t *testing.T) {
 	purge("gatemesh-connect", "beside /usr/local/bin/gatemesh", true)
 
 	h.root("rm /usr/local/bin/gatemesh; dpkg --install *.deb")
-	_, err := h.try("root", "gatemesh service install")
-	const start = "systemctl enable --now gatemesh"
-	lab.Must(err != nil && strings.Contains(err.Error(), start), "with the old settings the hint is to start the service: %v", err)
-	h.root(start + "; cp /usr/lib/systemd/system/gatemesh*.service /etc/systemd/system") // as `systemctl edit --full` does
+	h.root("gatemesh service install") // with the old settings
+	h.root("gatemesh service install --site paris; gatemesh status | grep paris")
+	h.root("cp /usr/lib/systemd/system/gatemesh*.service /etc/systemd/system") // as `systemctl edit --full` does
 	purge("gatemesh", "with an edited unit", false)
 	purge("gatemesh-connect", "with an edited unit", false)
 
-	_, err = h.try("root", "dpkg --install gatemesh-connect_*.deb")
+	_, err := h.try("root", "dpkg --install gatemesh-connect_*.deb")
 	lab.Must(err != nil && strings.Contains(err.Error(), "would hide"), "the client's package is refused over a unit in /etc: %v", err)
 }
 

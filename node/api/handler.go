@@ -76,7 +76,11 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 				err = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
 			}
 		}
-		Refuse(w, err)
+		refusal := *asError(err)
+		if s, ok := m.service.(Adviser); ok {
+			refusal.Hint = s.FlagAdvice().AddTo(refusal.Hint)
+		}
+		Refuse(w, &refusal)
 	})
 	if w, ok := m.service.(Writes); ok && op.Out != rawBytes && !op.readOnly {
 		h = withStoredHeader(w, h)

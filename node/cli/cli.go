@@ -119,10 +119,7 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	case errors.As(err, &advice):
 		hint = advice.Hint
 	case errors.Is(err, api.ErrNotRunning):
-		hint = "start it with `" + self() + " up`, or name its socket with --socket"
-		if hasRootGateway() {
-			hint += "; use sudo for a gateway that root started"
-		}
+		hint = notRunningHint(self() + " up")
 	case errors.Is(err, api.ErrNotAllowed):
 		hint = "run this as the gateway's user, with sudo for instance"
 	case errors.As(err, &usage), errors.As(err, &clientUsage):

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/cli/installer"
 )
 
 var socketFlag = &cli.StringFlag{
@@ -97,7 +98,27 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
 		}
 	}
-	return f(client)
+	err = f(client)
+	if _, hasHint := errors.AsType[*api.Error](err); !hasHint && errors.Is(err, api.ErrNotRunning) {
+		return api.Hintf(notRunningHint(startCommand(c)), "%w", err)
+	}
+	return err
+}
+
+// startCommand returns the command that starts the target gateway: that of the service, if this host has one and no other gateway is named.
+func startCommand(c *cli.Context) string {
+	if start := installer.StartCommand(); start != "" && c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") == "" {
+		return start
+	}
+	return self() + " up"
+}
+
+func notRunningHint(start string) string {
+	hint := "start it with `" + start + "`, or name its socket with --socket"
+	if hasRootGateway() {
+		hint += "; use sudo for a gateway that root started"
+	}
+	return hint
 }
 
 // self returns the program's name as invoked, for use in suggested commands.

@@ -16,6 +16,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/cli/installer"
 	"gatemesh/node/internal/membership"
 )
 
@@ -351,7 +352,11 @@ func printReset(o *output, r api.ResetDone) error {
 	if r.CopyOf != "" {
 		o.notef("This host ran a copy of the gateway at %s, which stays a member.\n", r.CopyOf)
 	}
-	o.notef("The gateway stops. `gatemesh up` creates a new cluster; with --join or --key it joins one.\n")
+	start := startCommand(o.Context)
+	o.notef("The gateway stops. `%s` creates a new cluster; with --join or --key it joins one.\n", start)
+	if start == installer.StartCommand() {
+		o.notef("The service keeps a former --join or --key, unless you give another or first run `sudo gatemesh service uninstall`.\n")
+	}
 	if r.Left > 0 {
 		o.notef("%d devices have not connected to another gateway yet.\n", r.Left)
 	}

@@ -174,7 +174,7 @@ func lanRoutesText(routes []api.LANRoute) string {
 		return ""
 	}
 	var b strings.Builder
-	b.WriteString("the network's router needs these routes; with a virtual address (`gatemesh up --virtual-address`) they survive a gateway's failure:\n")
+	b.WriteString("the network's router needs these routes; with a virtual address (the gateways' flag --virtual-address) they survive a gateway's failure:\n")
 	for _, r := range routes {
 		via := "ADDRESS-OF-A-GATEWAY"
 		if r.Via.IsValid() {
@@ -196,7 +196,7 @@ func dnsCommand() *cli.Command {
 			{
 				Name: "set", Usage: "change the name servers",
 				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and forward other queries to the resolvers.\n" +
-					"Outside, gateways started with `gatemesh up --dns ADDRESS:53` resolve the public name to healthy gateways.\n" +
+					"Outside, gateways started with --dns ADDRESS:53 resolve the public name to healthy gateways.\n" +
 					"Device configurations that are generated afterwards use both.",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "inside", Usage: "`on|off` answer inside the tunnel"},

@@ -35,7 +35,9 @@ func serviceCommand() *cli.Command {
 				Name: "install", Usage: "copy this program, and start the gateway now and at every boot",
 				Description: "The flags are those of `gatemesh up`. They are saved in a file that only the administrator can read, along with the contents\n" +
 					"of any file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
-					"service runs the package's program.",
+					"service runs the package's program.\n\n" +
+					"Under systemd, run the command again to change flags or to update the program; the other flags keep their values. The\n" +
+					"service restarts if something changes, and gets its former program and settings back if the gateway does not start.",
 				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
 			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: withoutArgs(serviceUninstall)},
@@ -70,7 +72,9 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	if err != nil {
 		return nil, err
 	}
-	given.saved = savedFlags{}
+	if given.saved, err = loadSavedFlags(data); err != nil { // a new flag may depend on a flag of an earlier installation
+		return nil, err
+	}
 	cfg, err := upConfig(given, data)
 	if err != nil {
 		return nil, err
@@ -80,7 +84,7 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	}
 	all := installer.Settings{}
 	for _, name := range settingKeys(c.Command) {
-		all[name] = given.value(name, "")
+		all[name] = given.forThisStart(name)
 	}
 	if cfg.KeyInUse {
 		all["key"] = cfg.Key.String()
@@ -90,10 +94,12 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	if cfg.Token != nil {
 		all["join"] = cfg.Token.String()
 	}
-	if cfg.AdminCert != "" {
-		all["admin-cert"], all["admin-key"] = cfg.AdminCert, cfg.AdminKey
+	for name, path := range map[string]string{"admin-cert": cfg.AdminCert, "admin-key": cfg.AdminKey} {
+		if all[name] != "" && path != "" {
+			all[name] = path
+		}
 	}
-	if len(cfg.VirtualHook) > 0 {
+	if all["virtual-address-hook"] != "" && len(cfg.VirtualHook) > 0 {
 		if all["virtual-address-hook"], err = absoluteHook(cfg.VirtualHook); err != nil {
 			return nil, err
 		}

@@ -33,9 +33,10 @@ func TestServiceSettings(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("GATEMESH_SITE", "berlin")
+	data := filepath.Join(t.TempDir(), "data")
 	read := func(args ...string) (got installer.Settings, err error) {
 		install := &cli.Command{Name: "install", Flags: serviceFlags(), Action: func(c *cli.Context) (err error) {
-			got, err = serviceSettings(c, "data")
+			got, err = serviceSettings(c, data)
 			return err
 		}}
 		app := &cli.App{Commands: []*cli.Command{install}, Writer: io.Discard, ErrWriter: io.Discard}
@@ -61,6 +62,13 @@ func TestServiceSettings(t *testing.T) {
 	}
 	if _, err := read("--dataplane", "paper"); err == nil {
 		t.Error("a bad flag is accepted")
+	}
+	if err := cmp.Or(os.Mkdir(data, 0o700), savedFlags{"health": ":8080", "virtual-address": "192.0.2.1/24", "virtual-address-hook": program}.save(data)); err != nil {
+		t.Fatal(err)
+	}
+	got, err = read("--health-metrics")
+	if want := (installer.Settings{"health-metrics": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
+		t.Errorf("with saved flags: got %v, %v", got, err)
 	}
 }
 

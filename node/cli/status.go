@@ -262,7 +262,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	}
 	first := []api.Check{{
 		Name: "gateway", Result: api.Warn, Text: "no gateway is running here",
-		Hint: "start it with `" + self() + " up`",
+		Hint: "start it with `" + startCommand(c) + "`",
 	}}
 	if hasRootGateway() {
 		first = append(first, api.Check{

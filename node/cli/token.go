@@ -52,7 +52,8 @@ func printToken(o *output, t api.MintedToken) error {
 	if err := o.printf("%s\n", join); err != nil {
 		return err
 	}
-	o.notef("\nKeep it secret until it is used. To keep it out of the process list, use --join file:PATH or GATEMESH_JOIN.\n")
+	o.notef("\nKeep it secret until it is used. To keep it out of the process list, use --join file:PATH or GATEMESH_JOIN.\n" +
+		"To run the new gateway as a service, write `service install` in place of `up`.\n")
 	return nil
 }
 

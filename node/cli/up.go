@@ -174,7 +174,8 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	cfg.Data, cfg.Socket, cfg.Version = data, given.c.String(socketFlag.Name), Version()
 	cfg.Container = os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "" // podman and the gatemesh image set $container
-	cfg.AdminOptional = given.value("admin", "") == ""                                         // a busy admin port is an error only if --admin was set
+	cfg.FlagAdvice = flagAdvice(data, given.c.String(configFlag.Name), cfg.Container)
+	cfg.AdminOptional = given.value("admin", "") == "" // a busy admin port is an error only if --admin was set
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
 	}
@@ -194,6 +195,20 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins again at every start")
 	}
 	return cfg, nil
+}
+
+// flagAdvice returns where the flags of this process come from. The argument config is the value of --config, which the services of
+// launchd and Windows use.
+func flagAdvice(data, config string, container bool) api.FlagAdvice {
+	switch {
+	case data == os.Getenv("STATE_DIRECTORY"): // set by the systemd unit
+		return "under the service, give the flag to `sudo gatemesh service install`"
+	case container:
+		return "in a container, add the flag to the container's arguments, or set its GATEMESH_… variable"
+	case config != "":
+		return api.FlagAdvice("this gateway reads its flags from " + config + " when it starts")
+	}
+	return ""
 }
 
 // setField parses text into the field of cfg that f points to.

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/node"
 	"gatemesh/node/cli"
 )
 
@@ -19,7 +20,7 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":            {"node/cli"},
-	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access"},
+	"node/cli/e2e": {"+node", "+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access"},
 	"node/cli":     {"node/internal/clientkind", "node/internal/problem", "bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
@@ -324,6 +325,17 @@ func TestSecurityNamesTests(t *testing.T) {
 	}
 }
 
+// upWithSetting matches `gatemesh up` with a flag that the gateway keeps for its next start.
+var upWithSetting = func() *regexp.Regexp {
+	var names []string
+	for _, f := range new(node.Config).Flags() {
+		if f.Has(node.FlagSaved) {
+			names = append(names, f.Name)
+		}
+	}
+	return regexp.MustCompile("`gatemesh up --(" + strings.Join(names, "|") + ")\\b")
+}()
+
 // TestHintsNameCommands fails if a hint, a help text or the documentation names a command that does not exist.
 func TestHintsNameCommands(t *testing.T) {
 	found := 0
@@ -332,6 +344,9 @@ func TestHintsNameCommands(t *testing.T) {
 			return err
 		}
 		text, err := os.ReadFile(path)
+		if m := upWithSetting.Find(text); m != nil && filepath.Ext(path) == ".go" {
+			t.Errorf("%s: %s is wrong under a service; write \"start … with --flag\", see api.FlagAdvice", path, m)
+		}
 		for _, m := range commandIn.FindAllSubmatch(text, -1) {
 			found++
 			words := append(append([]string{"gatemesh"}, strings.Fields(string(m[1]))...), "--help")

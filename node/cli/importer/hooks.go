@@ -167,7 +167,7 @@ const (
 
 const (
 	hereRestricts = "gatemesh does not run this hook, so clients may reach more than before: put the rule into each gateway's firewall, for gatemesh0"
-	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` allows all traffic from devices to every interface, and the replies"
+	hereFirewall  = "if the host's firewall blocks forwarding, the gateway's flag --open-firewall allows all traffic from devices to every interface, and the replies"
 	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
 )
 
@@ -212,7 +212,7 @@ var explanations = []struct {
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
 		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
-		"if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets replies through; connections to devices need this rule for gatemesh0",
+		"if the host's firewall blocks forwarding, the gateway's flag --open-firewall lets replies through; connections to devices need this rule for gatemesh0",
 	},
 	{
 		regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,

@@ -37,8 +37,7 @@ type Installer struct {
 	Settings string // path of the settings file
 	LogHint  string // tells the user where to find the log
 
-	manager      manager
-	startCommand string // command that starts a stopped service and enables it at boot; may be empty
+	manager manager
 }
 
 // manager is a service manager.
@@ -47,6 +46,13 @@ type manager interface {
 	// install creates and starts the service. For each step it appends a rollback function to the undo list.
 	install(ctx context.Context, s Settings, undo *undoList) error
 	uninstall(context.Context) error
+}
+
+// updater is a manager that can change an installed service.
+type updater interface {
+	// update adds s to the settings, replaces the program, and restarts the service, which is in the given state. If nothing changes, a
+	// running service keeps running. For each step update appends a rollback function to the undo list.
+	update(ctx context.Context, s Settings, state State, undo *undoList) error
 }
 
 // undoList holds the functions that roll back the steps of an installation.
@@ -92,16 +98,15 @@ func (in *Installer) State(ctx context.Context) (State, error) { return in.manag
 // Install copies this program, creates the service and starts it. It then calls await, which must wait for the gateway and
 // return nil once the gateway has started. On error, Install removes the service and its files. It also removes the data
 // directory, unless that directory existed before or holds an identity.
+//
+// If systemd has the service already, Install updates the service, and on error puts the former program and settings back. Other
+// service managers refuse a second installation.
 func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
 	switch state, err := in.State(ctx); {
 	case err != nil:
 		return err
 	case state != NotInstalled:
-		hint := "run `gatemesh service uninstall` first, which deletes the settings; the gateway's data is kept"
-		if state == Stopped && in.startCommand != "" {
-			hint = "`" + in.startCommand + "` starts it; for other settings " + hint
-		}
-		return api.Hintf(hint, "the service is installed already, and %s", state)
+		return in.update(ctx, s, state, await)
 	}
 	var undo undoList
 	undo.removeIfNew(in.Data, in.Data)
@@ -119,6 +124,25 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 		return fmt.Errorf("%w; the data in %s was kept, since a cluster may have admitted this gateway", err, in.Data)
 	}
 	return err
+}
+
+func (in *Installer) update(ctx context.Context, s Settings, state State, await func(context.Context) error) error {
+	m, ok := in.manager.(updater)
+	if !ok {
+		return api.Hintf("to change a flag, edit "+in.Settings+" and restart the service", "the service is installed already, and %s", state)
+	}
+	var undo undoList
+	err := m.update(ctx, s, state, &undo)
+	if err == nil {
+		err = await(ctx)
+	}
+	if err == nil || len(undo) == 0 {
+		return err
+	}
+	if failed := undo.run(context.WithoutCancel(ctx)); failed != nil {
+		return fmt.Errorf("%w; the change could not be undone: %w", err, failed)
+	}
+	return fmt.Errorf("%w; the service has its former program and settings again", err)
 }
 
 // Uninstall stops the gateway, and removes the service and its settings. The data directory and the program stay.

@@ -105,7 +105,7 @@ func TestInstall(t *testing.T) {
 			if strings.Contains(strings.Join(slices.AppendSeq(h.commands, maps.Values(public)), ""), secret) {
 				t.Error("every user can read the secret")
 			}
-			if err := in.Install(t.Context(), nil, started); err == nil || !maps.Equal(installed, h.files(t, 0)) || !h.loaded {
+			if err := in.Install(t.Context(), nil, started); (err == nil) != (name == "systemd") || !maps.Equal(installed, h.files(t, 0)) || !h.loaded {
 				t.Errorf("over a running service: %v", err)
 			}
 			err := in.Uninstall(t.Context())
@@ -128,17 +128,50 @@ func TestInstallUsesPackage(t *testing.T) {
 	in, want := newSystemd(h.host), h.files(t, 0)
 	settings := Settings{"join": secret}
 	err := in.Install(t.Context(), settings, started)
-	want[identityPath], want[unitSettings] = "by the service", environmentFile(settings)
+	want[identityPath], want[unitSettings] = "by the service", environmentFile("", settings)
 	if got := h.files(t, 0); err != nil || !h.loaded || !maps.Equal(got, want) {
 		t.Fatalf("installed: %v; files: %v", err, slices.Collect(maps.Keys(got)))
 	}
-	if err := in.Install(t.Context(), nil, started); err == nil {
-		t.Error("installed over a running service")
+	if err := in.Install(t.Context(), nil, started); err != nil || !maps.Equal(h.files(t, 0), want) {
+		t.Errorf("installed again: %v; files: %v", err, slices.Collect(maps.Keys(h.files(t, 0))))
 	}
 	err = in.Uninstall(t.Context())
 	delete(want, unitSettings)
 	if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || !maps.Equal(h.files(t, 0), want) {
 		t.Errorf("uninstalled: %s, %v; files: %v", state, err, slices.Collect(maps.Keys(h.files(t, 0))))
+	}
+}
+
+func TestSecondInstall(t *testing.T) {
+	const restart = "systemctl restart " + unitName
+	h := newFakeHost(t)
+	in := newSystemd(h.host)
+	install := func(s Settings, await func(context.Context) error) (restarts int, err error) {
+		h.commands = nil
+		err = in.Install(t.Context(), s, await)
+		return strings.Count(strings.Join(h.commands, "\n"), restart), err
+	}
+	first := Settings{"join": secret, "site": "berlin", "name": "gw1"}
+	if _, err := install(first, started); err != nil {
+		t.Fatal(err)
+	}
+	if restarts, err := install(first, started); err != nil || restarts != 0 {
+		t.Errorf("without a change: %d restarts, %v", restarts, err)
+	}
+
+	edited := h.files(t, 0)[unitSettings] + "HTTPS_PROXY=proxy\n"
+	if err := errors.Join(writeFile(h.root+unitSettings, []byte(edited), 0o600), os.WriteFile(h.program, []byte("newer"), 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	before, change := h.files(t, 0), Settings{"site": "paris", "key": "k"}
+	if restarts, err := install(change, ended); err == nil || restarts != 2 || !maps.Equal(before, h.files(t, 0)) {
+		t.Errorf("a failed change: %d restarts, %v; files: %v", restarts, err, h.files(t, 0))
+	}
+	restarts, err := install(change, started)
+	_, got, _ := strings.Cut(h.files(t, 0)[unitSettings], "\n")
+	want := "GATEMESH_NAME=\"gw1\"\nGATEMESH_SITE=\"paris\"\nHTTPS_PROXY=proxy\nGATEMESH_KEY=\"k\"\n"
+	if err != nil || restarts != 1 || got != want || h.files(t, 0o001)[unitProgram] != "newer" || h.files(t, 0o004)[unitSettings] != "" {
+		t.Errorf("a change: %d restarts, %v; files: %v", restarts, err, h.files(t, 0))
 	}
 }
 
@@ -214,7 +247,7 @@ func TestUndoRestoresSavedFlags(t *testing.T) {
 }
 
 func TestEnvironmentFile(t *testing.T) {
-	_, got, _ := strings.Cut(environmentFile(Settings{"virtual-address-hook": `a "b" $c \d`}), "\n")
+	_, got, _ := strings.Cut(environmentFile("", Settings{"virtual-address-hook": `a "b" $c \d`}), "\n")
 	if want := `GATEMESH_VIRTUAL_ADDRESS_HOOK="a \"b\" \$c \\d"` + "\n"; got != want {
 		t.Errorf("got %s", got)
 	}

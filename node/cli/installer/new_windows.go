@@ -32,6 +32,9 @@ func New() (*Installer, error) {
 	return &Installer{Data: m.data, Settings: m.settings, LogHint: WindowsService.LogHint(), manager: m}, nil
 }
 
+// StartCommand returns "": only systemd can start its service by a second installation.
+func StartCommand() string { return "" }
+
 type windowsManager struct{ data, settings string }
 
 func (windowsManager) state(context.Context) (State, error) {

@@ -40,11 +40,21 @@ const (
 type systemd struct{ host }
 
 func newSystemd(h host) *Installer {
-	return &Installer{
-		Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint,
-		manager: systemd{h}, startCommand: "systemctl enable --now gatemesh",
-	}
+	return &Installer{Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint, manager: systemd{h}}
 }
+
+// StartCommand returns the command that starts the service, or "" if this host has no unit for it. It needs no privileges.
+func StartCommand() string {
+	if !(systemd{}).hasUnit() {
+		return ""
+	}
+	return "sudo gatemesh service install"
+}
+
+// hasUnit reports whether the unit is where a package or an installation puts it.
+func (d systemd) hasUnit() bool { return d.exists(unitFile) || d.packaged() }
+
+var errForeignUnit = api.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
 
 // packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
 // settings and enables the unit.
@@ -93,8 +103,47 @@ func (d systemd) install(ctx context.Context, s Settings, undo *undoList) error 
 	return nil
 }
 
+// update leaves the unit as it is, since the administrator may have edited it.
+func (d systemd) update(ctx context.Context, s Settings, state State, undo *undoList) error {
+	if !d.hasUnit() {
+		return errForeignUnit
+	}
+	old, err := os.ReadFile(d.root + unitSettings)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	var files undoList // has one step for each file that changes
+	restarted := false
+	undo.add(func(ctx context.Context) error {
+		switch err := files.run(ctx); {
+		case err != nil || !restarted:
+			return err
+		case state == Stopped:
+			return d.step("systemctl", "stop", unitName)(ctx)
+		}
+		return d.step("systemctl", "restart", unitName)(ctx)
+	})
+	if err := d.replace(unitSettings, []byte(environmentFile(string(old), s)), 0o600, &files); err != nil {
+		return err
+	}
+	if !d.packaged() {
+		if err := d.copyProgram(unitProgram, &files); err != nil {
+			return err
+		}
+	}
+	if _, err := d.run(ctx, "systemctl", "enable", unitName); err != nil || (state == Running && len(files) == 0) {
+		return err
+	}
+	restarted = true
+	began := time.Now()
+	if _, err := d.run(ctx, "systemctl", "restart", unitName); err != nil {
+		return d.explain(ctx, began, err)
+	}
+	return nil
+}
+
 func (d systemd) writeFiles(s Settings, undo *undoList) error {
-	if err := d.create(unitSettings, environmentFile(s), 0o600, undo); err != nil {
+	if err := d.create(unitSettings, environmentFile("", s), 0o600, undo); err != nil {
 		return err
 	}
 	if d.packaged() {
@@ -181,8 +230,8 @@ func (d systemd) stop(ctx context.Context) error {
 }
 
 func (d systemd) uninstall(ctx context.Context) error {
-	if !d.exists(unitFile) && !d.packaged() {
-		return api.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
+	if !d.hasUnit() {
+		return errForeignUnit
 	}
 	if err := d.stop(ctx); err != nil {
 		return err
@@ -193,13 +242,28 @@ func (d systemd) uninstall(ctx context.Context) error {
 	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))
 }
 
-// environmentFile formats the settings as environment variables, quoted for EnvironmentFile (see systemd.exec(5)).
-func environmentFile(s Settings) string {
+// environmentFile returns the text of old with the settings as environment variables, quoted for EnvironmentFile (see systemd.exec(5)).
+// It keeps the other lines of old, except for a former "join" if s has a key: a join token would take precedence over the key.
+func environmentFile(old string, s Settings) string {
 	quote := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "`", "\\`", `$`, `\$`)
-	var b strings.Builder
-	b.WriteString("# The flags of `gatemesh up`. After a change run `systemctl restart gatemesh`.\n")
-	for _, name := range slices.Sorted(maps.Keys(s)) {
-		fmt.Fprintf(&b, "GATEMESH_%s=\"%s\"\n", strings.ToUpper(strings.ReplaceAll(name, "-", "_")), quote.Replace(s[name]))
+	assignment := func(name string) string {
+		return "GATEMESH_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_")) + "="
 	}
-	return b.String()
+	old = cmp.Or(old, "# The flags of `gatemesh up`. After a change run `systemctl restart gatemesh`.")
+	lines := strings.Split(strings.TrimSuffix(old, "\n"), "\n")
+	if s["key"] != "" && s["join"] == "" {
+		lines = slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, assignment("join")) })
+	}
+	for _, name := range slices.Sorted(maps.Keys(s)) {
+		wanted, found := assignment(name)+`"`+quote.Replace(s[name])+`"`, false
+		for i, line := range lines {
+			if strings.HasPrefix(strings.TrimSpace(line), assignment(name)) {
+				lines[i], found = wanted, true
+			}
+		}
+		if !found {
+			lines = append(lines, wanted)
+		}
+	}
+	return strings.Join(lines, "\n") + "\n"
 }

@@ -52,12 +52,13 @@ const (
 	Fresh
 )
 
-// Config configures a Table. All fields are required.
+// Config configures a Table. All fields but Advice are required.
 type Config struct {
 	Self     gateway.ID
 	Peers    *peers.Tracker
 	Departed func(gateway.ID) bool // reports whether a gateway is known to have left the cluster
 	Log      *slog.Logger
+	Advice   api.FlagAdvice // completes the hints of the problems that this gateway finds
 }
 
 // Table holds the problems of all gateways. It finds those of this gateway and of the cluster by running checks, and gets those of
@@ -155,7 +156,7 @@ func (t *Table) Refresh() []api.Check {
 	checks := t.checks[Gateway]
 	probed, _ := t.probed.youngerThan(probedAge)
 	t.mu.Unlock()
-	found := normalize(append(run(checks), probed...))
+	found := normalize(t.advise(append(run(checks), probed...)))
 	t.publish(found)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -197,7 +198,7 @@ func (t *Table) Checks(depth Depth) []api.Check {
 		t.costs = result{costs, time.Now()}
 		t.mu.Unlock()
 	}
-	return append(own, normalize(append(run(checks), costs...))...)
+	return append(own, normalize(t.advise(append(run(checks), costs...)))...)
 }
 
 // Recent returns this gateway's problems as of at most a second ago, so that frequent calls are cheap. If the checks are stuck, or
@@ -244,6 +245,14 @@ func run(checks []Check) (all []api.Check) {
 		all = append(all, check()...)
 	}
 	return all
+}
+
+// advise completes the hints of checks, in place.
+func (t *Table) advise(checks []api.Check) []api.Check {
+	for i := range checks {
+		checks[i].Hint = t.cfg.Advice.AddTo(checks[i].Hint)
+	}
+	return checks
 }
 
 // normalize bounds the results of checks. It replaces the problems of one kind beyond maxOfKind by their count, as when a power cut

@@ -104,7 +104,7 @@ func checkNATAddress(n cluster.Network, a netip.Addr, gateways []cluster.Gateway
 		}
 	}
 	if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-		return api.Errorf(api.Invalid, "if the address is free, restart "+api.Listed(lacking)+" with `gatemesh up --virtual-address "+a.String()+"/LENGTH`",
+		return api.Errorf(api.Invalid, "if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
 			"NAT address %s is not a virtual address of %s", a, api.Listed(lacking))
 	}
 	return nil

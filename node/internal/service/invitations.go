@@ -45,7 +45,7 @@ func invitationWarnings(d cluster.Device, origin, endpoint string, policy cluste
 	if host, _, err := net.SplitHostPort(endpoint); err == nil && isPrivateHost(host) {
 		all = append(all, api.LinkWarning{
 			Text: "the device will connect to " + endpoint + ", which cannot be reached from the internet",
-			Hint: "for devices outside that network, start the gateway with `gatemesh up --public HOST:PORT`",
+			Hint: "for devices outside that network, run `gatemesh gateway set NAME --public HOST:PORT`",
 		})
 	}
 	for _, r := range policy.Requirements {

@@ -61,6 +61,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		Self: o.Status.Gateway, Living: living, Absent: absent, Devices: devices.groups, Infrastructure: in,
 		GatewayName: name, DeviceName: s.nameOfDevice, ProblemsOf: problemsOf,
 	}, &o)
+	o.Hint, o.Connections.Hint = s.cfg.FlagAdvice.AddTo(o.Hint), s.cfg.FlagAdvice.AddTo(o.Connections.Hint)
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, in)
 	}

@@ -24,6 +24,9 @@ func (s *Service) watch() {
 // Problems returns the table of problems.
 func (s *Service) Problems() *problem.Table { return s.cfg.Problems }
 
+// FlagAdvice implements [api.Adviser].
+func (s *Service) FlagAdvice() api.FlagAdvice { return s.cfg.FlagAdvice }
+
 // FailedLogins counts the logins that this gateway has refused since its start.
 func (s *Service) FailedLogins() uint64 { return s.logins.refused.Load() + s.logins.locked.Load() }
 

@@ -80,6 +80,8 @@ type Config struct {
 	KnowsPublic bool
 	// Container is true if the gateway runs in a container.
 	Container bool
+	// FlagAdvice completes the hints of errors and of the verdict.
+	FlagAdvice api.FlagAdvice
 }
 
 // Running holds the components that exist only after the gateway has joined a cluster.

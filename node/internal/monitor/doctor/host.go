@@ -179,7 +179,7 @@ func CheckFirewall(h kernel.Status) api.Check {
 		c.Hint += fmt.Sprintf(" (Docker: in DOCKER-USER; ufw: `ufw route allow in on %s`)", h.Interface)
 	}
 	if !h.OpenFirewall {
-		c.Hint = "start with `gatemesh up --open-firewall`, or " + c.Hint
+		c.Hint = "start the gateway with --open-firewall, or " + c.Hint
 	} else if h.FirewallErr != nil {
 		c.Text += "; --open-firewall failed: " + h.FirewallErr.Error()
 	}
@@ -210,5 +210,5 @@ func checkStateful(h kernel.Status) []api.Check {
 		return nil
 	}
 	return []api.Check{problem.FirewallBlocks.New("the firewall drops the packets of routed networks, which are not tracked: chain "+api.NameFew(h.Stateful),
-		"start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to "+h.Interface+" in that chain")}
+		"start the gateway with --open-firewall, or accept `ct state untracked` from and to "+h.Interface+" in that chain")}
 }

@@ -62,7 +62,7 @@ func (d *Doctor) checkRelays() []api.Check {
 		return nil
 	}
 	return []api.Check{problem.GatewayRelayed.New("no direct connection to "+api.NameFew(relayed),
-		"the two gateways stay connected only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and set --mesh-public")}
+		"the two gateways stay connected only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and start with --mesh-public")}
 }
 
 // departed reports whether a gateway is known to have left the cluster. Problems with such a gateway are not reported.

@@ -73,7 +73,7 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 			kind = problem.MeshUnreachable
 		}
 		c = kind.New(fmt.Sprintf("%s is unreachable from %s", d.mesh.Addr(), api.NameFew(failed)),
-			fmt.Sprintf("open TCP and UDP port %d in the firewalls between the gateways; behind a NAT, forward it and give --mesh-public",
+			fmt.Sprintf("open TCP and UDP port %d in the firewalls between the gateways; behind a NAT, forward it and start with --mesh-public",
 				d.mesh.Addr().Port()))
 	}
 	return []api.Check{c, d.probePublic(ctx, asked, arrived)}

@@ -173,7 +173,7 @@ func (in Infrastructure) publicNameNeeds() []need {
 	}
 	return []need{{
 		subject: "every name server of " + in.Names.PublicName, providers: in.living(answers),
-		hint: "start gateways on two hosts with `gatemesh up --dns ADDRESS:53`",
+		hint: "start gateways on two hosts with --dns ADDRESS:53",
 	}, {
 		subject:   "every address of " + in.Names.PublicName,
 		providers: in.living(func(g Member) bool { return dns.LeadsTo(in.Names, g.Gateway) }),

@@ -131,7 +131,7 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 			serving++
 		}
 	}
-	const hint = "start two gateways or more with `gatemesh up --dns ADDRESS:53`; `gatemesh dns show` prints the records for your zone"
+	const hint = "start two gateways or more with --dns ADDRESS:53; `gatemesh dns show` prints the records for your zone"
 	if serving == 0 {
 		warn("no running gateway answers for "+v.PublicName+", which new configuration files use", hint)
 	} else if serving == 1 && len(v.gateways) > 1 {

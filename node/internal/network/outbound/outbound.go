@@ -83,7 +83,7 @@ func (d Dialer) check(a netip.Addr) error {
 	if !local || d.AllowLocal {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "use another address, or start the gateways with `gatemesh up --allow-local-servers`",
+	return api.Errorf(api.Forbidden, "use another address, or start the gateways with --allow-local-servers",
 		"loopback and link-local addresses are not allowed")
 }
 

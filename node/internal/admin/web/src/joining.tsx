@@ -82,6 +82,9 @@ function JoinCommand({ token }: { token: MintedToken }) {
         Or paste it into that gateway's setup page. It is shown only now, and lets {count(token.uses, "gateway")} join until{" "}
         {moment(token.expires)}, while {token.gateway} runs. Keep it secret until then.
       </p>
+      <p>
+        For a service, write <code>service install</code> in place of <code>up</code>.
+      </p>
       {token.state == "waiting" && (
         <Note tone="warn">{token.gateway} accepts join tokens only after it has connected to another gateway.</Note>
       )}
