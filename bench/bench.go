@@ -43,6 +43,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -258,7 +259,7 @@ func CheckFiles(devices int) error {
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. In that cluster this run would:\n",
-		printable(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
+		printable.Text(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
 	if cfg.Kind == Failover || cfg.Kind == Drain {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/jedib0t/go-pretty/v6/text"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -20,10 +21,10 @@ func introduction(gateways, devices int, verdict string) []string {
 }
 
 func linkLines(link api.Link, port *api.AdminPort) []string {
-	lines := []string{"Watch in a browser. This link logs you in, once:", "  " + text.Colors{text.Bold, text.Underline}.Sprint(printable(link.URL))}
+	lines := []string{"Watch in a browser. This link logs you in, once:", "  " + text.Colors{text.Bold, text.Underline}.Sprint(printable.Text(link.URL))}
 	if port != nil {
 		lines = append(lines, text.Faint.Sprint("The browser warns of the certificate. Its SHA-256 fingerprint must be"),
-			"  "+text.Faint.Sprint(printable(port.Fingerprint)))
+			"  "+text.Faint.Sprint(printable.Text(port.Fingerprint)))
 	}
 	return append(lines, "")
 }
@@ -61,7 +62,7 @@ func outageLines(o outage, before, after map[string]string) []string {
 	}
 	var targets []string
 	for _, name := range slices.Sorted(maps.Keys(moved)) {
-		targets = append(targets, fmt.Sprint(moved[name], " by ", printable(name)))
+		targets = append(targets, fmt.Sprint(moved[name], " by ", printable.Text(name)))
 	}
 	served, colour := share(o.gaps.Count, o.moved, "device")+" served again", text.FgGreen
 	if o.gaps.Count < o.moved {
@@ -170,7 +171,7 @@ func (p *panel) row(gateway string, silent map[string]bool) string {
 	case stateStarting:
 		colour = text.FgYellow
 	}
-	return fmt.Sprintf("  %s %s %2d %s", p.colour(gateway).Sprint(printable(gateway)), colour.Sprintf("%-8s", printable(state)), len(ids), &dots)
+	return fmt.Sprintf("  %s %s %2d %s", p.colour(gateway).Sprint(printable.Text(gateway)), colour.Sprintf("%-8s", printable.Text(state)), len(ids), &dots)
 }
 
 func (p *panel) colour(gateway string) text.Color {

@@ -12,6 +12,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 )
 
 // maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.
@@ -115,7 +116,7 @@ func (p *Progress) say(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.erase()
-	p.printf("%s\n", printable(fmt.Sprintf(format, args...)))
+	p.printf("%s\n", printable.Text(fmt.Sprintf(format, args...)))
 }
 
 func (p *Progress) draw() {
@@ -124,12 +125,12 @@ func (p *Progress) draw() {
 		p.drawPanel(p.panel())
 	case p.status == nil:
 	case p.width > 0: // no escape sequences: some Windows consoles lack them
-		line := []rune(printable(p.status()))
+		line := []rune(printable.Text(p.status()))
 		line = line[:min(len(line), p.width-1)]
 		p.printf("\r%-*s", p.shown, string(line))
 		p.shown = len(line)
 	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // growing intervals, since a run may take hours
-		p.printf("%s\n", printable(p.status()))
+		p.printf("%s\n", printable.Text(p.status()))
 		p.lines++
 	}
 }

@@ -11,7 +11,8 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode"
+
+	"gatemesh/internal/printable"
 )
 
 // Result is what a run has measured. Its JSON is described in docs/bench.md.
@@ -163,16 +164,6 @@ func count(n int, noun string) string {
 // share formats a count such as "3 of 5 devices".
 func share(n, all int, noun string) string { return fmt.Sprint(n, " of ", count(all, noun)) }
 
-// printable replaces non-printable characters, which could control a terminal. Names and errors come from gateways.
-func printable(s string) string {
-	return strings.Map(func(r rune) rune {
-		if !unicode.IsPrint(r) {
-			return unicode.ReplacementChar
-		}
-		return r
-	}, s)
-}
-
 const (
 	barWidth  = 40
 	textWidth = 80
@@ -291,7 +282,7 @@ func (t table) text() string {
 	for i, row := range t {
 		cells := make([]string, len(row))
 		for j, cell := range row {
-			cells[j] = printable(cell)
+			cells[j] = printable.Text(cell)
 			if i == 0 {
 				cells[j] = strings.ToUpper(cells[j])
 			}
@@ -312,7 +303,7 @@ func glueUnits(s string) string {
 // wrap breaks a paragraph into lines.
 func wrap(paragraph string) (lines string) {
 	line := ""
-	for word := range strings.SplitSeq(glueUnits(printable(paragraph)), " ") {
+	for word := range strings.SplitSeq(glueUnits(printable.Text(paragraph)), " ") {
 		if word = strings.ReplaceAll(word, noBreak, " "); line != "" && len(line)+len(word) >= textWidth {
 			lines, line = lines+line+"\n", ""
 		}
@@ -370,7 +361,7 @@ type page struct{ strings.Builder }
 func (p *page) printf(format string, args ...any) {
 	for i, a := range args {
 		if s, ok := a.(string); ok {
-			args[i] = glueUnits(html.EscapeString(printable(s)))
+			args[i] = glueUnits(html.EscapeString(printable.Text(s)))
 		}
 	}
 	fmt.Fprintf(p, format, args...)

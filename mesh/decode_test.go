@@ -147,7 +147,7 @@ func TestRefusalIsOnePrintableLine(t *testing.T) {
 	const text = "no\x1b[2J\nhint: é"
 	var no *RefusedError
 	err := parseRefusal(body(encode(kindRefuse, refusal{Code: refusedPolicy, Text: text, Hint: text})))
-	if want := "no?[2J?hint: é"; !errors.As(err, &no) || no.Reason != want || no.Hint != want {
+	if want := "no?[2J hint: é"; !errors.As(err, &no) || no.Reason != want || no.Hint != want {
 		t.Errorf("got %q, want %q", err, want)
 	}
 }

@@ -13,11 +13,10 @@ import (
 	"math/big"
 	"net"
 	"net/netip"
-	"strings"
 	"time"
-	"unicode"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 )
 
 // class is the purpose of a connection of a link.
@@ -180,13 +179,7 @@ func parseRefusal(body []byte) error {
 	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
-	printable := func(c rune) rune { // the text may be unauthenticated, and may be printed to a terminal
-		if !unicode.IsPrint(c) {
-			return '?'
-		}
-		return c
-	}
-	r.Text, r.Hint = strings.Map(printable, r.Text), strings.Map(printable, r.Hint)
+	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint) // they may be unauthenticated, and may be printed to a terminal
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:

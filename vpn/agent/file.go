@@ -11,8 +11,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"unicode"
 
+	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
 	"gatemesh/vpn/agent/control"
 )
@@ -55,10 +55,10 @@ func ParseFile(text []byte) (File, error) {
 	set := func(string, string) error { return errors.New("expected [Interface]") }
 	peerName := ""
 	for line := range wgconf.Lines(wgconf.Normalize(string(text))) {
-		if name, ok := strings.CutPrefix(line.Comment, wgconf.TitleComment); ok && line.Code == "" && printable(name) {
+		if name, ok := strings.CutPrefix(line.Comment, wgconf.TitleComment); ok && line.Code == "" && printable.Is(name) {
 			f.state.Config.Name = name
 		}
-		if name, ok := strings.CutPrefix(line.Comment, wgconf.BackupComment); ok && line.Code == "" && printable(name) {
+		if name, ok := strings.CutPrefix(line.Comment, wgconf.BackupComment); ok && line.Code == "" && printable.Is(name) {
 			peerName = name
 		}
 		switch name, value := line.Setting(); name {
@@ -179,7 +179,7 @@ func (f *File) addPeers(peers []*filePeer) error {
 func CheckEndpoint(s string) error {
 	host, portText, err := net.SplitHostPort(s)
 	port, _ := parseNumber(portText)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (notAddr != nil && !isHostName(host)) || !printable(s) {
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (notAddr != nil && !isHostName(host)) || !printable.Is(s) {
 		return errors.New("expected HOST:PORT")
 	}
 	return nil
@@ -188,10 +188,6 @@ func CheckEndpoint(s string) error {
 func isHostName(s string) bool {
 	const allowed = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-_"
 	return s != "" && len(s) <= 254 && strings.Trim(s, allowed) == ""
-}
-
-func printable(s string) bool {
-	return !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
 }
 
 func parseNumber(s string) (uint16, error) {

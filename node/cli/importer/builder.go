@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -49,15 +50,15 @@ func newBuilder(path string, opts Options) *builder {
 
 // refusef returns the error for input that cannot be imported.
 func refusef(where, hint, format string, args ...any) *api.Error {
-	return api.Errorf(api.Invalid, printable(hint), "%s: %s", printable(where), sanitize(fmt.Sprintf(format, args...)))
+	return api.Errorf(api.Invalid, printable.Text(hint), "%s: %s", printable.Text(where), sanitize(fmt.Sprintf(format, args...)))
 }
 
 func (b *builder) warnf(where, format string, args ...any) {
 	switch {
 	case len(b.Warnings) < maxWarnings:
-		b.Warnings = append(b.Warnings, Warning{printable(where), sanitize(fmt.Sprintf(format, args...))})
+		b.Warnings = append(b.Warnings, Warning{printable.Text(where), sanitize(fmt.Sprintf(format, args...))})
 	case len(b.Warnings) == maxWarnings:
-		b.Warnings = append(b.Warnings, Warning{printable(b.path), "further warnings are left out"})
+		b.Warnings = append(b.Warnings, Warning{printable.Text(b.path), "further warnings are left out"})
 	}
 }
 
@@ -85,7 +86,7 @@ func (b *builder) readFile(path string) ([]byte, error) {
 	if known {
 		return data, nil
 	}
-	r, name := b.opts.Stdin, printable(fileName(path))
+	r, name := b.opts.Stdin, printable.Text(fileName(path))
 	if path != "-" || r == nil {
 		f, err := os.Open(path)
 		if err != nil {
@@ -112,7 +113,7 @@ func unreadable(path string, err error) error {
 	if errors.Is(err, fs.ErrPermission) {
 		hint = "usually only root may read a server's files: use sudo"
 	}
-	return api.Hintf(hint, "reading %s: %w", printable(path), cmp.Or(errors.Unwrap(err), err))
+	return api.Hintf(hint, "reading %s: %w", printable.Text(path), cmp.Or(errors.Unwrap(err), err))
 }
 
 // choose returns the index of the interface to import, and records its name.
@@ -231,7 +232,7 @@ func (b *builder) finish() (Result, error) {
 		}
 		s.Peers = append(s.Peers, p.WireGuardPeer)
 	}
-	b.Interface, s.Public = printable(b.Interface), printable(s.Public)
+	b.Interface, s.Public = printable.Text(b.Interface), printable.Text(s.Public)
 	b.explainHooks()
 	return b.Result, nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"mvdan.cc/sh/v3/syntax"
 
+	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
 )
 
@@ -44,7 +45,7 @@ func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknow
 // hook records a wg-quick setting in Result.Hooks. A command line such as PostUp adds one Hook per command. The settings Table,
 // FwMark, DNS and SaveConfig add a single Hook.
 func (b *builder) hook(where, key, value string) {
-	h := Hook{Where: printable(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
+	h := Hook{Where: printable.Text(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + wgconf.Lower(value); {
 	case value == "" || len(b.Hooks) > maxHooks || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
 		return

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/cli/importer/sqlite"
 )
 
@@ -228,7 +229,7 @@ func (m *manager) openSQLite() (*sqlite.DB, error) {
 	// SQLite keeps the log next to the target of a symbolic link.
 	if path, _ := filepath.EvalSymlinks(m.database); err == nil && isRegular(path) {
 		if file, log, err = snapshot(path, readIfPresent); len(log) > 0 {
-			m.Files = append(m.Files, printable(path+"-wal"))
+			m.Files = append(m.Files, printable.Text(path+"-wal"))
 		}
 	}
 	if err != nil {

@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+
+	"gatemesh/internal/printable"
 )
 
 const nmPeerPrefix = "wireguard-peer."
@@ -45,7 +47,7 @@ func readNetworkManager(b *builder, path string) (found bool, err error) {
 	if err != nil {
 		return true, err
 	}
-	b.Server.Kind, b.Files = "NetworkManager", []string{printable(fileName(files[i]))}
+	b.Server.Kind, b.Files = "NetworkManager", []string{printable.Text(fileName(files[i]))}
 	return true, cmp.Or(b.addConnection(fileName(files[i]), connections[i]), b.refuseClient())
 }
 

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/crypto/curve25519"
 	"golang.org/x/text/unicode/norm"
 
+	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
 	"gatemesh/node/api"
 )
@@ -127,21 +128,8 @@ var (
 	partOfKey = regexp.MustCompile(`[A-Za-z0-9+/]{22,}`) // longer than any word of a .conf file
 )
 
-// printable replaces the characters that a terminal would not display literally.
-func printable(text string) string {
-	return strings.Map(func(r rune) rune {
-		switch {
-		case unicode.IsSpace(r):
-			return ' '
-		case !unicode.IsPrint(r):
-			return '?'
-		}
-		return r
-	}, text)
-}
-
 // sanitize makes text printable and redacts any keys in it.
-func sanitize(text string) string { return printable(replaceKeys(text, "(hidden)")) }
+func sanitize(text string) string { return printable.Text(replaceKeys(text, "(hidden)")) }
 
 // replaceKeys replaces the keys in text. It skips the slow regexp for the many texts that cannot contain a key.
 func replaceKeys(text, with string) string {
@@ -400,7 +388,7 @@ func (r *record) hooks(get func(name string) string) {
 // restriction records a manager setting that limits what clients can reach. The setting is stored as a Hook.
 func (r *record) restriction(key, value string) {
 	r.b.Hooks = append(r.b.Hooks, Hook{
-		Where: printable(r.where), Key: key, Command: sanitize(shorten(value, maxNote)), Effect: Restricts,
+		Where: printable.Text(r.where), Key: key, Command: sanitize(shorten(value, maxNote)), Effect: Restricts,
 		Here: hereRestricts,
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
 )
 
@@ -235,5 +236,5 @@ func (b *builder) setDefaults(dns, routes string) {
 	if err != nil {
 		b.warnf(b.path, "the allowed IPs for new clients are left out (%v)", err)
 	}
-	b.Server.Defaults.DNS, b.Server.Defaults.AllowedIPs = slices.Compact(wgconf.List(printable(dns))), allowed
+	b.Server.Defaults.DNS, b.Server.Defaults.AllowedIPs = slices.Compact(wgconf.List(printable.Text(dns))), allowed
 }

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
@@ -303,10 +303,5 @@ func bounded(c api.Check) api.Check {
 
 // line returns s as one printable line of at most limit bytes.
 func line(s string, limit int) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsGraphic(r) {
-			return r
-		}
-		return ' '
-	}, strings.ToValidUTF8(s[:min(len(s), limit)], ""))
+	return printable.Text(strings.ToValidUTF8(s[:min(len(s), limit)], ""))
 }

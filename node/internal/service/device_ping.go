@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
@@ -62,7 +63,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	}
 	names, _ := s.store.GatewayNames() // gatewayName falls back to the ID
 	if err != nil {
-		return api.Ping{}, api.Errorf(api.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable(err.Error()))
+		return api.Ping{}, api.Errorf(api.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable.Text(err.Error()))
 	}
 	return result.describe(d.Name, gatewayName(owner, names)), nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/flowlog"
@@ -58,7 +59,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 			all = append(all, found{record, name})
 		}
 		for _, w := range a.Warnings {
-			out.Warnings = append(out.Warnings, fmt.Sprintf("%s: %.400s", name, printable(w)))
+			out.Warnings = append(out.Warnings, fmt.Sprintf("%s: %.400s", name, printable.Text(w)))
 		}
 	}
 	slices.SortFunc(all, func(a, b found) int { return a.Compare(b.Position) })

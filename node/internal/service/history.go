@@ -10,10 +10,10 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/vpn"
@@ -168,7 +168,7 @@ func (s *Service) namer(names map[gateway.ID]string) func(gateway.ID) string {
 		if names[n] != "" {
 			return names[n]
 		}
-		return printable(gatewayName(n, former()))
+		return printable.Text(gatewayName(n, former()))
 	}
 }
 
@@ -294,7 +294,7 @@ var eventTemplates = map[string]struct {
 
 // describeIncident formats an incident. Its text may come from any gateway, so it is sanitized.
 func describeIncident(e history.Incident, name func(gateway.ID) string) api.HistoryEvent {
-	out := api.HistoryEvent{Time: time.UnixMilli(e.Time).UTC(), Kind: printable(e.Kind), Devices: e.Devices, By: []string{}}
+	out := api.HistoryEvent{Time: time.UnixMilli(e.Time).UTC(), Kind: printable.Text(e.Kind), Devices: e.Devices, By: []string{}}
 	if !e.Gateway.IsZero() {
 		out.Gateway = name(e.Gateway)
 	}
@@ -317,7 +317,7 @@ func describeIncident(e history.Incident, name func(gateway.ID) string) api.Hist
 	if text != "" && e.Text != "" {
 		text += ": "
 	}
-	out.Text, out.Trouble = text+printable(e.Text), s.trouble
+	out.Text, out.Trouble = text+printable.Text(e.Text), s.trouble
 	return out
 }
 
@@ -343,14 +343,4 @@ func markEmergencies(events []api.HistoryEvent) {
 			}
 		}
 	}
-}
-
-// printable replaces control and other non-graphic characters with spaces, making s safe for a terminal.
-func printable(s string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsGraphic(r) {
-			return r
-		}
-		return ' '
-	}, s)
 }

@@ -12,7 +12,7 @@ func TestEventsNameTheirGateway(t *testing.T) {
 	for want, e := range map[string]history.Event{
 		"paris: this gateway is full": {Kind: api.EventFiring, Gateway: gateway.ID{1}, Text: "this gateway is full"},
 		"gateway paris is down":       {Kind: api.EventAlertResolved, Gateway: gateway.ID{1}, Text: "gateway paris is down"},
-		"of a later version [2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
+		"of a later version?[2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
 	} {
 		if got := describeIncident(history.Incident{Event: e}, func(gateway.ID) string { return "paris" }).Text; got != want {
 			t.Errorf("got %q, want %q", got, want)

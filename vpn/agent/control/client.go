@@ -136,7 +136,7 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	if err != nil {
 		return Pong{}, err
 	}
-	if a.kind != kindPong || a.size < size || !printable(string(a.body), maxName) {
+	if a.kind != kindPong || a.size < size || !isText(string(a.body), maxName) {
 		return Pong{}, errors.New("the gateway's answer to a ping is malformed")
 	}
 	return Pong{Gateway: string(a.body), Version: a.version, RTT: time.Since(start)}, nil

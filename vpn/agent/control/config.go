@@ -14,6 +14,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/printable"
 )
 
 // Limits of a Config.
@@ -83,9 +85,9 @@ var (
 	domain   = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
 )
 
-// printable reports whether s is valid UTF-8 of at most limit bytes, without control characters.
-func printable(s string, limit int) bool {
-	return len(s) <= limit && utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
+// isText reports whether s is valid UTF-8 of at most limit bytes, without control characters.
+func isText(s string, limit int) bool {
+	return len(s) <= limit && printable.Is(s)
 }
 
 func validAddr(a netip.Addr) bool { return a.IsValid() && a.Zone() == "" && !a.Is4In6() }
@@ -99,7 +101,7 @@ func validEndpoint(s string) bool {
 
 // Valid reports whether a client accepts the gateway.
 func (g Gateway) Valid() bool {
-	return printable(g.Name, maxName) && validEndpoint(g.Endpoint) && (g.TCP == "" || validEndpoint(g.TCP)) &&
+	return isText(g.Name, maxName) && validEndpoint(g.Endpoint) && (g.TCP == "" || validEndpoint(g.TCP)) &&
 		(!g.Backup || g.PublicKey != [32]byte{})
 }
 
@@ -111,7 +113,7 @@ func (c Config) Validate() error {
 	invalidDomain := func(s string) bool { return len(s) > maxName || !domain.MatchString(s) }
 	var part string
 	switch {
-	case !printable(c.Name, maxName):
+	case !isText(c.Name, maxName):
 		part = "device name"
 	case c.ClusterKey == [32]byte{}:
 		part = "cluster key"
@@ -225,7 +227,7 @@ func (r Report) encode() []byte {
 
 func parseReport(b []byte) (Report, bool) {
 	fields := strings.SplitN(string(b), "\n", len(reportLimits))
-	if !slices.EqualFunc(fields, reportLimits, printable) {
+	if !slices.EqualFunc(fields, reportLimits, isText) {
 		return Report{}, false
 	}
 	return Report{fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]}, true

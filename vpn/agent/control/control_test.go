@@ -199,7 +199,7 @@ func FuzzPacket(f *testing.F) {
 		if m, _, ok := parsePacket(r.AppendAnswer(nil, "a", config)); !ok || m.id != r.id {
 			t.Errorf("the answer to %+v is malformed", r)
 		}
-		if r.Report != nil && !printable(r.Report.Version+r.Report.OS+r.Report.Hostname, 3*maxReportField) {
+		if r.Report != nil && !isText(r.Report.Version+r.Report.OS+r.Report.Hostname, 3*maxReportField) {
 			t.Errorf("report %q", *r.Report)
 		}
 	})

@@ -153,7 +153,7 @@ func (a DeviceAnswer) encode() ([]byte, error) {
 
 func parseDeviceAnswer(b []byte) (_ DeviceAnswer, err error) {
 	var w wireAnswer
-	if decoder.Unmarshal(b, &w) != nil || !printable(string(w.State), maxReportField) || !printable(w.Name, maxName) {
+	if decoder.Unmarshal(b, &w) != nil || !isText(string(w.State), maxReportField) || !isText(w.Name, maxName) {
 		return DeviceAnswer{}, errors.New("the answer is malformed")
 	}
 	if w.State == DeviceActive {

@@ -41,7 +41,7 @@ func FuzzDeviceMessages(f *testing.F) {
 	f.Add(answer)
 	f.Add([]byte(sampleKey.Text()))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && (r.Enrol.PresharedKey == [32]byte{} || !printable(r.Enrol.Report.Hostname, maxReportField)) {
+		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && (r.Enrol.PresharedKey == [32]byte{} || !isText(r.Enrol.Report.Hostname, maxReportField)) {
 			t.Errorf("accepted %+v", r.Enrol)
 		}
 		if a, err := parseDeviceAnswer(b); err == nil && a.State == DeviceActive && a.Config.Validate() != nil {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
 	"gatemesh/node/internal/problem"
@@ -80,7 +81,7 @@ func encodeDirectory(settings any, server string, groups map[string]string) (clu
 	if len(b) > cluster.MaxValue/2 {
 		err = api.Errorf(api.Invalid, "use fewer groups, or a shorter CA", "the directory's settings are too large")
 	}
-	return cluster.Directory{Summary: strings.Map(printable, strings.Join(summary, " ")), Settings: b}, err
+	return cluster.Directory{Summary: printable.Text(strings.Join(summary, " ")), Settings: b}, err
 }
 
 // server is an LDAP server or an OpenID provider.
@@ -226,7 +227,7 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 
 // codesOf returns the state of the one-time codes of a person in a directory who is logging in. It refuses a person whose codes are stale.
 func (m *Manager) codesOf(method string, p directory.Person) (cluster.Codes, error) {
-	codes, err := m.store.Codes(cluster.Account{Name: strings.Map(printable, p.Name), Person: cluster.PersonID(method, p.ID)})
+	codes, err := m.store.Codes(cluster.Account{Name: printable.Text(p.Name), Person: cluster.PersonID(method, p.ID)})
 	if err == nil && codes.Stale {
 		err = api.Errorf(api.Forbidden, "ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
 			"your one-time codes are older than the last eviction, so the evicted gateway may know their secret")

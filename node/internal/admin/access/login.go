@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -29,7 +30,7 @@ func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, err
 }
 
 func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string, ttl time.Duration) (api.NewLogin, error) {
-	g.Kind, g.Name, g.From = cluster.GrantLogin, strings.Map(printable, g.Name), api.CallerOf(ctx).Address.String()
+	g.Kind, g.Name, g.From = cluster.GrantLogin, printable.Text(g.Name), api.CallerOf(ctx).Address.String()
 	if err := m.writes.take(cluster.PersonID(g.Method, g.Person), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
 	}

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
@@ -133,13 +132,6 @@ func namePrefix(person string) string {
 		return "user."
 	}
 	return person + "."
-}
-
-func printable(r rune) rune {
-	if unicode.IsGraphic(r) {
-		return r
-	}
-	return '?'
 }
 
 // DevicesOf returns the keys of a person's devices, sorted by device name.

@@ -25,6 +25,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -315,10 +316,5 @@ func (a *fromACME) problems() []api.Check {
 		text = fmt.Sprintf("the certificate for %s expires on %s and was not renewed", a.domain, dateOf(cert.Leaf.NotAfter))
 	}
 	hint := fmt.Sprintf("TCP port 443 of %s must be forwarded to this gateway's admin port; the gateway retries within an hour", a.domain)
-	return []api.Check{warning(hint, "%s: %s", text, oneLine(is.failure.Error()))}
-}
-
-// oneLine reduces server-supplied text to one line that is safe to print on a terminal.
-func oneLine(s string) string {
-	return fmt.Sprintf("%.400s", strings.Join(strings.FieldsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' }), " "))
+	return []api.Check{warning(hint, "%s: %s", text, printable.Line(is.failure.Error(), 400))}
 }

@@ -18,10 +18,10 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -100,12 +100,12 @@ func explain(server string, err error) *Fault {
 	}
 	if bad, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
-		return &Fault{"the certificate of " + server + " is not trusted", printable(detail, maxText), hint}
+		return &Fault{"the certificate of " + server + " is not trusted", printable.Line(detail, maxText), hint}
 	}
 	if closed, ok := errors.AsType[*api.Error](err); ok && closed.Code == api.Forbidden { // refused by outbound.Dialer
 		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
 	}
-	detail := printable(err.Error(), maxText)
+	detail := printable.Line(err.Error(), maxText)
 	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls reports this error only as text
 		return &Fault{
 			"the certificate of " + server + " is not trusted",
@@ -146,16 +146,10 @@ func trust(ca string) *tls.Config {
 	return c
 }
 
-// printable reduces server-supplied text to one printable line of at most limit characters.
-func printable(text string, limit int) string {
-	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
-	return fmt.Sprintf("%.*s", limit, strings.Join(words, " "))
-}
-
 // firstName returns the first of names that is not blank.
 func firstName(names ...string) string {
 	for i, name := range names {
-		names[i] = printable(name, maxName)
+		names[i] = printable.Line(name, maxName)
 	}
 	return cmp.Or(names...)
 }
@@ -245,7 +239,7 @@ func validateOIDC(s api.OIDC) error {
 	switch {
 	case !ok || (u.Scheme != "https" && !isLoopbackHTTP(u)):
 		return api.Errorf(api.Invalid, "write https://HOST[/PATH]; http:// is for loopback only", "the issuer's URL is not valid")
-	case s.Name == "" || s.Name != printable(s.Name, maxName):
+	case s.Name == "" || s.Name != printable.Line(s.Name, maxName):
 		return api.Errorf(api.Invalid, "give a name of up to 64 characters to show on the login page", "the provider's name is missing or not valid")
 	case slices.ContainsFunc(s.Scopes, func(scope string) bool { return !scopeToken.MatchString(scope) }):
 		return api.Errorf(api.Invalid, "write them like profile,email,groups,offline_access", "a scope is not valid")

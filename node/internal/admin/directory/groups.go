@@ -7,6 +7,8 @@ import (
 	"unicode"
 
 	"github.com/go-ldap/ldap/v3"
+
+	"gatemesh/internal/printable"
 )
 
 // NormalDN returns the one spelling of a DN that rules use, and whether text is a DN.
@@ -34,7 +36,7 @@ func lowerCase(r rune) rune {
 // ShortName returns the first value of a DN, such as "ops" for cn=ops,dc=example,dc=com. Other text is returned unchanged.
 func ShortName(text string) string {
 	if dn, err := ldap.ParseDN(text); err == nil && len(dn.RDNs) > 0 && len(dn.RDNs[0].Attributes) > 0 {
-		return printable(dn.RDNs[0].Attributes[0].Value, maxField)
+		return printable.Line(dn.RDNs[0].Attributes[0].Value, maxField)
 	}
 	return text
 }
@@ -50,7 +52,7 @@ func normalDNs(groups []string) []string {
 // usableGroups sorts names, and drops duplicates and the names that are empty, too long or not printable. It modifies its
 // argument.
 func usableGroups(names []string) []string {
-	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name != printable(name, maxField) })
+	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name != printable.Line(name, maxField) })
 	slices.Sort(names)
 	return slices.Compact(names)
 }

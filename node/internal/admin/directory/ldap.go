@@ -22,6 +22,7 @@ import (
 	ber "github.com/go-asn1-ber/asn1-ber"
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
 )
@@ -140,7 +141,7 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	if e, err := l.find(c, anybody); err != nil && !errors.Is(err, errSeveral) {
 		return ldapFault(ctx, err)
 	} else if err == nil && e == nil {
-		return &Fault{ldapServer + " returns no user entries", "no entry below the base DN matches " + printable(anybody, maxText), hint}
+		return &Fault{ldapServer + " returns no user entries", "no entry below the base DN matches " + printable.Line(anybody, maxText), hint}
 	}
 	for group := range l.Groups {
 		if !found || group == api.EveryGroup {
@@ -149,7 +150,7 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 		if e, err := read(c, group, "1.1"); err != nil { // no attributes
 			return ldapFault(ctx, err)
 		} else if e == nil {
-			return &Fault{ldapServer + " does not have one of the configured groups", printable(group, maxText), hint}
+			return &Fault{ldapServer + " does not have one of the configured groups", printable.Line(group, maxText), hint}
 		}
 	}
 	return nil
@@ -226,7 +227,7 @@ func bindError(controls []ldap.Control, err error) error {
 	case m != nil && m[1] == "775":
 		return fmt.Errorf("%w: the account is locked", ErrWrongPassword)
 	}
-	return fmt.Errorf("%w: %s", ErrWrongPassword, printable(err.Error(), maxText))
+	return fmt.Errorf("%w: %s", ErrWrongPassword, printable.Line(err.Error(), maxText))
 }
 
 const ldapServer = "the LDAP server"
@@ -285,7 +286,7 @@ func startTLS(c io.ReadWriter) error {
 	}
 	if err := ldap.GetLDAPError(answer); err != nil {
 		return &Fault{
-			ldapServer + " offers no encryption", printable(err.Error(), maxText),
+			ldapServer + " offers no encryption", printable.Line(err.Error(), maxText),
 			"install a certificate on the server, or use ldaps://; no password is sent without TLS",
 		}
 	}
@@ -301,7 +302,7 @@ func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 	err = c.Bind(l.BindDN, l.BindPassword)
 	if ldap.IsErrorAnyOf(err, ldap.LDAPResultInvalidCredentials, ldap.LDAPResultInvalidDNSyntax) {
 		err = &Fault{
-			ldapServer + " refuses the gateway's own account", printable(err.Error(), maxText),
+			ldapServer + " refuses the gateway's own account", printable.Line(err.Error(), maxText),
 			"check bind DN and bind password, and that the account is enabled",
 		}
 	}
@@ -518,7 +519,7 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 	case e.handle() == "":
 		return errNoHandle.Check(check)
 	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix): // memberOf lacks nested and primary groups
-		return passed(check, "the filter finds people, such as %s", printable(e.DN, maxText))
+		return passed(check, "the filter finds people, such as %s", printable.Line(e.DN, maxText))
 	}
 	var groups strings.Builder
 	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
@@ -532,7 +533,7 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 			Hint: "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
 		}
 	}
-	return passed(check, "at least one person has a role, such as %s", printable(e.DN, maxText))
+	return passed(check, "at least one person has a role, such as %s", printable.Line(e.DN, maxText))
 }
 
 // anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
@@ -554,7 +555,7 @@ func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
 func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {
 	const check = "ldap person"
 	say := func(result, hint, format string, args ...any) api.Check {
-		return api.Check{Name: check, Result: result, Text: printable(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
+		return api.Check{Name: check, Result: result, Text: printable.Line(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
 	}
 	e, err := l.find(c, l.byName(name))
 	switch {

@@ -17,6 +17,7 @@ import (
 	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
 )
@@ -210,7 +211,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	}
 	person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim())
 	if known {
-		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable(strings.Join(groups, ", "), maxText), "none")
+		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable.Line(strings.Join(groups, ", "), maxText), "none")
 	}
 	person.AllGroups = usableGroups(slices.Clone(groups))
 	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })

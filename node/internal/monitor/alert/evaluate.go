@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/problem"
@@ -88,7 +89,7 @@ func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]fault {
 	found := map[key]fault{}
 	for _, c := range checks {
 		kind := problem.KindOf(c)
-		k := key{Rule: kind.Code, Thing: notify.Line(c.Subject, maxText)}
+		k := key{Rule: kind.Code, Thing: printable.Line(c.Subject, maxText)}
 		if !all.named(k.Rule).Enabled || k.isGone() {
 			continue
 		}
@@ -98,7 +99,7 @@ func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]fault {
 		if p, ok := found[k]; ok {
 			c.Text, c.Hint = p.text+"; "+c.Text, cmp.Or(p.hint, c.Hint)
 		}
-		found[k] = fault{text: notify.Line(c.Text, maxText), hint: notify.Line(c.Hint, maxText)}
+		found[k] = fault{text: printable.Line(c.Text, maxText), hint: printable.Line(c.Hint, maxText)}
 	}
 	return found
 }
@@ -355,7 +356,7 @@ func (m *Manager) evaluateCutOff(found map[key]fault, next *alarmClock) (doubt b
 	switch m.cutOff = len(names) > living; {
 	case m.cutOff:
 		c := m.cutOffProblem(names)
-		found[k] = fault{text: notify.Line(c.Text, maxText), hint: c.Hint, first: since}
+		found[k] = fault{text: printable.Line(c.Text, maxText), hint: c.Hint, first: since}
 	case was:
 		m.doubtEnds = next.now.Add(rejoinTime)
 		m.pollWithin(rejoinTime - gatherTime)

@@ -21,9 +21,9 @@ import (
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/alert/notify"
 )
 
 // Limits of the notification log.
@@ -134,7 +134,7 @@ func (e *entry) valid() bool {
 	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) && slices.Contains(api.Severities, r.Severity) &&
 		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
 	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
-		ok = ok && text == notify.Line(text, maxText)
+		ok = ok && text == printable.Line(text, maxText)
 	}
 	for receiver, t := range e.Deliveries {
 		ok = ok && (receiver == history || validName.MatchString(receiver)) && validMessages.MatchString(t.Messages)

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/problem"
@@ -119,7 +120,7 @@ func readSettings(store *cluster.Store) (*settings, error) {
 	s := &settings{members: map[gateway.ID]string{}, rules: slices.Clone(catalogue)}
 	for _, a := range admissions {
 		id := gateway.IDOf(a.Key)
-		s.members[id] = notify.Line(cmp.Or(names[id], a.Name, id.String()), 63)
+		s.members[id] = printable.Line(cmp.Or(names[id], a.Name, id.String()), 63)
 	}
 	for i, r := range s.rules {
 		var c api.AlertRuleChange
@@ -385,7 +386,7 @@ func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silen
 	err = m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		x, err = s.newSilence(n, m.cfg.Now())
 		summary := x.Rule + " " + x.Category + " " + x.Gateway + " until " + x.Until.Format(time.RFC3339) + " " + x.Comment
-		return silencePrefix + x.ID, notify.Line(summary, maxText), x, err
+		return silencePrefix + x.ID, printable.Line(summary, maxText), x, err
 	})
 	return x, err
 }
@@ -404,7 +405,7 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		err = api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
-		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: notify.Line(n.Comment, 200),
+		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: printable.Line(n.Comment, 200),
 	}
 	for id, name := range s.members {
 		if n.Gateway == name || n.Gateway == id.String() {

@@ -21,12 +21,12 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -304,7 +304,7 @@ func decodeReport(report []byte) (files []reportFile, err error) {
 		if len(files) == maxFiles || d.Decode(&f) != nil || !fileName.MatchString(f.Name) || seen[f.Name] || len(f.Content) > maxFile {
 			return nil, errReport
 		}
-		f.Problem = strings.Join(strings.FieldsFunc(shorten(f.Problem), func(r rune) bool { return !unicode.IsPrint(r) }), " ")
+		f.Problem = printable.Text(shorten(f.Problem))
 		files, seen[f.Name] = append(files, f), true
 	}
 	if _, err := d.Token(); err != nil {

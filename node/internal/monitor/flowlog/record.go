@@ -11,8 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/vpn/filter"
 )
@@ -79,13 +79,13 @@ const (
 func (r *Record) Flow(gateway string) api.Flow {
 	end := func(e End) api.FlowEnd {
 		return api.FlowEnd{
-			Address: e.Addr.Addr(), Port: e.Addr.Port(), Device: printable(e.Device), Person: printable(e.Person), Packets: e.Packets, Bytes: e.Bytes,
+			Address: e.Addr.Addr(), Port: e.Addr.Port(), Device: printable.Text(e.Device), Person: printable.Text(e.Person), Packets: e.Packets, Bytes: e.Bytes,
 		}
 	}
 	f := api.Flow{
 		ID: r.Position.String(), Gateway: gateway, Start: time.UnixMilli(r.Start).UTC(), End: time.UnixMilli(r.End).UTC(),
 		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded, api.FlowEnded}[r.State],
-		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To), Rule: printable(r.Rule),
+		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To), Rule: printable.Text(r.Rule),
 	}
 	if r.Translated.IsValid() {
 		f.Translated = r.Translated.String()
@@ -94,15 +94,6 @@ func (r *Record) Flow(gateway string) api.Flow {
 }
 
 var protocolNames = map[uint8]string{filter.TCP: "tcp", filter.UDP: "udp", filter.ICMP: "icmp"}
-
-func printable(s string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsGraphic(r) {
-			return r
-		}
-		return ' '
-	}, s)
-}
 
 // Files and the answers of gateways are sequences of frames. The format is not CBOR, because a search decodes millions of records.
 //

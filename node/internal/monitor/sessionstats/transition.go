@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/core"
@@ -67,7 +67,7 @@ func (l *transitionList) Valid() bool {
 }
 
 func isText(s string) bool {
-	return len(s) <= maxText && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
+	return len(s) <= maxText && printable.Is(s)
 }
 
 // Transitions queries all linked gateways for the transitions of 1 to [api.MaxTransitionDevices] devices. It returns the

@@ -21,6 +21,7 @@ import (
 	"time"
 	"unicode"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
 )
@@ -106,13 +107,7 @@ func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
 			text = strings.ReplaceAll(text, secret, "…")
 		}
 	}
-	return api.Errorf(api.Unavailable, hint, "%s: %s", u.Host, Line(text, 200))
-}
-
-// Line converts text to one printable line of at most limit characters.
-func Line(text string, limit int) string {
-	words := strings.FieldsFunc(strings.ToValidUTF8(text, " "), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
-	return strings.TrimSpace(fmt.Sprintf("%.*s", limit, strings.Join(words, " ")))
+	return api.Errorf(api.Unavailable, hint, "%s: %s", u.Host, printable.Line(text, 200))
 }
 
 // Statuses of a Message.
@@ -150,7 +145,7 @@ func (m Message) title(limit int) string {
 	if n := len(m.Alerts); n > 1 {
 		text = fmt.Sprintf("%d alerts: %s, …", n, text)
 	}
-	return Line(fmt.Sprintf("[gatemesh] %s: %s", strings.ToUpper(label), text), limit)
+	return printable.Line(fmt.Sprintf("[gatemesh] %s: %s", strings.ToUpper(label), text), limit)
 }
 
 // Summary returns an alert's text, prefixed with its gateway's name unless the text already starts with it.

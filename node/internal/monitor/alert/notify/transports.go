@@ -19,6 +19,7 @@ import (
 
 	"github.com/wneessen/go-mail"
 
+	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
 
@@ -175,7 +176,7 @@ func syslogLine(m Message) string {
 	}
 	line := fmt.Sprintf("<%d>1 %s %s gatemesh - %s - alert=%s status=%s rule=%s cluster=%s: %s",
 		daemon|level, m.Time.UTC().Format("2006-01-02T15:04:05.000Z"), m.Sender, m.Status, m.ID, m.Status, m.Alerts[0].Rule, m.Cluster,
-		Line(strings.Join(append(texts, m.Alerts[0].Details...), "; "), maxSyslog))
+		printable.Line(strings.Join(append(texts, m.Alerts[0].Details...), "; "), maxSyslog))
 	return strings.ToValidUTF8(line[:min(len(line), maxSyslog)], "")
 }
 
