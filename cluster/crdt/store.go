@@ -361,7 +361,6 @@ func (all Kinds) Of(r Ref) Kind {
 type Kind struct {
 	IDSize         int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
 	NoFutureStamps bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
-	SendLast       bool // its cells come last in a delta
 	NotSetAside    bool // a write that another replica displaces is not set aside: it is of no interest, or a secret
 	NotRestored    bool // RestorePart skips live entities, which may have been deleted since the backup
 	Membership     bool // a change may alter the result of Schema.Members

@@ -18,11 +18,6 @@ func Behind(kind vpntest.NAT) Option {
 	return func(d *Device, _ *vpntest.ClientConfig) { d.Router = d.w.Internet.Router(d.Addr, kind) }
 }
 
-// Beside puts the device behind the router of another device.
-func Beside(other *Device) Option {
-	return func(d *Device, _ *vpntest.ClientConfig) { d.Addr, d.Router = other.Addr, other.Router }
-}
-
 // Roaming sets how the device's client handles packets from an address other than its endpoint; see [vpntest.Roaming].
 func Roaming(r vpntest.Roaming) Option {
 	return func(_ *Device, c *vpntest.ClientConfig) { c.Roaming = r }
