@@ -62,6 +62,18 @@ func TestParseHelp(t *testing.T) {
 	}
 }
 
+func TestMistakesGetTwoLines(t *testing.T) {
+	for in, want := range map[string]string{
+		"g conflicts --json":         "gatemesh: unknown command \"conflicts\"\nhint: did you mean `gatemesh cluster conflicts`?\n",
+		"g user --password=hush add": "gatemesh: unknown flag --password\nhint: see `gatemesh user add --help`\n",
+	} {
+		var out strings.Builder
+		if status := Main(strings.Fields(in), &out, &out); status != exitUsage || out.String() != want {
+			t.Errorf("%s: status %d, %q", in, status, &out)
+		}
+	}
+}
+
 func TestEveryCommandIsDescribed(t *testing.T) {
 	app := newApp(io.Discard, io.Discard)
 	var check func(path []*cli.Command, commands []*cli.Command)

@@ -238,8 +238,8 @@ func parse(app *cli.App, args []string) commandLine {
 				n = 2
 			case needsValue:
 				l.err = usagef("--%s needs a value", name)
-			case f == nil && len(commands) > 0:
-				l.err = usagef("unknown flag %s", word)
+			case f == nil && len(commands) > 0 && l.unknown == "":
+				l.err = usagef("unknown flag --%s", name)
 			}
 			*to, rest = append(*to, rest[:n]...), rest[n:]
 			continue

@@ -150,7 +150,7 @@ var (
 		DefaultText: "the system's CAs",
 	}
 	apiToken = secret{
-		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN", otherwise: "first create one with `gatemesh api-token create`",
+		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN", otherwise: "create one with `gatemesh api-token create`",
 	}
 )
 

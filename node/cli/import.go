@@ -383,7 +383,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
-	row("public address", cmp.Or(s.Public, "not in its files; new devices connect to this host's address, or to the address that --public gives the gateway"))
+	row("public address", cmp.Or(s.Public, "not in its files; new devices connect to this host's address, or to the gateway's --public address"))
 	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
 	row("devices", fmt.Sprintf("%d, including %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))

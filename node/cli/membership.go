@@ -352,10 +352,10 @@ func printReset(o *output, r api.ResetDone) error {
 	if r.CopyOf != "" {
 		o.notef("This host ran a copy of the gateway at %s, which stays a member.\n", r.CopyOf)
 	}
-	start := startCommand(o.Context)
-	o.notef("The gateway stops. `%s` creates a new cluster; with --join or --key it joins one.\n", start)
-	if start == installer.StartCommand() {
-		o.notef("The service keeps a former --join or --key, unless you give another or first run `sudo gatemesh service uninstall`.\n")
+	if start := startCommand(o.Context); start == installer.StartCommand() {
+		o.notef("The service stops. `%s` with --join or --key joins a cluster; for a new cluster, run `service uninstall` first.\n", start)
+	} else {
+		o.notef("The gateway stops. `%s` creates a new cluster; with --join or --key it joins one.\n", start)
 	}
 	if r.Left > 0 {
 		o.notef("%d devices have not connected to another gateway yet.\n", r.Left)

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -63,7 +65,8 @@ func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
 		return "", err
 	case path != "":
 		text, err := readSecretFile(path)
-		if err != nil {
+		if err != nil { // omit the path, which may be the secret itself
+			err = cmp.Or(errors.Unwrap(err), err)
 			return "", api.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
 		}
 		return s.check(text, path)

@@ -37,7 +37,8 @@ func serviceCommand() *cli.Command {
 					"of any file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
 					"service runs the package's program.\n\n" +
 					"Under systemd, run the command again to change flags or to update the program; the other flags keep their values. The\n" +
-					"service restarts if something changes, and gets its former program and settings back if the gateway does not start.",
+					"service restarts if something changes, and gets its former program and settings back if the gateway does not start.\n" +
+					"If you have replaced the program or edited the settings yourself, run `systemctl restart gatemesh` instead.",
 				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
 			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: withoutArgs(serviceUninstall)},
@@ -137,10 +138,17 @@ func serviceInstall(c *cli.Context) error {
 			return api.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
 		}
 	}
-	var gateway string
+	gateway, err := serviceGateway(c.Context, in)
+	served := err == nil && !strings.HasPrefix(gateway, gatewayStarting) // then the gateway must serve after the change, too
 	end := time.Now().Add(serviceWait)
 	err = in.Install(c.Context, settings, func(ctx context.Context) (err error) {
+		if served { // the restart has included a drain
+			end = time.Now().Add(serviceWait)
+		}
 		gateway, err = awaitGateway(ctx, in, end)
+		if err == nil && served && strings.HasPrefix(gateway, gatewayStarting) {
+			return api.Hintf(in.LogHint, "after %v the gateway still waits for its network or its cluster", serviceWait)
+		}
 		return err
 	})
 	if err != nil {

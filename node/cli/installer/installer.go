@@ -142,7 +142,7 @@ func (in *Installer) update(ctx context.Context, s Settings, state State, await 
 	if failed := undo.run(context.WithoutCancel(ctx)); failed != nil {
 		return fmt.Errorf("%w; the change could not be undone: %w", err, failed)
 	}
-	return fmt.Errorf("%w; the service has its former program and settings again", err)
+	return fmt.Errorf("%w; the former program and %s are back", err, in.Settings)
 }
 
 // Uninstall stops the gateway, and removes the service and its settings. The data directory and the program stay.

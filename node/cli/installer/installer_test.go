@@ -252,3 +252,20 @@ func TestEnvironmentFile(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 }
+
+func TestEnvironmentFileLeadsToOneCluster(t *testing.T) {
+	const byKey = "GATEMESH_KEY=old\n GATEMESH_JOIN=gw1\nGATEMESH_BOOTSTRAP_EXPECT=3\n"
+	for _, c := range []struct {
+		old  string
+		s    Settings
+		want string
+	}{
+		{byKey, Settings{"join": secret}, `GATEMESH_JOIN="` + secret + "\"\n"},
+		{byKey, Settings{"key": "new"}, strings.Replace(byKey, "old", `"new"`, 1)},
+		{" GATEMESH_JOIN=" + secret + "\n", Settings{"key": "new"}, "GATEMESH_KEY=\"new\"\n"},
+	} {
+		if got := environmentFile(c.old, c.s); got != c.want {
+			t.Errorf("%q with %v: got %q", c.old, c.s, got)
+		}
+	}
+}

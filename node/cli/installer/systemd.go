@@ -120,6 +120,8 @@ func (d systemd) update(ctx context.Context, s Settings, state State, undo *undo
 			return err
 		case state == Stopped:
 			return d.step("systemctl", "stop", unitName)(ctx)
+		case state == Failed: // it will probably fail again
+			return d.step("systemctl", "restart", "--no-block", unitName)(ctx)
 		}
 		return d.step("systemctl", "restart", unitName)(ctx)
 	})
@@ -131,15 +133,13 @@ func (d systemd) update(ctx context.Context, s Settings, state State, undo *undo
 			return err
 		}
 	}
-	if _, err := d.run(ctx, "systemctl", "enable", unitName); err != nil || (state == Running && len(files) == 0) {
-		return err
+	if restarted = state != Running || len(files) > 0; restarted {
+		began := time.Now()
+		if _, err := d.run(ctx, "systemctl", "restart", unitName); err != nil {
+			return d.explain(ctx, began, err)
+		}
 	}
-	restarted = true
-	began := time.Now()
-	if _, err := d.run(ctx, "systemctl", "restart", unitName); err != nil {
-		return d.explain(ctx, began, err)
-	}
-	return nil
+	return d.step("systemctl", "enable", unitName)(ctx)
 }
 
 func (d systemd) writeFiles(s Settings, undo *undoList) error {
@@ -242,8 +242,11 @@ func (d systemd) uninstall(ctx context.Context) error {
 	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))
 }
 
+const joinTokenPrefix = "gmt1-"
+
 // environmentFile returns the text of old with the settings as environment variables, quoted for EnvironmentFile (see systemd.exec(5)).
-// It keeps the other lines of old, except for a former "join" if s has a key: a join token would take precedence over the key.
+// It keeps the other lines of old, except for those that lead to another cluster: a new key ends a former join token, and a new join
+// token ends the former key and the flags for creating a cluster.
 func environmentFile(old string, s Settings) string {
 	quote := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "`", "\\`", `$`, `\$`)
 	assignment := func(name string) string {
@@ -251,9 +254,15 @@ func environmentFile(old string, s Settings) string {
 	}
 	old = cmp.Or(old, "# The flags of `gatemesh up`. After a change run `systemctl restart gatemesh`.")
 	lines := strings.Split(strings.TrimSuffix(old, "\n"), "\n")
-	if s["key"] != "" && s["join"] == "" {
-		lines = slices.DeleteFunc(lines, func(line string) bool { return strings.HasPrefix(line, assignment("join")) })
-	}
+	lines = slices.DeleteFunc(lines, func(line string) bool {
+		ends := func(name string) bool {
+			return s[name] == "" && strings.HasPrefix(strings.TrimSpace(line), assignment(name))
+		}
+		if strings.HasPrefix(s["join"], joinTokenPrefix) {
+			return ends("key") || ends("bootstrap-expect") || ends("pool")
+		}
+		return s["key"] != "" && ends("join") && strings.Contains(line, joinTokenPrefix)
+	})
 	for _, name := range slices.Sorted(maps.Keys(s)) {
 		wanted, found := assignment(name)+`"`+quote.Replace(s[name])+`"`, false
 		for i, line := range lines {
