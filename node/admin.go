@@ -271,12 +271,31 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	if err != nil {
 		return err
 	}
-	p.url.Store(&own.Admin)
+	p.url.Store(new(p.linkURL(own)))
 	if is := p.describe(); is != nil && *is != p.logged {
 		p.logged = *is
 		p.log.Info("web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
 	}
 	return nil
+}
+
+// linkURL returns the URL for links to the admin port; "": the port is off or not open. That is the URL in the gateway's entry,
+// except in a container, whose own address browsers rarely reach. There it has the host of the public address, unless that
+// address is shared and may lead to another gateway. The entry keeps the gateway's own address, because the rules read it.
+func (p *adminPort) linkURL(own cluster.Gateway) string {
+	public, _, err := net.SplitHostPort(own.Public)
+	if own.Admin == "" || !p.cfg.Container || p.cfg.Public == "" || err != nil {
+		return own.Admin
+	}
+	host, port, _ := membership.SplitPort(p.cfg.Admin) // validated
+	if host != "" && !net.ParseIP(host).IsUnspecified() {
+		return own.Admin
+	}
+	members, err := p.store.Members()
+	if err != nil || slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node != p.self && g.Public == own.Public }) {
+		return own.Admin
+	}
+	return p.certificates.URL(public, port, own)
 }
 
 // publish writes the gateway's store entry whenever the URL has changed. It returns the intended entry, even if a full disk

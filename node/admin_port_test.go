@@ -93,6 +93,38 @@ func TestAdminPortAuthority(t *testing.T) {
 	})
 }
 
+func TestAdminPortInContainer(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		public := func(c *node.Config) { c.Admin, c.Public = node.DefaultAdmin, "vpn.example.org:51820" }
+		container := func(c *node.Config) { c.Container = true }
+		mustLink := func(when, host string) {
+			t.Helper()
+			if st, err := a.Status(t.Context()); err != nil || st.Admin.URL != "https://"+host+":7443" {
+				t.Errorf("%s: the page is at %+v, want the host %s; %v", when, st.Admin, host, err)
+			}
+		}
+		restart := func(changes ...func(*node.Config)) {
+			a.Kill()
+			a.Start(changes...)
+			w.WaitReady(15*time.Second, a)
+		}
+		a.Start(public)
+		w.WaitReady(15*time.Second, a)
+		mustLink("on a host", a.Addr.String())
+		restart(public, container, func(c *node.Config) { c.Admin = a.Addr.String() + ":7443" })
+		mustLink("with an address in --admin", a.Addr.String())
+		restart(public, container)
+		mustLink("in a container", "vpn.example.org")
+		b.Start(public, container)
+		w.WaitReady(15*time.Second, a, b)
+		time.Sleep(time.Second)
+		mustLink("with a shared public address", a.Addr.String())
+	})
+}
+
 func TestAdminPortTaken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
