@@ -1,11 +1,10 @@
-# `just release` builds all this into dist/. .github/workflows/release.yml also signs and publishes it.
+# The programs, archives and packages of a release. packaging/release.sh runs goreleaser, and adds the rest.
 # The same commit and the same versions of Go and goreleaser give the same archives and packages: all times are the commit's.
 version: 2
 project_name: gatemesh
 
 before:
   hooks:
-    - mkdir -p bin/doc
     # A manual page is a short introduction, followed by the program's help from docs/commands.md.
     - bash -o pipefail -c "sed -n '/^## /,$p' docs/commands.md | cat packaging/man/gatemesh.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh.1.gz"
     - bash -o pipefail -c "sed -n '/^## connect$/,/^## /{/^## /!p}' docs/commands.md | sed 's/gatemesh connect/gatemesh-connect/' | cat packaging/man/gatemesh-connect.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh-connect.1.gz"
@@ -21,7 +20,7 @@ builds:
     main: .
     targets: [linux_amd64, linux_arm64, linux_arm_7, windows_amd64, darwin_arm64, darwin_amd64, freebsd_amd64]
     env: [CGO_ENABLED=0]
-    flags: [-trimpath, -buildvcs=true] # Go records the tag, which `gatemesh version` prints
+    flags: [-trimpath, -buildvcs=true] # Go records the tag or the commit, which `gatemesh version` prints
     ldflags: [-s -w]
     mod_timestamp: "{{ .CommitTimestamp }}"
   - <<: *build
@@ -37,11 +36,17 @@ archives:
     format_overrides: [{goos: windows, formats: [zip]}]
     builds_info: {owner: root, group: root, mode: 0755, mtime: "{{ .CommitDate }}"}
     files:
-      - src: LICENSE
-        info: {owner: root, group: root, mode: 0644, mtime: "{{ .CommitDate }}"}
+      - {src: LICENSE, info: &info {owner: root, group: root, mode: 0644, mtime: "{{ .CommitDate }}"}}
+      - {src: &licences "bin/doc/{{ .Os }}_{{ .Arch }}/THIRD-PARTY-LICENSES", strip_parent: true, info: *info}
+      - {src: bin/doc/gatemesh.1.gz, strip_parent: true, info: *info}
+      - {src: packaging/completions/*, dst: completions, strip_parent: true, info: *info}
   - <<: *archive
     id: gatemesh-connect
     ids: [gatemesh-connect]
+    files:
+      - {src: LICENSE, info: *info}
+      - {src: *licences, strip_parent: true, info: *info}
+      - {src: bin/doc/gatemesh-connect.1.gz, strip_parent: true, info: *info}
 
 nfpms:
   - &package
@@ -54,15 +59,14 @@ nfpms:
       other's devices. Devices run stock WireGuard.
     formats: [deb, rpm, apk]
     file_name_template: "{{ .PackageName }}_{{ .Version }}_{{ .Arch }}"
-    maintainer: gatemesh maintainers <maintainers@gatemesh.example>
+    maintainer: '{{ or .Env.MAINTAINER "not set <not-set@maintainer.invalid>" }}' # a deb must have this field
+    homepage: "{{ .Env.REPOSITORY }}"
     license: Apache-2.0
     section: net
     priority: optional
     mtime: "{{ .CommitDate }}"
     recommends: [ca-certificates]
     rpm: {buildhost: localhost}
-    deb:
-      lintian_overrides: [statically-linked-binary]
     contents:
       - {src: packaging/systemd/gatemesh.service, dst: /usr/lib/systemd/system/gatemesh.service, file_info: &file {mode: 0644, mtime: "{{ .CommitDate }}"}}
       - {src: packaging/systemd/gatemesh-backup.service, dst: /usr/lib/systemd/system/gatemesh-backup.service, file_info: *file}
@@ -79,6 +83,10 @@ nfpms:
       - {src: packaging/debian/copyright, dst: /usr/share/doc/gatemesh/copyright, file_info: *file, packager: deb}
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh/LICENSE, file_info: *file, packager: rpm}
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh/LICENSE, file_info: *file, packager: apk}
+      - {src: *licences, dst: /usr/share/doc/gatemesh/THIRD-PARTY-LICENSES, file_info: *file, packager: deb}
+      - {src: *licences, dst: /usr/share/licenses/gatemesh/THIRD-PARTY-LICENSES, file_info: *file, packager: rpm}
+      - {src: *licences, dst: /usr/share/licenses/gatemesh/THIRD-PARTY-LICENSES, file_info: *file, packager: apk}
+      - {src: packaging/debian/lintian-overrides, dst: /usr/share/lintian/overrides/gatemesh, file_info: *file, packager: deb}
     scripts:
       preinstall: packaging/scripts/gatemesh.preinstall
       postinstall: packaging/scripts/gatemesh.postinstall
@@ -100,29 +108,15 @@ nfpms:
       - {src: packaging/debian/copyright, dst: /usr/share/doc/gatemesh-connect/copyright, file_info: *file, packager: deb}
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh-connect/LICENSE, file_info: *file, packager: rpm}
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh-connect/LICENSE, file_info: *file, packager: apk}
+      - {src: *licences, dst: /usr/share/doc/gatemesh-connect/THIRD-PARTY-LICENSES, file_info: *file, packager: deb}
+      - {src: *licences, dst: /usr/share/licenses/gatemesh-connect/THIRD-PARTY-LICENSES, file_info: *file, packager: rpm}
+      - {src: *licences, dst: /usr/share/licenses/gatemesh-connect/THIRD-PARTY-LICENSES, file_info: *file, packager: apk}
+      - {src: packaging/debian/lintian-overrides, dst: /usr/share/lintian/overrides/gatemesh-connect, file_info: *file, packager: deb}
     scripts:
       preinstall: packaging/scripts/gatemesh-connect.preinstall
       postinstall: packaging/scripts/gatemesh-connect.postinstall
       preremove: packaging/scripts/gatemesh-connect.preremove
       postremove: packaging/scripts/gatemesh-connect.postremove
 
-sboms:
-  - artifacts: archive
-    env: [SYFT_CHECK_FOR_APP_UPDATE=false]
-    args: [$artifact, --output, spdx-json=$document] # the default would look modules up in the network
-
 checksum:
-  name_template: checksums.txt
-
-# Without a key: the certificate names the workflow and the tag.
-signs:
-  - artifacts: checksum
-    cmd: cosign
-    signature: ${artifact}.sigstore.json
-    args: [sign-blob, --yes, "--bundle=${signature}", "${artifact}"]
-
-changelog:
-  disable: true # CHANGELOG.md is written by hand
-
-release:
-  draft: true
+  disable: true # the script adds files, and renames some

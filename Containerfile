@@ -1,15 +1,16 @@
-# See "In a container" in docs/install.md.
+# See docs/containers.md. packaging/release.sh puts a directory with the same files in the place of the first stage.
 ARG GO_IMAGE=docker.io/library/golang:1.26
 
 FROM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
-RUN CGO_ENABLED=0 go build -trimpath -ldflags='-s -w' -o /out/gatemesh . && mkdir -m 700 /out/data
+RUN CGO_ENABLED=0 go build -trimpath -ldflags='-s -w' -o /out/gatemesh . && mkdir -m 700 /out/data && install -D -m 644 -t /out/doc LICENSE
 
 FROM scratch
 # For ACME, OpenID Connect and webhooks.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /out/gatemesh /usr/local/bin/gatemesh
+COPY --from=build /out/doc /usr/share/doc/gatemesh
 COPY --from=build --chown=65532:65532 /out/data /data
 ENV PATH=/usr/local/bin GATEMESH_DATA=/data container=oci
 USER 65532:65532

@@ -6,12 +6,15 @@ default:
 
 # Build bin/gatemesh
 build:
-    go build -trimpath -o bin/gatemesh .
+    go build -trimpath -buildvcs=true -o bin/gatemesh .
 
-# The setting names a remote: in a repository without any, goreleaser ignores tag and commit.
-# Build the archives and packages of all systems into dist/, unsigned (goreleaser, syft)
-release:
-    GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=remote.origin.url GIT_CONFIG_VALUE_0=. goreleaser release --clean --snapshot --skip=sign
+# Build the packages and archives for this machine into dist/ (micromamba)
+package:
+    packaging/release.sh --packages
+
+# Build a whole release into dist/, for all systems or for targets such as linux_arm64 (micromamba, root)
+release *targets:
+    packaging/release.sh {{targets}}
 
 # Run the tests in their small form: 3 to 4 minutes
 test *flags:

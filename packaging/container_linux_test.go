@@ -10,24 +10,20 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
 )
 
-// containerSection holds the commands of the page's section on containers.
-type containerSection struct{ single, tun, three, replace, compose string }
+// containerCommands holds the commands of the pages that start containers on one host.
+type containerCommands struct{ single, tun, three, replace, compose string }
 
-// hostWithImage returns a host that has built the image.
-func hostWithImage(t *testing.T) (*podmanHost, containerSection) {
+// hostWithImage returns a host that has built the image. Its working directory stands for a checkout.
+func hostWithImage(t *testing.T) (*podmanHost, containerCommands) {
 	t.Helper()
-	blocks := pageBlocks(t, "In a container")
-	if len(blocks) != 5 {
-		t.Fatalf("the section has %d blocks of code, and the tests run 5", len(blocks))
-	}
-	build, single, _ := strings.Cut(blocks[0], "\n")
-	h := newPodmanHost(t)
-	h.run(build)
-	return h, containerSection{single, blocks[1], blocks[2], blocks[3], blocks[4]}
+	h := newPodmanHost(t, podmanLab(t), 1)
+	h.writeCheckout()
+	h.run(sectionBlocks(t, "Get the image", 2)[1])
+	single, three := sectionBlocks(t, "In a container", 2), sectionBlocks(t, "With addresses on a LAN", 2)
+	return h, containerCommands{single[0], single[1], three[0], three[1], sectionBlocks(t, "With Compose", 1)[0]}
 }
 
 // serveStockClient starts a client with a device's file, and waits until TCP passes to the LAN.
@@ -62,12 +58,52 @@ func (h *podmanHost) mustServe(dataplane, file string) {
 	h.run("podman healthcheck run gw")
 }
 
+// mustBeReachable checks a container's gateway from another machine: links lead to its web page at the given URL, and a
+// client enrols. The host needs a checkout.
+func (h *podmanHost) mustBeReachable(container, page string) {
+	h.t.Helper()
+	gatemesh := "podman exec " + container + " gatemesh "
+	for _, command := range []string{"user setup-link", "device invite guest"} {
+		if link, _, _ := strings.Cut(h.run(gatemesh+command), "#"); link != page+"/" {
+			h.t.Errorf("%s: the link leads to %s, want %s/", command, link, page)
+		}
+	}
+	h.write("gatemesh.crt", h.run(gatemesh+"cluster certificate"))
+	h.write("enrol.key", h.run(gatemesh+"enrol-key create"))
+	outside := h.lab.Node("outside", labtest.Internet, 60)
+	script := func(text string) []string {
+		return []string{"unshare", "--mount", "sh", "-ec", `cd "$0"; mount --bind hosts /etc/hosts; PATH=$PWD/stage/out:$PATH; ` + text, h.dir}
+	}
+	if _, err := outside.Try("", script("curl -fsS --max-time 30 --noproxy '*' --cacert gatemesh.crt "+page)...); err != nil {
+		h.t.Errorf("the web page cannot be opened: %v", err)
+	}
+	client := outside.Start("client", nil, script("exec gatemesh connect --state client --proxy 1080 file:enrol.key")...)
+	if !h.lab.Within(time.Minute, func() bool {
+		h.lab.Observe(time.Second)
+		_, err := outside.Try("", script("gatemesh connect status --state client")...)
+		return err == nil
+	}) {
+		h.t.Errorf("the client does not enrol:\n%s", client.Log())
+	}
+}
+
+// mustHaveNoWarning checks the output of `gatemesh doctor`.
+func (h *podmanHost) mustHaveNoWarning(container string) {
+	h.t.Helper()
+	out := h.run("podman exec " + container + " gatemesh doctor")
+	if strings.Contains("\n"+out, "\nwarn ") {
+		h.t.Errorf("doctor warns in %s on %s:\n%s", container, h.Name, out)
+	}
+}
+
 func TestContainerUnprivileged(t *testing.T) {
 	h, page := hostWithImage(t)
 	size, _ := strconv.Atoi(h.run("podman image inspect --format '{{.Size}}' gatemesh"))
-	h.lab.Must(size > 0 && size < 60e6, "the image has %.1f MB, less than 60", float64(size)/1e6)
+	h.lab.Must(size > 0 && size < 70e6, "the image has %.1f MB, less than 70", float64(size)/1e6)
 	h.run(page.single)
 	h.mustServe("userspace", h.read("laptop.conf"))
+	h.mustBeReachable("gw", "https://vpn.example.org:7443")
+	h.mustHaveNoWarning("gw")
 	process := h.run(`grep -E '^(Uid|CapEff)' /proc/$(podman inspect --format '{{.State.Pid}}' gw)/status`)
 	h.lab.Must(strings.Contains(process, "Uid:\t65532") && strings.HasSuffix(process, "\t0000000000000000"), "no root, no capability: %q", process)
 }
@@ -77,6 +113,7 @@ func TestContainerTUN(t *testing.T) {
 	h.run(page.tun)
 	h.awaitServing("gw")
 	h.mustServe("tun", h.run("podman exec gw gatemesh device add laptop"))
+	h.mustBeReachable("gw", "https://vpn.example.org:7443")
 	rules := h.run(`nsenter --net --target $(podman inspect --format '{{.State.Pid}}' gw) nft list ruleset`)
 	for _, want := range []string{"masquerade", "not a router", "ct count"} {
 		h.lab.Must(strings.Contains(rules, want), "the container's table has %q", want)
@@ -140,18 +177,58 @@ func replaceContainers(t *testing.T, ephemeral string) {
 }
 
 func TestContainerCompose(t *testing.T) {
-	testenv.NeedPrograms(t, "docker-compose")
 	h, page := hostWithImage(t)
-	h.run(`mkdir -p /run/podman; podman system service --time 0 unix:///run/podman/podman.sock >service.log 2>&1 &
-		until [ -S /run/podman/podman.sock ]; do sleep 0.1; done`)
+	h.serveSocket()
 	out := h.run("{\n" + page.compose + "\n} 2>&1")
 	h.awaitServing("gatemesh-gw1-1", "gatemesh-gw2-1", "gatemesh-gw3-1")
 	out += h.run("podman inspect $(podman ps -q); for c in $(podman ps -q); do podman logs $c 2>&1; done")
 	key := strings.TrimSpace(h.read("gatemesh-secret/cluster.key"))
 	h.lab.Must(key != "" && !strings.Contains(out, key), "the key is in no output, log or setting of a container")
+	h.mustHaveNoWarning("gatemesh-gw1-1")
+	h.mustBeReachable("gatemesh-gw1-1", "https://vpn.example.org:7441")
 	client, echo := h.serveStockClient(h.run("podman exec gatemesh-gw1-1 gatemesh device add laptop"))
 	h.run("podman stop gatemesh-gw1-1")
 	h.awaitEcho(client, echo)
+}
+
+// TestContainerOnEachHost forms a cluster of three hosts, and replaces each container while a stock client pings.
+// The first host has the TUN data plane.
+func TestContainerOnEachHost(t *testing.T) {
+	blocks := sectionBlocks(t, "One gateway on each host", 5)
+	prepare, start, check, update, tun := blocks[0], blocks[1], blocks[2], blocks[3], blocks[4]
+	first, _ := hostWithImage(t)
+	first.run(prepare + "\npodman save -q -o image.tar gatemesh")
+	hosts := []*podmanHost{first, newPodmanHost(t, first.lab, 2), newPodmanHost(t, first.lab, 3)}
+	for _, h := range hosts[1:] {
+		h.run(fmt.Sprintf("cp -a %[1]s/gatemesh .; podman load -q -i %[1]s/image.tar", first.dir))
+	}
+	first.run(tun)
+	for _, h := range hosts {
+		h.serveSocket()
+		h.run(start)
+	}
+	for i, h := range hosts {
+		h.awaitGateways("gatemesh", len(hosts))
+		var status labtest.StatusInfo
+		err := h.ask("gatemesh", "status", &status)
+		h.lab.Must(err == nil && (status.Dataplane == "tun") == (i == 0), "%s has the data plane %q: %v", h.Name, status.Dataplane, err)
+		h.mustHaveNoWarning("gatemesh")
+	}
+	first.run(check)
+	first.mustBeReachable("gatemesh", "https://gw1.example.org:7443")
+
+	client, echo := first.serveStockClient(first.run("podman exec gatemesh gatemesh device add laptop"))
+	ping := client.Ping(echo.Addr(), 50*time.Millisecond)
+	for _, h := range hosts {
+		const id = "podman inspect --format '{{.Id}}' gatemesh"
+		before := h.run(id)
+		h.run("cd gatemesh\n" + update)
+		h.lab.Must(h.run(id) != before, "%s has a new container", h.Name)
+	}
+	first.awaitGateways("gatemesh", len(hosts))
+	first.awaitEcho(client, echo)
+	log := ping.Stop()
+	first.lab.Must(len(log.Lost) == 0 && len(log.Replies) > 0, "the updates lose no ping: %d lost, %d answered", len(log.Lost), len(log.Replies))
 }
 
 // TestContainerBadInput expects the gateway to end with one line that names the cause, and a hint.

@@ -19,7 +19,7 @@ func sectionBlocks(t *testing.T, heading string, n int) []string {
 	t.Helper()
 	blocks := pageBlocks(t, heading)
 	if len(blocks) != n {
-		t.Fatalf("docs/install.md has %d code blocks under %q, and the test runs %d", len(blocks), heading, n)
+		t.Fatalf("the page has %d code blocks under %q, and the test runs %d", len(blocks), heading, n)
 	}
 	return blocks
 }
@@ -194,9 +194,19 @@ func TestDebianRPM(t *testing.T) {
 	h.receive(next, "gatemesh_*.rpm")
 	h.root(install + "; systemctl is-enabled gatemesh")
 	lab.Must(strings.Contains(h.root("gatemesh status --json"), `"version": "v`+newVersion+`"`), "the gateway runs the new version")
+
+	device := bootDebian(t, lab, "device", labtest.Internet, 50)
+	device.receive(next, "gatemesh-connect_*.rpm")
+	device.root(`rpm --upgrade --nodeps *.rpm; echo "GATEMESH_ENROL_KEY=$1" >/etc/default/gatemesh-connect; systemctl enable --now gatemesh-connect`,
+		strings.TrimSpace(h.root("gatemesh enrol-key create")))
+	awaitTCP(lab, device.Node, lab.Host("server"))
+
+	device.root("rpm --erase gatemesh-connect")
 	h.root("rpm --erase gatemesh; test -d /var/lib/gatemesh/store")
-	left := h.root("systemctl list-units --all --no-legend 'gatemesh*'; find /etc/systemd /usr -name 'gatemesh*' ! -type d")
-	lab.Must(left == "", "no unit and no file is left: %q", left)
+	for _, h := range []*debianHost{h, device} {
+		left := h.root("systemctl list-units --all --no-legend 'gatemesh*'; find /etc/systemd /usr -name 'gatemesh*' ! -type d")
+		lab.Must(left == "", "no unit and no file is left on %s: %q", h.Name, left)
+	}
 }
 
 func TestDebianClientPackage(t *testing.T) {
@@ -251,9 +261,9 @@ func TestDebianService(t *testing.T) {
 	awaitServing(lab, hosts)
 }
 
-func TestDebianPool(t *testing.T) {
+func TestDebianAutoscalingGroup(t *testing.T) {
 	lab := debianLab(t)
-	up := sectionBlocks(t, "Pools", 1)[0]
+	up := sectionBlocks(t, "Start an autoscaling group", 1)[0]
 	dist := releaseOf(t, oldVersion)
 	hosts := threeDebians(t, lab)
 	for _, h := range hosts {

@@ -9,17 +9,30 @@ import (
 	"testing"
 )
 
-// pageBlocks returns the code blocks under a heading of docs/install.md, up to the next heading of any level.
-// The tests run these blocks as they stand, so the page cannot differ from what was tested.
+// installPages returns the pages on installing as one text. Their headings with code are unique.
+func installPages(t *testing.T) string {
+	t.Helper()
+	var pages []string
+	for _, name := range []string{
+		"install", "install-client", "install-service", "containers", "containers-one-host", "kubernetes",
+		"autoscaling", "cloud-nat", "load-balancer", "load-balancer-examples", "reverse-proxy",
+	} {
+		page, err := os.ReadFile("../docs/" + name + ".md")
+		if err != nil {
+			t.Fatal(err)
+		}
+		pages = append(pages, string(page))
+	}
+	return strings.Join(pages, "\n")
+}
+
+// pageBlocks returns the code blocks under a heading of the pages on installing, up to the next heading of any level.
+// The tests run these blocks as they stand, so a page cannot differ from what was tested.
 func pageBlocks(t *testing.T, heading string) []string {
 	t.Helper()
-	page, err := os.ReadFile("../docs/install.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	blocks := codeBlocks(string(page))[heading]
+	blocks := codeBlocks(installPages(t))[heading]
 	if len(blocks) == 0 {
-		t.Fatalf("docs/install.md has no code under the heading %q", heading)
+		t.Fatalf("no page has code under the heading %q", heading)
 	}
 	return blocks
 }
@@ -45,19 +58,16 @@ func TestCodeBlocks(t *testing.T) {
 	if want := []string{"a \\\n    b\nc", "d"}; !slices.Equal(blocks["One"], want) {
 		t.Errorf("blocks of One = %q, want %q", blocks["One"], want)
 	}
-	if got := pageBlocks(t, "Pools"); !strings.HasPrefix(got[0], "gatemesh up ") {
-		t.Errorf("blocks of Pools = %q, want the command that starts a gateway", got)
+	if got := pageBlocks(t, "Start an autoscaling group"); !strings.HasPrefix(got[0], "gatemesh up ") {
+		t.Errorf("blocks = %q, want the command that starts a gateway", got)
 	}
 }
 
-// TestPageIsTested fails if a section of docs/install.md has code, and no test names the section's heading.
+// TestPageIsTested fails if a section of the pages on installing has code, and no test names the section's heading.
 func TestPageIsTested(t *testing.T) {
-	page, err := os.ReadFile("../docs/install.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if strings.Contains(string(page), "```") {
-		t.Error("docs/install.md has fenced code, which the tests do not read: indent it")
+	pages := installPages(t)
+	if strings.Contains(pages, "```") {
+		t.Error("a page has fenced code, which the tests do not read: indent it")
 	}
 	var tests strings.Builder
 	for _, pattern := range []string{"*_test.go", "*/*_test.go", "../node/lab/*_test.go"} {
@@ -72,9 +82,9 @@ func TestPageIsTested(t *testing.T) {
 			}
 		}
 	}
-	for heading := range codeBlocks(string(page)) {
+	for heading := range codeBlocks(pages) {
 		if !strings.Contains(tests.String(), strconv.Quote(heading)) {
-			t.Errorf("no test reads the code under the heading %q of docs/install.md; see pageBlocks", heading)
+			t.Errorf("no test reads the code under the heading %q; see pageBlocks", heading)
 		}
 	}
 }

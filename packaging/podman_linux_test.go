@@ -47,26 +47,43 @@ driver = "overlay"
 runroot = "/run/containers"
 graphroot = "/run/storage"
 `,
+	"hosts": podmanHosts,
 	"init.sh": `for dir in /run /dev/shm /var/lib; do mount -t tmpfs none $dir; done # podman makes /var/lib/containers/cache
 ! mountpoint -q /sys/fs/cgroup/unified || umount /sys/fs/cgroup/unified # crun refuses hybrid cgroups
+mount --bind hosts /etc/hosts # containers get a copy
+mount -t tmpfs none /etc/sysctl.d
+hostname -F hostname
 touch ready
 exec catatonit -P
 `,
 }
 
-// newPodmanHost returns a host on both networks, whose working directory stands for a checkout.
-func newPodmanHost(t *testing.T) *podmanHost {
+// podmanLab returns a lab for hosts with podman.
+func podmanLab(t *testing.T) *labtest.Lab {
 	t.Helper()
 	testenv.SkipUnlessLong(t, "containers start in real time")
 	testenv.NeedRoot(t)
-	testenv.NeedPrograms(t, "podman", "crun", "catatonit", "iptables")
-	h := &podmanHost{t: t, dir: t.TempDir(), lab: labtest.New(t)}
-	h.Node = h.lab.Node("host", labtest.Internet|labtest.LAN, 1)
+	testenv.NeedPrograms(t, "podman", "crun", "catatonit", "iptables", "curl")
+	return labtest.New(t)
+}
+
+// podmanHosts is /etc/hosts of all machines and their containers. vpn.example.org is the first host.
+const podmanHosts = `127.0.0.1 localhost
+192.0.2.1 gw1 gw1.example.org vpn.example.org
+192.0.2.2 gw2 gw2.example.org
+192.0.2.3 gw3 gw3.example.org
+`
+
+// newPodmanHost returns the host gwN, with the n-th address of both networks.
+func newPodmanHost(t *testing.T, lab *labtest.Lab, n int) *podmanHost {
+	t.Helper()
+	h := &podmanHost{t: t, dir: t.TempDir(), lab: lab}
+	h.Node = lab.Node(fmt.Sprint("gw", n), labtest.Internet|labtest.LAN, n)
 	for name, text := range podmanFiles {
 		h.write(name, text)
 	}
-	h.writeCheckout()
-	h.Start("podman", nil, "sh", "-ec", `cd "$0"; echo $$ >pid; exec unshare --mount --pid --mount-proc --fork --kill-child sh -e init.sh`, h.dir)
+	h.write("hostname", h.Name)
+	h.Start("podman", nil, "sh", "-ec", `cd "$0"; echo $$ >pid; exec unshare --uts --mount --pid --mount-proc --fork --kill-child sh -e init.sh`, h.dir)
 	h.lab.Eventually(time.Minute, "the namespaces for podman", func() bool {
 		_, err := os.Stat(filepath.Join(h.dir, "ready"))
 		return err == nil
@@ -101,6 +118,7 @@ func (h *podmanHost) writeCheckout() {
 	if !ok {
 		h.t.Fatal("the Containerfile has no stage FROM scratch")
 	}
+	h.write("stage/out/doc/LICENSE", "")
 	h.write("stage"+certificates, string(roots))
 	h.write("Containerfile", "FROM scratch AS build\nCOPY stage/ /\nFROM scratch\n"+final)
 }
@@ -128,8 +146,8 @@ func (h *podmanHost) try(script string) (string, error) {
 	const limit = 5 * time.Minute
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	cmd := h.Command(ctx, "nsenter", "--mount=/proc/"+h.pid+"/ns/mnt", "--pid=/proc/"+h.pid+"/ns/pid_for_children",
-		"bash", "-ec", "cd ~; [ ! -f shell ] || . ./shell\n"+script+"\n{ export -p; declare -f; } >shell")
+	cmd := h.Command(ctx, "nsenter", "--uts=/proc/"+h.pid+"/ns/uts", "--mount=/proc/"+h.pid+"/ns/mnt", "--pid=/proc/"+h.pid+"/ns/pid_for_children",
+		"bash", "-ec", "cd ~; [ ! -f shell ] || . ./shell\n"+script+"\n{ export -p; declare -f; } >~/shell")
 	cmd.Env = append(cmd.Env, "HOME="+h.dir, "TMPDIR=/run", // for builds, instead of /var/tmp
 		"CONTAINERS_CONF="+h.dir+"/containers.conf", "CONTAINERS_STORAGE_CONF="+h.dir+"/storage.conf")
 	var stderr strings.Builder
@@ -151,6 +169,14 @@ func (h *podmanHost) run(script string) string {
 	return out
 }
 
+// serveSocket opens the socket that docker-compose uses.
+func (h *podmanHost) serveSocket() {
+	h.t.Helper()
+	testenv.NeedPrograms(h.t, "docker-compose")
+	h.run(`mkdir -p /run/podman; podman system service --time 0 unix:///run/podman/podman.sock >service.log 2>&1 &
+		until [ -S /run/podman/podman.sock ]; do sleep 0.1; done`)
+}
+
 // ask decodes the answer of a container's gateway to a command.
 func (h *podmanHost) ask(container, command string, answer any) error {
 	out, err := h.try("podman exec " + container + " gatemesh " + command + " --json")
@@ -164,23 +190,31 @@ func (h *podmanHost) ask(container, command string, answer any) error {
 func (h *podmanHost) awaitServing(containers ...string) {
 	h.t.Helper()
 	for _, name := range containers {
-		h.lab.Eventually(2*time.Minute, fmt.Sprintf("%s knows of %d serving gateways", name, len(containers)), func() bool {
-			var gateways []labtest.GatewayInfo
-			err, serving := h.ask(name, "gateway list", &gateways), 0
-			for _, g := range gateways {
-				if g.Serving {
-					serving++
-				}
-			}
-			return err == nil && serving == len(containers)
-		})
+		h.awaitGateways(name, len(containers))
 	}
 }
 
-// deviceFile parses the file of a device, in which the page's name for the host becomes its address.
+// awaitGateways waits until a container knows of n serving gateways.
+func (h *podmanHost) awaitGateways(container string, n int) {
+	h.t.Helper()
+	h.lab.Eventually(2*time.Minute, fmt.Sprintf("%s on %s knows of %d serving gateways", container, h.Name, n), func() bool {
+		var gateways []labtest.GatewayInfo
+		err, serving := h.ask(container, "gateway list", &gateways), 0
+		for _, g := range gateways {
+			if g.Serving {
+				serving++
+			}
+		}
+		return err == nil && serving == n
+	})
+}
+
+// deviceFile parses the file of a device, in which the pages' names for the hosts become their addresses.
 func (h *podmanHost) deviceFile(text string) labtest.Config {
 	h.t.Helper()
-	conf, err := labtest.ParseConfig(strings.ReplaceAll(text, "vpn.example.org", h.Addr.String()))
+	addresses := strings.NewReplacer("vpn.example.org", "192.0.2.1",
+		"gw1.example.org", "192.0.2.1", "gw2.example.org", "192.0.2.2", "gw3.example.org", "192.0.2.3")
+	conf, err := labtest.ParseConfig(addresses.Replace(text))
 	if err != nil {
 		h.t.Fatal(err)
 	}

@@ -3,11 +3,13 @@
 package packaging_test
 
 import (
+	"debug/buildinfo"
 	"debug/elf"
 	"fmt"
 	"hash/crc32"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -45,29 +47,23 @@ func labCache(t *testing.T, name string) string {
 }
 
 // taggedCopy returns a new repository with the working tree's files, except the tests, in one commit with a tag. The same files give the
-// same commit. Its only target is linux/amd64, since each further one costs minutes.
+// same commit. The publisher's values are not set.
 func taggedCopy(t *testing.T, version string) string {
 	t.Helper()
 	testenv.SkipUnlessLong(t, "a release takes a minute")
-	testenv.NeedPrograms(t, "git", "goreleaser", "syft")
+	testenv.NeedPrograms(t, "git", "micromamba")
 	dir := t.TempDir()
 	bashIn(t, "..", `
-		git ls-files -z --cached --others --exclude-standard -- ':!*_test.go' ':!*testdata*' ':!docs/install.md' |
+		git ls-files -z --cached --others --exclude-standard -- ':!*_test.go' ':!*testdata*' |
 			tar --create --null --ignore-failed-read --files-from=- | tar --extract --no-same-owner --directory="$1"
 		cd "$1"
-		sed -i 's/^\( *targets:\).*/\1 [linux_amd64]/' .goreleaser.yaml
+		sed -i 's/^\([A-Z_]*=\).*/\1/' packaging/publisher.env
 		export GIT_CONFIG_GLOBAL=/dev/null GIT_{AUTHOR,COMMITTER}_{NAME=test,EMAIL=test@example.org,DATE=2026-01-01T00:00:00Z}
 		git init --quiet && git add --all && git commit --quiet --message="$2" && git tag "v$2"`, dir, version)
 	return dir
 }
 
-// justRelease runs the recipe of `just release` in a repository.
-func justRelease(t *testing.T, repository string) {
-	t.Helper()
-	bashIn(t, repository, `recipe=$(grep -A1 '^release:' Justfile | tail -1); eval "$recipe"`)
-}
-
-// releaseOf returns the directory dist of a release of the working tree. The release is kept until the working tree changes.
+// releaseOf returns the directory dist of `just package` for the working tree. The directory is kept until the working tree changes.
 func releaseOf(t *testing.T, version string) string {
 	t.Helper()
 	repository := taggedCopy(t, version)
@@ -78,50 +74,120 @@ func releaseOf(t *testing.T, version string) string {
 	kept := labCache(t, fmt.Sprintf("release-%x-%s", crc32.ChecksumIEEE([]byte(here)), version))
 	dist := filepath.Join(kept, strings.TrimSpace(bashIn(t, repository, "git rev-parse HEAD")))
 	if _, err := os.Stat(dist); err != nil {
-		justRelease(t, repository)
+		bashIn(t, repository, "packaging/release.sh --packages")
 		bashIn(t, repository, `rm -rf "$1" && mkdir -p "$1" && mv dist "$1" && mv "$1/dist" "$2"`, kept, dist)
 	}
 	return dist
 }
 
-func TestReleaseFiles(t *testing.T) {
-	dist := releaseOf(t, oldVersion)
-	checked := bashIn(t, dist, "sha256sum --check checksums.txt")
-	for _, program := range []string{"gatemesh", "gatemesh-connect"} {
-		prefix := program + "_" + oldVersion
-		archive := prefix + "_linux_amd64.tar.gz"
-		for _, file := range []string{archive, archive + ".sbom.json", prefix + "_amd64.deb", prefix + "_amd64.rpm", prefix + "_amd64.apk"} {
-			if !strings.Contains(checked, file+": OK\n") {
-				t.Errorf("checksums.txt lacks %s", file)
-			}
-		}
-		bashIn(t, dist, `grep --quiet golang.zx2c4.com/wireguard "$1"`, archive+".sbom.json")
+// TestRelease builds a whole release, but only for linux/amd64, since each further target costs minutes.
+func TestRelease(t *testing.T) {
+	testenv.NeedRoot(t)
+	repository, keys := taggedCopy(t, oldVersion), t.TempDir()
+	// Git does not see the change, so the programs are those of the tag.
+	bashIn(t, repository, `git update-index --assume-unchanged packaging/publisher.env
+		echo "SIGNING_KEY=$1/cosign.key" >>packaging/publisher.env`, keys)
+	t.Setenv("COSIGN_PASSWORD", "throwaway")
+	const tools = `PATH=$("$1/packaging/release.sh" --tools):$PATH; `
+	bashIn(t, keys, tools+"cosign generate-key-pair", repository)
+	bashIn(t, repository, "packaging/release.sh linux_amd64")
+	dist := filepath.Join(repository, "dist")
 
-		dir := t.TempDir()
-		ask := map[string]string{"gatemesh": "version", "gatemesh-connect": "--help"}[program]
-		said := bashIn(t, dir, `tar --extract --file="$1" && "./$2" "$3"`, filepath.Join(dist, archive), program, ask)
-		if !strings.HasPrefix(strings.ReplaceAll(said, ":", " "), program+" v"+oldVersion+" ") {
-			t.Errorf("%s %s does not begin with the tag: %s", program, ask, said)
-		}
-		f, err := elf.Open(filepath.Join(dir, program))
-		if err != nil {
-			t.Fatal(err)
-		}
-		dynamic := slices.ContainsFunc(f.Progs, func(p *elf.Prog) bool { return p.Type == elf.PT_INTERP })
-		if symbols := f.Section(".symtab") != nil; dynamic || symbols {
-			t.Errorf("%s: dynamically linked: %v; has symbols: %v", program, dynamic, symbols)
-		}
-		f.Close()
+	t.Run("files", func(t *testing.T) { testReleaseFiles(t, dist) })
+	for _, program := range []string{"gatemesh", "gatemesh-connect"} {
+		t.Run(program, func(t *testing.T) { testArchive(t, dist, program) })
+	}
+	t.Run("chart", func(t *testing.T) {
+		bashIn(t, dist, tools+`helm template gatemesh-*.tgz --set image=x,public=vpn.example.org:51820 | grep StatefulSet`, repository)
+	})
+	t.Run("signature", func(t *testing.T) {
+		verify := sectionBlocks(t, "Get the files", 1)[0]
+		bashIn(t, keys, tools+`cp -p "$1"/dist/checksums.txt* .; test $(stat -c %a *.sig) = 644; `+verify+`; echo >>checksums.txt; ! `+verify, repository)
+	})
+	// The other build ran at another time, in another directory, from files with other times.
+	t.Run("reproducible", func(t *testing.T) {
+		bashIn(t, dist, `sha256sum --check "$1/checksums.txt"`, releaseOf(t, oldVersion))
+	})
+	t.Run("image", func(t *testing.T) {
+		h := newPodmanHost(t, podmanLab(t), 1)
+		h.run("cd " + dist + "\n" + sectionBlocks(t, "Get the image", 2)[0])
+		h.run(sectionBlocks(t, "In a container", 2)[0])
+		h.mustServe("userspace", h.read("laptop.conf"))
+		h.run("podman cp gw:/usr/local/bin/gatemesh .; cmp gatemesh " + filepath.Join(dist, programOf))
+		h.run("podman cp gw:/usr/share/doc/gatemesh/THIRD-PARTY-LICENSES .")
+	})
+}
+
+func testReleaseFiles(t *testing.T, dist string) {
+	want := strings.Fields(strings.ReplaceAll(`compose.tun.yaml compose.yaml gatemesh-V.tgz gatemesh-image_V_linux_amd64.tar.gz
+		gatemesh_V_amd64.deb gatemesh_V_amd64.rpm gatemesh_V_amd64_untested.apk
+		gatemesh_V_linux_amd64.tar.gz gatemesh_V_linux_amd64.tar.gz.sbom.json
+		gatemesh-connect_V_amd64.deb gatemesh-connect_V_amd64.rpm gatemesh-connect_V_amd64_untested.apk
+		gatemesh-connect_V_linux_amd64.tar.gz gatemesh-connect_V_linux_amd64.tar.gz.sbom.json`, "V", oldVersion))
+	got := strings.Fields(bashIn(t, dist, "sha256sum --check checksums.txt | cut -d: -f1"))
+	slices.Sort(want)
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
+		t.Errorf("checksums.txt lists %q, want %q", got, want)
 	}
 }
 
-// The second release is built later, in another directory, from files with other times.
-func TestReleaseIsReproducible(t *testing.T) {
-	first, repository := releaseOf(t, oldVersion), taggedCopy(t, oldVersion)
-	justRelease(t, repository)
-	bashIn(t, repository, `diff <(grep -v sbom "$1/checksums.txt") <(grep -v sbom dist/checksums.txt)`, first)
+func testArchive(t *testing.T, dist, program string) {
+	dir, archive := t.TempDir(), filepath.Join(dist, program+"_"+oldVersion+"_linux_amd64.tar.gz")
+	ask := map[string]string{"gatemesh": "version", "gatemesh-connect": "--help"}[program]
+	said := bashIn(t, dir, `tar --extract --file="$1" && test -s "$2.1.gz" && "./$2" "$3"`, archive, program, ask)
+	if !strings.HasPrefix(strings.ReplaceAll(said, ":", " "), program+" v"+oldVersion+" ") {
+		t.Errorf("%s %s does not begin with the tag: %s", program, ask, said)
+	}
+	f, err := elf.Open(filepath.Join(dir, program))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	dynamic := slices.ContainsFunc(f.Progs, func(p *elf.Prog) bool { return p.Type == elf.PT_INTERP })
+	if symbols := f.Section(".symtab") != nil; dynamic || symbols {
+		t.Errorf("dynamically linked: %v; has symbols: %v", dynamic, symbols)
+	}
+
+	info, err := buildinfo.ReadFile(filepath.Join(dir, program))
+	if err != nil {
+		t.Fatal(err)
+	}
+	licences, sbom := bashIn(t, dir, "grep ^======== THIRD-PARTY-LICENSES"), bashIn(t, dir, `cat "$1.sbom.json"`, archive)
+	parts := []string{"go"}
+	for _, module := range info.Deps {
+		parts = append(parts, module.Path)
+		if !strings.Contains(sbom, module.Path) {
+			t.Errorf("the SBOM lacks %s", module.Path)
+		}
+	}
+	for _, library := range strings.Fields(bashIn(t, "../node/internal/admin/web/third_party", "ls -d */")) {
+		parts = append(parts, path.Join("web-page", library))
+	}
+	for _, part := range parts {
+		if !strings.Contains(licences, " "+part+"/") {
+			t.Errorf("THIRD-PARTY-LICENSES lacks %s", part)
+		}
+	}
 }
 
+// A commit after the last tag, with the publisher's values.
+func TestReleaseOfCommit(t *testing.T) {
+	const maintainer, address = "A Tester <tester@example.org>", "https://git.example.org/gatemesh"
+	repository := taggedCopy(t, oldVersion)
+	commit := bashIn(t, repository, `printf "MAINTAINER='%s'\nREPOSITORY=%s\n" "$1" "$2" >>packaging/publisher.env
+		git -c user.name=test -c user.email=test@example.org commit --quiet --all --message=publisher
+		git rev-parse HEAD`, maintainer, address)[:12]
+	bashIn(t, repository, "packaging/release.sh --packages")
+	said := bashIn(t, filepath.Join(repository, "dist"), programOf+" version; dpkg-deb --field gatemesh_*.deb")
+	for _, want := range []string{commit, "Maintainer: " + maintainer, "Homepage: " + address, "Version: " + newVersion + "~dev."} {
+		if !strings.Contains(said, want) {
+			t.Errorf("the program and its package lack %q:\n%s", want, said)
+		}
+	}
+}
+
+// packaging/debian/lintian-overrides gives the reason for each exception.
 func TestReleasePassesLintian(t *testing.T) {
 	testenv.NeedPrograms(t, "lintian")
 	t.Log(bashIn(t, releaseOf(t, oldVersion), "lintian --allow-root --fail-on error *.deb"))

@@ -17,11 +17,10 @@ jobs:
   release:
     needs: test
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     environment: release # protected in the repository's settings
     permissions:
       contents: write # the release
-      id-token: write # cosign's certificate
     steps:
       - uses: actions/checkout@v4
         with:
@@ -32,13 +31,17 @@ jobs:
           go-version: "1.26"
           check-latest: true
           cache: false
-      - uses: sigstore/cosign-installer@v3
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          cosign-release: v2.6.1
-      - uses: anchore/sbom-action/download-syft@v0
-      - uses: goreleaser/goreleaser-action@v6
-        with:
-          version: v2.11.2
-          args: release --clean
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: The publisher's values are set
+        run: "! grep '^[A-Z_]*=$' packaging/publisher.env"
+      - run: sudo --preserve-env=COSIGN_PRIVATE_KEY,COSIGN_PASSWORD env "PATH=$PATH" packaging/release.sh
         env:
-          GITHUB_TOKEN: ${{ secrets.GITHUB_TOKEN }}
+          COSIGN_PRIVATE_KEY: ${{ secrets.COSIGN_PRIVATE_KEY }}
+          COSIGN_PASSWORD: ${{ secrets.COSIGN_PASSWORD }}
+      - run: awk '{ print $2 }' checksums.txt | xargs gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes '' checksums.txt checksums.txt.sig
+        working-directory: dist
+        env:
+          GH_TOKEN: ${{ secrets.GITHUB_TOKEN }}

@@ -23,10 +23,10 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// balancerHost is the number of the balancer's addresses. docs/install.md has the same.
+// balancerHost is the number of the balancer's addresses. docs/load-balancer.md has the same.
 const balancerHost = 40
 
-// TestLabBalancer puts three gateways behind each kind of load balancer, with the flags and files of docs/install.md. Six
+// TestLabBalancer puts three gateways behind each kind of load balancer, with the flags and files of the manual. Six
 // stock clients, three of them behind routers, can reach only the balancer.
 func TestLabBalancer(t *testing.T) {
 	for name, start := range map[string]func(*balancedCluster){
@@ -77,13 +77,17 @@ type balancedCluster struct {
 
 func (c *balancedCluster) healthChecked() bool { return c.leaveOut == nil }
 
-// page returns the code blocks under a heading of docs/install.md.
+// page returns the code blocks under a heading of the pages on load balancers.
 func (c *balancedCluster) page(heading string) (blocks []string) {
-	page, err := os.ReadFile("../../docs/install.md")
-	if err != nil {
-		c.t.Fatal(err)
+	var pages string
+	for _, name := range []string{"load-balancer.md", "load-balancer-examples.md"} {
+		page, err := os.ReadFile("../../docs/" + name)
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		pages += string(page)
 	}
-	_, section, _ := strings.Cut(string(page), "# "+heading+"\n")
+	_, section, _ := strings.Cut(pages, "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n#")
 	for paragraph := range strings.SplitSeq(section, "\n\n") {
 		if strings.HasPrefix(paragraph, "    ") {
@@ -91,7 +95,7 @@ func (c *balancedCluster) page(heading string) (blocks []string) {
 		}
 	}
 	if len(blocks) == 0 {
-		c.t.Fatalf("docs/install.md has no code under the heading %q", heading)
+		c.t.Fatalf("the pages have no code under the heading %q", heading)
 	}
 	return blocks
 }

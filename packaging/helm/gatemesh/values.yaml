@@ -1,4 +1,4 @@
-# See "In Kubernetes" in docs/install.md.
+# See docs/kubernetes.md.
 
 # The image that was built from the Containerfile, with its tag. Required.
 image: ""
