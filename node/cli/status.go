@@ -27,12 +27,28 @@ func statusCommand() *cli.Command {
 	return watchable(derive(api.ShowStatus, cli.Command{
 		Name: "status", Usage: "show the state of the cluster and this gateway",
 	}, nil, func(o *output, st api.Status) error {
-		if o.json != nil {
-			return nil
+		overview, err := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
+		failover := failoverJSON{overview.CanLoseOne, overview.Unknown, overview.Because, overview.Hint}
+		if err != nil {
+			failover = failoverJSON{Unknown: true, Because: err.Error()}
 		}
-		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
+		o.asJSON(statusJSON{st, failover})
 		return o.printf("%s", statusText(st, overview))
 	}))
+}
+
+// statusJSON is what `status --json` prints.
+type statusJSON struct {
+	api.Status
+	Failover failoverJSON `json:"failover"`
+}
+
+// failoverJSON is the row "failover". Its fields are those of [api.Overview].
+type failoverJSON struct {
+	CanLoseOne bool   `json:"can_lose_one"`
+	Unknown    bool   `json:"unknown"`
+	Because    string `json:"because"`
+	Hint       string `json:"hint"`
 }
 
 // healthcheckTimeout bounds the health check, in case the gateway hangs.
