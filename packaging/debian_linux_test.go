@@ -25,14 +25,14 @@ const (
 	debianLimit    = 3 * time.Minute                          // ends a wait; the machine may be overloaded
 )
 
-// debianImage returns the root directory of a minimal Debian. The first call on a machine downloads it.
-func debianImage(t *testing.T) string {
+// debianImage returns the root directory of a minimal Debian with the packages. The first call on a machine downloads it.
+func debianImage(t *testing.T, packages string) string {
 	t.Helper()
-	image := labCache(t, debianRelease+"-"+strings.ReplaceAll(debianPackages, ",", "+"))
+	image := labCache(t, debianRelease+"-"+strings.ReplaceAll(packages, ",", "+"))
 	if _, err := os.Stat(image); err != nil {
 		testenv.NeedPrograms(t, "debootstrap")
 		bashIn(t, ".", `rm -rf "$1.part" && unshare --mount debootstrap --variant=minbase --include="$2" "$3" "$1.part" && mv "$1.part" "$1"`,
-			image, debianPackages, debianRelease)
+			image, packages, debianRelease)
 	}
 	return image
 }
@@ -55,12 +55,18 @@ type debianHost struct {
 // bootDebian boots the machine with the n-th address of the networks. It knows gw1 to gw3 by name.
 func bootDebian(t *testing.T, lab *labtest.Lab, name string, networks, n int) *debianHost {
 	t.Helper()
+	return bootImage(t, lab, debianImage(t, debianPackages), name, networks, n)
+}
+
+// bootImage is bootDebian for another result of debianImage.
+func bootImage(t *testing.T, lab *labtest.Lab, image, name string, networks, n int) *debianHost {
+	t.Helper()
 	h := &debianHost{Node: lab.Node(name, networks, n), t: t}
 	cgroup := strings.TrimSpace(bashIn(t, ".", `mktemp --directory "$(findmnt -nf -t cgroup2 -o TARGET)/gatemesh-test-XXXXXX"`))
 	t.Cleanup(func() {
 		lab.Eventually(debianLimit, name+" is gone", func() bool { return removeCgroup(cgroup) == nil })
 	})
-	boot := h.Start("systemd", nil, "sh", "testdata/boot.sh", debianImage(t), t.TempDir(), cgroup, name)
+	boot := h.Start("systemd", nil, "sh", "testdata/boot.sh", image, t.TempDir(), cgroup, name)
 	lab.Eventually(debianLimit, name+" runs systemd", func() bool {
 		procs, _ := os.ReadFile(filepath.Join(cgroup, "init.scope/cgroup.procs")) // systemd makes this group
 		for _, pid := range strings.Fields(string(procs)) {

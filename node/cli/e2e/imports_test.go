@@ -73,7 +73,7 @@ var mayImport = map[string][]string{
 
 	"node/cli/installer": {"node/api", "node/internal/membership/datadir", "packaging"},
 	"docs":               {},
-	"packaging":          {"+node/lab/labtest"},
+	"packaging":          {"+node/lab/labtest", "+node/api"},
 
 	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
 	"vpn/agent/proxy": {"vpn/agent/host", "vpn/stacklink"},
