@@ -91,8 +91,14 @@ func inNamespace(command ...string) *exec.Cmd {
 // ports in $PORT1 … $PORT6.
 func TestScripts(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{
-		Dir: "node/cli/e2e/testdata/script",
+	params := scriptParams()
+	params.Dir = "node/cli/e2e/testdata/script"
+	testscript.Run(t, params)
+}
+
+// scriptParams returns the environment, conditions and commands of a script.
+func scriptParams() testscript.Params {
+	return testscript.Params{
 		Setup: func(e *testscript.Env) error {
 			for i := 1; i <= 6; i++ {
 				port, err := freePort()
@@ -135,7 +141,7 @@ func TestScripts(t *testing.T) {
 			"validates":  validates,
 			"tcp":        tcpCommand,
 		},
-	})
+	}
 }
 
 // portsTried counts the candidates of freePort.
