@@ -11,13 +11,21 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-var lastRelease = flag.String("lab.last", "", "program of the last release, for TestLabLastRelease and to compare with")
+// lastRelease is the path of the program that -lab.last names; "": none.
+var lastRelease = new(string)
+
+func init() {
+	flag.Func("lab.last", "program, tag or commit of an earlier build, for TestLabLastRelease and to compare with", func(name string) (err error) {
+		*lastRelease, err = labtest.EarlierBuild(name)
+		return err
+	})
+}
 
 // A gateway of the last release and one of this build form a cluster. Both replicate to each other and serve stock
 // clients, sessions move both ways, and each build opens the data directory of the other.
 func TestLabLastRelease(t *testing.T) {
 	if *lastRelease == "" {
-		t.Skip("-lab.last names no program")
+		t.Skip("-lab.last names no earlier build")
 	}
 	lab := labtest.New(t)
 	old, now := lab.Gateway("old"), lab.Gateway("now")

@@ -74,12 +74,40 @@ var buildNext = sync.OnceValues(func() (string, error) {
 	return build("gatemesh-next", "-tags", "nextversion", ".")
 })
 
+// EarlierBuild returns the path of an earlier gatemesh. The name is the path of a program, or else a commit of this repository in any
+// form that Git accepts. EarlierBuild builds that commit without touching the working tree.
+func EarlierBuild(name string) (string, error) {
+	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() {
+		return filepath.Abs(name)
+	}
+	out, err := exec.Command("git", "rev-parse", "--verify", "--quiet", "--end-of-options", name+"^{commit}").Output()
+	if err != nil {
+		return "", fmt.Errorf("%q is neither a program nor a commit: %w", name, err)
+	}
+	// The directory is the same for all commits, so that Go's build cache serves the packages that have not changed.
+	const script = `rm -rf "$1"; mkdir "$1"; git -C "$4" archive "$2" | tar --extract --directory="$1"
+		go build -C "$1" -buildvcs=false -o "$3" .`
+	commit := strings.TrimSpace(string(out))
+	return buildWith("gatemesh-earlier", func(root, path string) *exec.Cmd {
+		return exec.Command("bash", "-eo", "pipefail", "-c", script, "bash", path+"-source", commit, path, root)
+	})
+}
+
 // build builds a package of the main module or of a dependency, and returns the program's path. The program is kept in the user's
 // cache directory, so that the next test run in this working tree can reuse it.
 func build(name string, args ...string) (string, error) { return buildIn(".", name, args...) }
 
 // buildIn is like build, but for the module in the given directory of the working tree.
 func buildIn(module, name string, args ...string) (string, error) {
+	return buildWith(name, func(root, path string) *exec.Cmd {
+		cmd := exec.Command("go", append([]string{"build", "-o", path}, args...)...)
+		cmd.Dir = filepath.Join(root, module)
+		return cmd
+	})
+}
+
+// buildWith is like build, but runs the given command. That gets the root of the working tree, and the path for the program.
+func buildWith(name string, command func(root, path string) *exec.Cmd) (string, error) {
 	mod, err := exec.Command("go", "env", "GOMOD").Output()
 	root := filepath.Dir(strings.TrimSpace(string(mod)))
 	if err != nil || root == "." || root == "/dev" {
@@ -100,9 +128,7 @@ func buildIn(module, name string, args ...string) (string, error) {
 	}
 	defer unlock()
 	path := filepath.Join(dir, name)
-	cmd := exec.Command("go", append([]string{"build", "-o", path}, args...)...)
-	cmd.Dir = filepath.Join(root, module)
-	if out, err := cmd.CombinedOutput(); err != nil {
+	if out, err := command(root, path).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build %s: %w\n%s", name, err, out)
 	}
 	return path, nil
