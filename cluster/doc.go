@@ -13,6 +13,6 @@
 //	audit*.go        the audit log
 //	epoch.go         evictions and new keys begin an epoch; membership.go says who is a member
 //
-// docs/replication.md explains why this converges, what can be lost, and how
+// docs/design/replication.md explains why this converges, what can be lost, and how
 // evictions, tokens and keys survive a partition.
 package cluster

@@ -28,6 +28,6 @@
 // before opener.mu. Gateway.mu, handshakeQueue.mu and Gateway.life are held alone. As an exception, Reopen opens the port under
 // Gateway.life.
 //
-// docs/engine.md explains floods, batching, faults and the transfer of sessions. docs/wireguard.md lists every rule of the
+// docs/design/engine.md explains floods, batching, faults and the transfer of sessions. docs/design/wireguard.md lists every rule of the
 // protocol with its file and tests.
 package vpn

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// values are the constants that docs/wireguard.md names.
+// values are the constants that docs/design/wireguard.md names.
 var values = map[string]any{
 	"RekeyAfterMessages": uint64(RekeyAfterMessages), "RejectAfterMessages": uint64(RejectAfterMessages),
 	"RekeyAfterTime": RekeyAfterTime, "RejectAfterTime": RejectAfterTime, "RekeyAttemptTime": RekeyAttemptTime,
@@ -21,10 +21,10 @@ var values = map[string]any{
 	"cookieSize": cookieSize, "keepaliveSize": keepaliveSize,
 }
 
-// TestRules fails if docs/wireguard.md names a test or a file that does not exist, a constant with another value, or a
+// TestRules fails if docs/design/wireguard.md names a test or a file that does not exist, a constant with another value, or a
 // rule without a test.
 func TestRules(t *testing.T) {
-	page, err := os.ReadFile("../docs/wireguard.md")
+	page, err := os.ReadFile("../docs/design/wireguard.md")
 	if err != nil {
 		t.Fatal(err)
 	}

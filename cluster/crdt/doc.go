@@ -36,5 +36,5 @@
 //	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that
 //	repair.go        replicas with equal vectors have different cells
 //
-// docs/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.
+// docs/design/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.
 package crdt

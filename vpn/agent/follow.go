@@ -132,7 +132,7 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 	return addresses[max(0, slices.IndexFunc(addresses, func(p netip.Prefix) bool { return p.Addr().Is4() }))].Addr()
 }
 
-// syncBackupPeers maintains a backup peer for each backup gateway (docs/nat.md). It also resolves the names of all gateways, so
+// syncBackupPeers maintains a backup peer for each backup gateway (docs/design/nat.md). It also resolves the names of all gateways, so
 // that Agent.check can use their addresses. While the tunnel is on a fallback path, it only removes the backup peers.
 func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	if a.onFallback() {

@@ -2,7 +2,7 @@
 // server.
 //
 // A binary message holds one or more whole datagrams. Each datagram is preceded by its length, as two big-endian bytes. See
-// docs/client-tcp.md.
+// docs/client-networks.md#where-udp-is-blocked.
 package wsconn
 
 import (

@@ -550,7 +550,7 @@ func checkAudit(g *httpsGateway) {
 func checkAPIPage(t *testing.T, all []*operation) {
 	var page bytes.Buffer
 	page.WriteString("# Who may call what\n\n`go test ./node/cli/e2e -run TestAuthorisation -update` writes this page from `/api/v1/openapi.json`, " +
-		"which also has the types.\n[admin.md](admin.md#the-api) says how to call the API.\n\n" +
+		"which also has the types.\n[web-page.md](web-page.md#call-the-api) says how to call the API.\n\n" +
 		"| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n")
 	for _, op := range all {
 		fmt.Fprintf(&page, "| `%s /api%s` | %s |", op.method, op.path, op.Summary)

@@ -53,3 +53,22 @@ func TestDocsLinks(t *testing.T) {
 		t.Errorf("README.md has %d lines, want fewer than 150", n)
 	}
 }
+
+// TestDocsAreShort fails if a how-to page takes more than five minutes to read, at 180 words a minute.
+func TestDocsAreShort(t *testing.T) {
+	const limit = 900
+	reference := []string{"api.md", "commands.md", "performance.md", "problems.md"}
+	pages, _ := filepath.Glob("docs/*.md") // fails only for a bad pattern
+	if len(pages) == 0 {
+		t.Fatal("docs has no pages")
+	}
+	for _, page := range pages {
+		text, err := os.ReadFile(page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if n := len(strings.Fields(string(text))); n > limit && !slices.Contains(reference, filepath.Base(page)) {
+			t.Errorf("%s has %d words, want at most %d: split the page, or move text to docs/reference or docs/design", page, n, limit)
+		}
+	}
+}

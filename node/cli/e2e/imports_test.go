@@ -264,7 +264,8 @@ func TestDocsNameFiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	pages = append(pages, "docs/design/code-map.md", "docs/design/decisions.md")
+	nested, _ := filepath.Glob("docs/*/*.md") // fails only for a bad pattern
+	pages = append(pages, nested...)
 	for _, page := range append(pages, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md") {
 		text, err := os.ReadFile(page)
 		if err != nil {

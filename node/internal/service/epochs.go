@@ -138,7 +138,7 @@ func (s *Service) signing() (api.Signing, error) {
 	return out, err
 }
 
-const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/operations.md"
+const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/theft.md"
 
 // checkEpochs reports that this gateway waits for the data of an epoch, or that gateways follow different epochs.
 func (s *Service) checkEpochs() (found []api.Check) {
