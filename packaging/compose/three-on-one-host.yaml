@@ -17,17 +17,17 @@ x-gateway: &gateway
 services:
   gw1:
     <<: *gateway
-    command: [up, --name, gw1, --listen, ":51821", --mesh, ":7941", --admin, ":7441",
+    command: [up, --name, gw1, --listen, ":51821", --mesh, "127.0.0.1:7941", --admin, ":7441",
       --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51821"]
     volumes: ["gw1:/data"]
   gw2:
     <<: *gateway
-    command: [up, --name, gw2, --listen, ":51822", --mesh, ":7942", --admin, ":7442",
+    command: [up, --name, gw2, --listen, ":51822", --mesh, "127.0.0.1:7942", --admin, ":7442",
       --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51822"]
     volumes: ["gw2:/data"]
   gw3:
     <<: *gateway
-    command: [up, --name, gw3, --listen, ":51823", --mesh, ":7943", --admin, ":7443",
+    command: [up, --name, gw3, --listen, ":51823", --mesh, "127.0.0.1:7943", --admin, ":7443",
       --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51823"]
     volumes: ["gw3:/data"]
 

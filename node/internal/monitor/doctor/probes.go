@@ -46,10 +46,12 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	defer cancel()
 	asked := 0
 	var failed []string
+	var peers []netip.AddrPort
 	for m := range d.cfg.Peers.View().All() {
 		if !m.Linked() || m.Relay != (gateway.ID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
 			continue
 		}
+		peers = append(peers, m.Addr)
 		answer, err := kindReach.Call(ctx, d.mesh, m.ID, d.mesh.Addr())
 		switch {
 		case err != nil: // the link broke
@@ -62,7 +64,7 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	}
 	switch {
 	case asked == 0:
-	case d.mesh.Addr().Addr().IsLoopback(): // a peer would connect to its own host
+	case hiddenOnLoopback(d.mesh.Addr(), peers):
 		c = problem.MeshBlocked.New(fmt.Sprintf("gateways on other machines cannot reach %s", d.mesh.Addr()),
 			fmt.Sprintf("unless all gateways run on this machine, bring its network up and start with --mesh :%d", d.mesh.Addr().Port()))
 	case len(failed) == 0:
@@ -77,6 +79,12 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 				d.mesh.Addr().Port()))
 	}
 	return []api.Check{c, d.probePublic(ctx, asked, arrived)}
+}
+
+// hiddenOnLoopback reports whether a gateway advertises a loopback address to a peer that may run on another machine. That peer would
+// connect to its own host. Gateways that share a machine have different ports on loopback, and need no open mesh port.
+func hiddenOnLoopback(own netip.AddrPort, peers []netip.AddrPort) bool {
+	return own.Addr().IsLoopback() && slices.ContainsFunc(peers, func(a netip.AddrPort) bool { return !a.Addr().IsLoopback() || a == own })
 }
 
 // probePublic reports whether the probes of the queried peers arrived at the WireGuard port. The asked argument is the number of
