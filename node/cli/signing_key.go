@@ -22,7 +22,7 @@ import (
 // command signs that proposal.
 
 // signingKeyPrefix begins a file with a signing key. The Ed25519 seed follows in hex.
-const signingKeyPrefix = "gms1-"
+const signingKeyPrefix = "gmo1-"
 
 var (
 	signingKey     = secret{what: "signing key", flag: "signing-key", optional: true}
