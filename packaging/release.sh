@@ -63,6 +63,7 @@ packages() {
 		mkdir -p "bin/doc/${os}_$arch"
 		licences "$os" "$arch" >"bin/doc/${os}_$arch/THIRD-PARTY-LICENSES"
 	done
+	touch --date "@$committed" packaging/scripts/* # an apk records the times of its scripts
 	(IFS=, && sed "s/^\( *targets:\).*/\1 [${targets[*]}]/" .goreleaser.yaml) >"$work/goreleaser.yaml"
 	# The setting names a remote: in a repository without any, goreleaser ignores tag and commit.
 	GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=remote.origin.url GIT_CONFIG_VALUE_0=. \
