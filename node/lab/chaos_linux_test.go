@@ -28,7 +28,8 @@ var (
 
 // chaos is a cluster with pinging stock clients, to which faults happen.
 type chaos struct {
-	killedPair []string // the gateways of the last fault "kill two"
+	killedPair []string         // the gateways of the last fault "kill two"
+	survivor   *labtest.Gateway // suffers only faults that leave its process running, so that a leak adds up; may be nil
 
 	t       *testing.T
 	lab     *labtest.Lab
@@ -145,8 +146,10 @@ func (c *chaos) victim() *labtest.Gateway {
 	return g
 }
 
+// another draws a gateway that is neither g nor the survivor.
 func (c *chaos) another(g *labtest.Gateway) *labtest.Gateway {
-	return c.gws[(slices.Index(c.gws, g)+1+c.rnd.IntN(len(c.gws)-1))%len(c.gws)]
+	others := slices.DeleteFunc(slices.Clone(c.gws), func(o *labtest.Gateway) bool { return o == g || o == c.survivor })
+	return others[c.rnd.IntN(len(others))]
 }
 
 // pause lets a fault last: mostly about as long as gateways need to notice it. With -lab.chaos some faults last until the
@@ -168,7 +171,7 @@ func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway
 	return func(g *labtest.Gateway) {
 		begin(g)
 		c.pause()
-		if how := c.rnd.IntN(6); how < 2 {
+		if how := c.rnd.IntN(6); how < 2 && g != c.survivor {
 			c.t.Logf("%s   and it ends, killed: %v", clock(), how == 0)
 			[]func(*labtest.Gateway){c.kill, c.stop}[how](g)
 			c.pause()
@@ -185,6 +188,9 @@ type faultKind struct {
 	name string
 	run  func(*labtest.Gateway)
 }
+
+// endsProcess holds the kinds of fault that always end their victim's process.
+var endsProcess = []string{"kill", "kill two", "stop", "older data", "eviction"}
 
 func (c *chaos) faults() []faultKind {
 	type gw = *labtest.Gateway
@@ -316,11 +322,13 @@ func (c *chaos) complaints() (all []string) {
 // writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
 // when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
 // explains each alert, a long death has an alert, every alert is resolved, and doctor finds nothing in the end.
-// Masqueraded connections survive when gateways are briefly away.
+// Masqueraded connections survive when gateways are briefly away. In a run of ten minutes or more, the resources of the one gateway
+// that is never restarted must level off after the first third.
 func TestLabChaos(t *testing.T) {
 	patient(t)
 	c := newOffice(t)
-	c.writes = startWriteLog(c.chaos)
+	c.writes, c.survivor = startWriteLog(c.chaos), c.gws[len(c.gws)-1]
+	var resources resourceLog
 	faults := slices.DeleteFunc(c.faults(), func(f faultKind) bool { return *chaosOnly != "" && f.name != *chaosOnly })
 	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
 	for begin := time.Now(); len(all) < len(faults) || time.Since(begin) < *chaosFor; {
@@ -328,6 +336,9 @@ func TestLabChaos(t *testing.T) {
 			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 		}
 		f, g := faults[len(all)%len(faults)], c.victim()
+		if g == c.survivor && slices.Contains(endsProcess, f.name) {
+			g = c.another(g)
+		}
 		exit := c.openConnections()
 		if firstTime := len(silences[f.name]) == 0; keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
 			g = exit
@@ -338,8 +349,13 @@ func TestLabChaos(t *testing.T) {
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))
 		longest := max(its, others, behindRouters)
 		silences[f.name], all = append(silences[f.name], longest), append(all, longest)
+		resources.sample(t, c.survivor)
 	}
 	c.writes.verify(c.chaos)
+	t.Log(resources.table())
+	if *chaosFor >= 10*time.Minute {
+		resources[len(resources)/3:].mustLevelOff(c.lab, float64(c.writes.acknowledged)/2*auditRecordSize)
+	}
 	c.checkAlerts()
 	c.writes.removeStranded(c.gws[0])
 	found := c.complaints()

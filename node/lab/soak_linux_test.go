@@ -48,9 +48,6 @@ func TestLabSoak(t *testing.T) {
 		s.arrive(g)
 	}
 	w := captureAll(gws)
-	if _, err := gws[0].Process.Goroutines(); err != nil { // the first call reads the program's debug information, which is slow
-		t.Fatal(err)
-	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), length)
 	defer cancel()
@@ -80,12 +77,12 @@ type soak struct {
 
 	clients     []*labtest.Client
 	pings       []*labtest.Ping
+	resources   resourceLog // of gw1; only watch writes it
 	soakDevices []*soakDevice
 
 	mu       sync.Mutex // guards the fields below
 	stays    []stay
 	faults   []fault
-	samples  []sample
 	forged   uint64 // at gateways that are gone
 	connects labtest.Durations
 	changes  map[string]int
@@ -115,14 +112,6 @@ type fault struct {
 	kind        string
 	gateway     string
 	from, until time.Time // whole again
-}
-
-// sample is what a gateway used at a moment.
-type sample struct {
-	at                time.Time
-	gateway           int
-	rss               uint64
-	goroutines, files int
 }
 
 // addClients brings up n stock clients of each build, each a process with a
@@ -322,28 +311,14 @@ func forgedAt(g *labtest.Gateway) uint64 {
 	return *status.AuthFailures
 }
 
-// watch samples the memory and goroutines of the gateways.
+// watch samples the resources of gw1, except in the first minute, or the first tenth of a short run.
 func (s *soak) watch(ctx context.Context, length time.Duration) {
-	tick := time.NewTicker(max(length/180, time.Second))
-	defer tick.Stop()
-	for {
+	for wait := min(time.Minute, length/10); ; wait = max(length/180, time.Second) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
-		}
-		for i, g := range s.gws {
-			if i > 0 && g.Process.Ended() {
-				continue
-			}
-			n, err := g.Process.Goroutines()
-			if err != nil {
-				continue // it has just ended
-			}
-			m := sample{time.Now(), i, g.Process.Usage().RSS, n, g.Process.Files()}
-			s.mu.Lock()
-			s.samples = append(s.samples, m)
-			s.mu.Unlock()
+		case <-time.After(wait):
+			s.resources.sample(s.t, s.gws[0])
 		}
 	}
 }

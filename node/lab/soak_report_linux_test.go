@@ -60,7 +60,8 @@ func (s *soak) report(w wire) {
 	s.lab.Must(lost[quiet] == 0, "0 pings lost but to a gateway that was taken away: %d", lost[quiet])
 	s.lab.Must(lost["end"] == 0, "0 pings lost when a gateway ends as asked: %d", lost["end"])
 	s.lab.Must(forged == 0, "0 packets fail authentication: %d", forged)
-	s.compare()
+	s.t.Log(s.resources.table())
+	s.resources.mustLevelOff(s.lab, 0)
 }
 
 // Causes of a lost ping, besides a fault of a gateway.
@@ -92,60 +93,4 @@ func (s *soak) cause(st stay, at time.Time) string {
 		return connecting
 	}
 	return quiet
-}
-
-// compare compares the resources that gw1 used in the first third of the time, without the first minute, with those in
-// the last third.
-func (s *soak) compare() {
-	var first, last usage
-	total := time.Since(s.begin)
-	warm := min(time.Minute, total/10)
-	for _, m := range s.samples {
-		switch at := m.at.Sub(s.begin); {
-		case m.gateway != 0 || at < warm:
-		case at < total/3:
-			first.add(m)
-		case at > total*2/3:
-			last.add(m)
-		}
-	}
-	var table labtest.Table
-	table.Row("gw1", "samples", "RSS mean MB", "max MB", "goroutines mean", "files mean", "max")
-	for name, u := range map[string]*usage{"first third": &first, "last third": &last} {
-		table.Row(name, u.n, u.mean(u.rss)/(1<<20), float64(u.maxRSS)/(1<<20), u.mean(u.goroutines), u.mean(u.files), u.maxFiles)
-	}
-	s.t.Log(&table)
-	s.lab.Must(first.n > 0 && last.n > 0, "both thirds have samples: %d and %d", first.n, last.n)
-	memory := s.lab.Must
-	if labtest.Soak() == 0 { // in the first seconds of a process, the heap still grows to its working size
-		memory = s.lab.Measure
-	}
-	memory(last.mean(last.rss) <= 1.15*first.mean(first.rss)+4<<20, "memory is flat: %.1f MB, then %.1f MB",
-		first.mean(first.rss)/(1<<20), last.mean(last.rss)/(1<<20))
-	s.lab.Must(last.mean(last.goroutines) <= 1.1*first.mean(first.goroutines)+4, "goroutines are flat: %.1f, then %.1f",
-		first.mean(first.goroutines), last.mean(last.goroutines))
-	s.lab.Must(last.mean(last.files) <= 1.1*first.mean(first.files)+4, "open files are flat: %.1f, then %.1f", first.mean(first.files), last.mean(last.files))
-}
-
-// usage sums up samples.
-type usage struct {
-	n                      int
-	rss, files, goroutines float64
-	maxRSS                 uint64
-	maxFiles               int
-}
-
-func (u *usage) add(m sample) {
-	u.n++
-	u.rss += float64(m.rss)
-	u.files += float64(m.files)
-	u.maxRSS, u.maxFiles = max(u.maxRSS, m.rss), max(u.maxFiles, m.files)
-	u.goroutines += float64(m.goroutines)
-}
-
-func (u *usage) mean(sum float64) float64 {
-	if u.n == 0 {
-		return 0
-	}
-	return sum / float64(u.n)
 }

@@ -14,8 +14,11 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// writeLogPrefix begins the names of the writeLog's devices.
-const writeLogPrefix = "w-"
+const (
+	writeLogPrefix  = "w-" // begins the names of the writeLog's devices
+	writeLogDevices = 100  // at most, so that a long run needs no more room than a short run
+	auditRecordSize = 1024 // the most bytes on disk for the audit record of one write
+)
 
 // writeLog adds, renames and removes devices at random gateways, and remembers what was acknowledged.
 type writeLog struct {
@@ -54,7 +57,7 @@ func (l *writeLog) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
 		}
 		return err == nil
 	}
-	if len(l.present) == 0 || rnd.IntN(2) == 0 {
+	if len(l.present) == 0 || len(l.present) < writeLogDevices && rnd.IntN(2) == 0 {
 		if try("add", name) {
 			l.present = append(l.present, name)
 		}

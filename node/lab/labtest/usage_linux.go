@@ -1,118 +1,49 @@
 package labtest
 
 import (
-	"debug/dwarf"
-	"debug/elf"
-	"encoding/binary"
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
+	"syscall"
 	"time"
 )
 
-// Goroutines returns the number of goroutines in the process, including those of the runtime. The process must be a Go program. The
-// count is read from the process's memory, without stopping the process or sending it a request.
-func (p *Process) Goroutines() (int, error) {
-	path, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", p.cmd.Process.Pid))
-	if err != nil {
-		return 0, fmt.Errorf("find program: %w", err)
-	}
-	places, err := placesOf(path)
-	if err != nil {
-		return 0, err
-	}
-	mem, err := os.Open(fmt.Sprintf("/proc/%d/mem", p.cmd.Process.Pid))
-	if err != nil {
-		return 0, fmt.Errorf("open memory: %w", err)
-	}
-	defer mem.Close()
-	read := func(n int, at int64) []byte {
-		b := make([]byte, n)
-		if _, e := mem.ReadAt(b, at); e != nil {
-			err = fmt.Errorf("read memory: %w", e)
-		}
-		return b
-	}
-	word := func(at int64) int64 { return int64(binary.NativeEndian.Uint64(read(8, at))) }
-	all := read(8*int(word(places.allglen)), word(places.allgptr))
-	live := 0
-	for len(all) > 0 && err == nil {
-		const dead, scan = 6, 0x1000 // runtime2.go: _Gdead, _Gscan
-		if binary.NativeEndian.Uint32(read(4, int64(binary.NativeEndian.Uint64(all))+places.status))&^scan != dead {
-			live++
-		}
-		all = all[8:]
-	}
-	return live, err
+// Resources holds what a gateway uses at one moment.
+type Resources struct {
+	Resident, Disk    float64 // bytes: in memory, and allocated to the data directory
+	Goroutines, Files float64 // Files counts open descriptors
 }
 
-// places holds the memory locations at which a program's runtime lists its goroutines.
-type places struct {
-	allgptr, allglen int64 // addresses
-	status           int64 // offset of the status field in the runtime's struct g
-}
-
-// known caches places by path.
-var known sync.Map
-
-func placesOf(path string) (places, error) {
-	if p, ok := known.Load(path); ok {
-		return p.(places), nil
-	}
-	f, err := elf.Open(path)
+// Resources reads the gateway's metrics and its data directory. It needs no symbols, so it works with a released program.
+func (g *Gateway) Resources() (r Resources, err error) {
+	metrics, err := g.TryCLI("gateway", "metrics")
 	if err != nil {
-		return places{}, fmt.Errorf("open program: %w", err)
+		return r, err
 	}
-	defer f.Close()
-	symbols, err := f.Symbols()
-	if err != nil || f.Type != elf.ET_EXEC {
-		return places{}, fmt.Errorf("read symbols of a program of type %v: %w", f.Type, err)
-	}
-	p := places{status: -1}
-	for _, s := range symbols {
-		switch s.Name {
-		case "runtime.allgptr":
-			p.allgptr = int64(s.Value)
-		case "runtime.allglen":
-			p.allglen = int64(s.Value)
+	for name, value := range map[string]*float64{
+		"process_resident_memory_bytes": &r.Resident, "go_goroutines": &r.Goroutines, "process_open_fds": &r.Files,
+	} {
+		_, rest, _ := strings.Cut(metrics, "\n"+name+" ")
+		if _, err := fmt.Sscan(rest, value); err != nil {
+			return r, fmt.Errorf("read %s of %s: %w", name, g.Name, err)
 		}
 	}
-	if p.status, err = offset(f, "runtime.g", "atomicstatus"); err != nil {
-		return places{}, err
-	}
-	if p.allgptr == 0 || p.allglen == 0 {
-		return places{}, fmt.Errorf("%s has no list of goroutines", path)
-	}
-	known.Store(path, p)
-	return p, nil
-}
-
-// offset is that of a field of a structure.
-func offset(f *elf.File, structure, field string) (int64, error) {
-	d, err := f.DWARF()
-	if err != nil {
-		return 0, fmt.Errorf("read types: %w", err)
-	}
-	r := d.Reader()
-	for inside := false; ; {
-		e, err := r.Next()
-		if err != nil || e == nil {
-			return 0, fmt.Errorf("no field %s.%s: %w", structure, field, err)
+	err = filepath.Walk(g.Data, func(_ string, info fs.FileInfo, err error) error {
+		if errors.Is(err, fs.ErrNotExist) { // a compaction has just removed the file
+			return nil
 		}
-		name, _ := e.Val(dwarf.AttrName).(string)
-		switch {
-		case e.Tag == dwarf.TagStructType:
-			inside = name == structure
-		case inside && e.Tag == dwarf.TagMember && name == field:
-			at, _ := e.Val(dwarf.AttrDataMemberLoc).(int64)
-			return at, nil
+		if err == nil {
+			r.Disk += 512 * float64(info.Sys().(*syscall.Stat_t).Blocks)
 		}
-	}
+		return err
+	})
+	return r, err
 }
 
 // Footprint holds the resource usage of a process, more precisely than [Usage]. Threads that have exited are not included.
