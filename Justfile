@@ -16,7 +16,7 @@ package:
 release *targets:
     packaging/release.sh {{targets}}
 
-# Run the tests in their small form: 3 to 4 minutes
+# Run the tests in their small form: 5 to 9 minutes on two cores
 test *flags:
     go test ./... {{flags}}
 
