@@ -73,11 +73,3 @@ race() {
 	[ ${#several[@]} = 0 ] || go test -count=1 -timeout 30m -race "${several[@]}"
 	[ ${#one[@]} = 0 ] || go test -count=1 -timeout 30m -race -cpu 1 "${one[@]}"
 }
-
-# cross compiles the program for one OS/ARCH. Nobody runs the result, so it is not optimised, which halves the time.
-cross() { for_target "$1" go build -o /dev/null .; }
-
-# for_target runs a go command for one OS/ARCH.
-for_target() {
-	GOOS=${1%/*} GOARCH=${1#*/} CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} '-gcflags=all=-N -l -dwarf=false'" "${@:2}"
-}

@@ -118,6 +118,31 @@ func TestRelease(t *testing.T) {
 	})
 }
 
+// TestAllTargets builds what `just release` builds. Each archive must contain a program for the system that its name says.
+func TestAllTargets(t *testing.T) {
+	testenv.NeedRoot(t)
+	testenv.NeedPrograms(t, "bsdtar")
+	repository := taggedCopy(t, oldVersion)
+	t.Log(bashIn(t, repository, "packaging/release.sh | grep ^dist/"))
+	dist := filepath.Join(repository, "dist")
+	bashIn(t, dist, "sha256sum --check checksums.txt")
+	for _, target := range strings.Fields("linux_amd64 linux_arm64 linux_arm windows_amd64 darwin_arm64 darwin_amd64 freebsd_amd64") {
+		system, arch, _ := strings.Cut(target, "_")
+		for _, program := range []string{"gatemesh", "gatemesh-connect"} {
+			said := bashIn(t, t.TempDir(), `shopt -s extglob nullglob
+				for archive in "$1/$2_$3_$4"?(_untested).@(tar.gz|zip); do bsdtar -xf "$archive" && test -s "$archive.sbom.json"; done
+				test -s THIRD-PARTY-LICENSES && go version -m "$2"?(.exe)`, dist, program, oldVersion, target)
+			if !strings.Contains(said, "GOOS="+system+"\n") || !strings.Contains(said, "GOARCH="+arch+"\n") {
+				t.Errorf("%s for %s is another build:\n%s", program, target, said)
+			}
+		}
+		if system == "linux" {
+			bashIn(t, dist, `shopt -s extglob
+				ls gatemesh{,-connect}_"$1_$2"?(_untested).{deb,rpm,apk} gatemesh-image_"$1_linux_$2"?(_untested).tar.gz`, oldVersion, arch)
+		}
+	}
+}
+
 func testReleaseFiles(t *testing.T, dist string) {
 	want := strings.Fields(strings.ReplaceAll(`compose.tun.yaml compose.yaml gatemesh-V.tgz gatemesh-image_V_linux_amd64.tar.gz
 		gatemesh_V_amd64.deb gatemesh_V_amd64.rpm gatemesh_V_amd64_untested.apk
