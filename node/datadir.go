@@ -94,7 +94,7 @@ func (n *Node) resetRemovedEphemeral() error {
 // checkData returns an error with a hint if the gateway cannot start from its data directory. Otherwise it returns the losses that the
 // flags make up for. It changes nothing.
 func checkData(cfg *Config) (datadir.Loss, error) {
-	const forget = "start once with `gatemesh up --forget-eviction`, which writes a new one"
+	const forget = "start once with --forget-eviction, which writes a new one"
 	dir := cfg.Data
 	lost, member, err := datadir.Check(dir)
 	var path *fs.PathError
@@ -113,7 +113,7 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 		if !member.IsZero() {
 			ref = member.String()
 		}
-		return 0, api.Hintf("keep the store; put back a copy of that file, or continue with a new key: `gatemesh up --replace "+ref+"`",
+		return 0, api.Hintf("keep the store; put back a copy of that file, or get a new key: start with --replace "+ref,
 			"data directory %s: %s is missing, damaged or another gateway's", dir, datadir.IdentityFile)
 	case lost&datadir.LostState != 0 && !cfg.ForgetEviction: // the file may have recorded an eviction
 		return 0, api.Hintf("keep the store; put back a copy of that file, or "+forget, "data directory %s: state.json is missing", dir)

@@ -92,7 +92,7 @@ func TestForgetEviction(t *testing.T) {
 		}
 		b.Start()
 		err = b.Ended(time.Second)
-		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Hint, "gatemesh up --forget-eviction") {
+		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Hint, "--forget-eviction") {
 			t.Fatalf("it ended with %#v", err)
 		}
 		b.Start(func(cfg *node.Config) { cfg.ForgetEviction = true })

@@ -1,28 +1,35 @@
 package api
 
 import (
-	"regexp"
 	"strings"
+	"unicode"
 )
 
-// FlagAdvice says where a gateway's flags are changed, if not on the command line of `gatemesh up`; otherwise it is "".
+// FlagAdvice says how this installation sets the flags of `gatemesh up`. A key is a flag, such as "--admin". The map is nil if the
+// flags are given on the command line.
 //
-// A hint does not know how the gateway was installed. So a hint never names `gatemesh up` for a gateway that runs, but says
-// "start … with --flag", and [FlagAdvice.AddTo] completes it.
-type FlagAdvice string
+// A hint does not know how the gateway was installed. So a hint never names `gatemesh up`, but only the flag, and [FlagAdvice.AddTo]
+// completes the hint.
+type FlagAdvice map[string]string
 
 // Adviser is implemented by a [Service] whose errors get a FlagAdvice.
 type Adviser interface {
 	FlagAdvice() FlagAdvice
 }
 
-var startWithFlag = regexp.MustCompile("\\b(re)?start\\b[^;`]* --[a-z]")
-
-// AddTo returns hint, followed by the advice if hint asks to start a gateway with a flag. A hint about --data is left as it is, because
-// a service and a container have a fixed data directory.
+// AddTo returns hint, followed by the advice for each flag that hint names. The same advice appears only once. A flag between
+// backquotes belongs to the command there, and gets no advice.
 func (a FlagAdvice) AddTo(hint string) string {
-	if a == "" || !startWithFlag.MatchString(hint) || strings.Contains(hint, "--data ") {
-		return hint
+	endsWord := func(r rune) bool { return r != '-' && !unicode.IsLetter(r) }
+	for i, part := range strings.Split(hint, "`") {
+		if quoted := i%2 == 1; quoted {
+			continue
+		}
+		for word := range strings.FieldsFuncSeq(part, endsWord) {
+			if advice, ok := a[word]; ok && !strings.Contains(hint, advice) {
+				hint += " (" + advice + ")"
+			}
+		}
 	}
-	return hint + " (" + string(a) + ")"
+	return hint
 }

@@ -9,16 +9,16 @@ import (
 )
 
 func TestFlagAdvice(t *testing.T) {
-	for hint, advised := range map[string]bool{
-		"start the gateway with --open-firewall, or accept the packets": true,
-		"restart a and b with that --virtual-address":                   true,
-		"start that gateway as root with --dataplane tun":               true,
-		"start it with an empty --data directory":                       false,
-		"start another gateway, or run `gatemesh drain --undo`":         false,
-		"start another gateway; or add --force":                         false,
-		"give the certificate with --cert":                              false,
+	advice := FlagAdvice{"--admin": "lasting", "--open-firewall": "lasting", "--forget-eviction": "once"}
+	for hint, added := range map[string]string{
+		"start the gateway with --open-firewall, or accept the packets": " (lasting)",
+		"the gateway needs --open-firewall=false":                       " (lasting)",
+		"run `gatemesh doctor`; or give --admin and --open-firewall":    " (lasting)",
+		"use --forget-eviction or --admin":                              " (once) (lasting)",
+		"run `gatemesh other --admin`":                                  "",
+		"give --admin-cert, or add --force":                             "",
 	} {
-		if got := FlagAdvice("advice").AddTo(hint); (got == hint+" (advice)") != advised || FlagAdvice("").AddTo(hint) != hint {
+		if got := advice.AddTo(hint); got != hint+added || advice.AddTo(got) != got || FlagAdvice(nil).AddTo(hint) != hint {
 			t.Errorf("%q became %q", hint, got)
 		}
 	}
@@ -26,7 +26,7 @@ func TestFlagAdvice(t *testing.T) {
 
 type advising struct{}
 
-func (advising) FlagAdvice() FlagAdvice { return "advice" }
+func (advising) FlagAdvice() FlagAdvice { return FlagAdvice{"--admin": "advice"} }
 
 func (advising) Routes(r *Router) {
 	r.add(ShowStatus.Operation, func(http.ResponseWriter, *http.Request) error {

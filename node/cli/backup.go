@@ -19,6 +19,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
+	"gatemesh/node/cli/installer"
 )
 
 func backupCommand() *cli.Command {
@@ -91,8 +92,8 @@ func restoreCommand() *cli.Command {
 		Name: "restore", Usage: "restore a backup", ArgsUsage: "FILE|-",
 		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
 			"later deletions are not undone. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
-			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
-			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.\n\n" +
+			"cluster. Start it with the command that is printed; it serves devices at once and contacts the cluster's other members.\n" +
+			"After the loss of all gateways, restore one with --as, and give --replace NAME to `up` or `service install` at the others.\n\n" +
 			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
 			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
@@ -159,13 +160,12 @@ func restoreAll(c *cli.Context, plain io.Reader) error {
 	}
 	made := localTime(r.Made)
 	if dir != "" {
-		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
 		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
 			text += fmt.Sprintf("the new gateway has the name, settings and networks of %s\n"+
 				"if the old gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
 		}
-		text += "start it with: " + start + "\n"
+		text += "start it with: " + startInCommand(installer.StartCommand(), dir) + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
 			text += fmt.Sprintf("%s ran on this host; if that gateway is lost for good, empty the directory and restore with --as %s\n", name, quote(name))
 		}

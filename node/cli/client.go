@@ -105,13 +105,16 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 	return err
 }
 
-// startCommand returns the command that starts the target gateway: that of the service, if this host has one and no other gateway is named.
-func startCommand(c *cli.Context) string {
-	if start := installer.StartCommand(); start != "" && c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") == "" {
-		return start
+// serviceStartCommand returns the command that starts this host's service; "" if there is no service, or another gateway is named.
+func serviceStartCommand(c *cli.Context) string {
+	if c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") != "" {
+		return ""
 	}
-	return self() + " up"
+	return installer.StartCommand()
 }
+
+// startCommand returns the command that starts the target gateway.
+func startCommand(c *cli.Context) string { return cmp.Or(serviceStartCommand(c), self()+" up") }
 
 func notRunningHint(start string) string {
 	hint := "start it with `" + start + "`, or name its socket with --socket"

@@ -138,13 +138,14 @@ func importRunning(c *cli.Context, path string) error {
 	if err != nil {
 		return err
 	}
+	start := startAndImportCommand(serviceStartCommand(c), path)
 	return ask(c, func(s *api.Client) error {
 		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
 		switch stopped := errors.Is(err, api.ErrNotRunning); {
 		case stopped && q.dryRun:
-			return q.dryRunAlone(c, node.Config{Data: "."}, path)
+			return q.dryRunAlone(c, node.Config{Data: "."}, start)
 		case stopped:
-			return api.Hintf("`"+self()+" up --import "+quote(path)+"` starts a gateway and imports the server", "%w", api.ErrNotRunning)
+			return api.Hintf("`"+start+"` starts a gateway and imports the server", "%w", api.ErrNotRunning)
 		case err != nil:
 			return err
 		}
@@ -163,15 +164,16 @@ func importRunning(c *cli.Context, path string) error {
 	})
 }
 
-// dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg.
-func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, path string) error {
+// dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg. The argument start is the
+// command for the real import.
+func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, start string) error {
 	plan, err := node.PlanImport(cfg, q.Server)
 	if err == nil {
 		err = q.present(c, plan)
 	}
 	if err == nil {
 		fmt.Fprintf(c.App.ErrWriter, "Nothing was changed. To import, stop the server and run, with the flags that you gave here:\n\n"+
-			"    %s up --import %s --yes\n\n", self(), quote(path))
+			"    %s --yes\n\n", start)
 	}
 	return err
 }
@@ -216,7 +218,7 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 		cfg.Listen = ""
 	}
 	if q.dryRun {
-		return false, q.dryRunAlone(given.c, *cfg, path)
+		return false, q.dryRunAlone(given.c, *cfg, startAndImportCommand("", path))
 	}
 	plan, err := node.PlanImport(*cfg, q.Server)
 	if err != nil {

@@ -111,7 +111,7 @@ func up(c *cli.Context) error {
 	if !running() {
 		<-logged
 	}
-	return err
+	return withAdvice(err, cfg.FlagAdvice)
 }
 
 // run runs a gateway, and restarts it after a reset or an import.
@@ -195,20 +195,6 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins again at every start")
 	}
 	return cfg, nil
-}
-
-// flagAdvice returns where the flags of this process come from. The argument config is the value of --config, which the services of
-// launchd and Windows use.
-func flagAdvice(data, config string, container bool) api.FlagAdvice {
-	switch {
-	case data == os.Getenv("STATE_DIRECTORY"): // set by the systemd unit
-		return "under the service, give the flag to `sudo gatemesh service install`"
-	case container:
-		return "in a container, add the flag to the container's arguments, or set its GATEMESH_… variable"
-	case config != "":
-		return api.FlagAdvice("this gateway reads its flags from " + config + " when it starts")
-	}
-	return ""
 }
 
 // setField parses text into the field of cfg that f points to.

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node"
 	"gatemesh/node/cli"
 )
 
@@ -326,16 +325,8 @@ func TestSecurityNamesTests(t *testing.T) {
 	}
 }
 
-// upWithSetting matches `gatemesh up` with a flag that the gateway keeps for its next start.
-var upWithSetting = func() *regexp.Regexp {
-	var names []string
-	for _, f := range new(node.Config).Flags() {
-		if f.Has(node.FlagSaved) {
-			names = append(names, f.Name)
-		}
-	}
-	return regexp.MustCompile("`gatemesh up --(" + strings.Join(names, "|") + ")\\b")
-}()
+// upInString matches a line of Go with `gatemesh up` in a string.
+var upInString = regexp.MustCompile(`(?m)^[^/\n]*"[^"\n]*\bgatemesh up\b`)
 
 // TestHintsNameCommands fails if a hint, a help text or the documentation names a command that does not exist.
 func TestHintsNameCommands(t *testing.T) {
@@ -345,8 +336,9 @@ func TestHintsNameCommands(t *testing.T) {
 			return err
 		}
 		text, err := os.ReadFile(path)
-		if m := upWithSetting.Find(text); m != nil && filepath.Ext(path) == ".go" {
-			t.Errorf("%s: %s is wrong under a service; write \"start … with --flag\", see api.FlagAdvice", path, m)
+		knowsInstallation := strings.HasPrefix(filepath.ToSlash(path), "node/cli/")
+		if filepath.Ext(path) == ".go" && !knowsInstallation && upInString.Match(text) {
+			t.Errorf("%s: `gatemesh up` is wrong under a service; name only the flag, see api.FlagAdvice", path)
 		}
 		for _, m := range commandIn.FindAllSubmatch(text, -1) {
 			found++

@@ -37,7 +37,7 @@ const (
 )
 
 // rejoinHint is the hint in errors about an evicted gateway.
-const rejoinHint = "its identity is permanently blocked: to use this machine again, start it with an empty --data directory " +
+const rejoinHint = "its identity is permanently blocked: to use this machine again, start it with an empty data directory " +
 	"and a new key or join token"
 
 // errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
@@ -340,7 +340,7 @@ func (m *Manager) checkEvicted() error {
 	}
 	left, err := m.store.Departed(m.self)
 	if err == nil && left {
-		return api.Hintf("the other gateways have the cluster's data; join them with an empty --data directory",
+		return api.Hintf("the other gateways have the cluster's data; join them with an empty data directory",
 			"%s holds the data of a gateway that has left its cluster", m.cfg.Data)
 	}
 	return err
@@ -350,7 +350,7 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	text, hint := "this gateway was evicted from its cluster", rejoinHint
 	if e.Removed {
 		text = "this gateway was removed from its cluster"
-		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a join token"
+		hint = "to use this machine again, start it with an empty data directory and the cluster key or a join token"
 	}
 	if e.Left {
 		text = "another host with this gateway's data has left the cluster, so this gateway's membership ended"
@@ -360,7 +360,7 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	}
 	if len(e.By) > 0 {
 		text += fmt.Sprintf(", according to %v", e.By)
-		hint += "; if those members are wrong, start this gateway with `gatemesh up --forget-eviction`"
+		hint += "; if those members are wrong, start this gateway once with --forget-eviction"
 	}
 	return api.Hintf(hint, "%s", text)
 }

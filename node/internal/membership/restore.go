@@ -270,7 +270,7 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 		return api.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
 	}
 	if err := m.store.CheckEntered(); err != nil {
-		return api.Hintf("start with an empty --data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
+		return api.Hintf("start with an empty data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
 			"the store cannot be used with a new key: %w", err)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)

@@ -134,7 +134,7 @@ func (s *Service) install(ctx context.Context, im *cluster.Import, public string
 
 // importError converts a store error to an API error.
 func importError(err error) error {
-	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
+	const newCluster = "import into a new cluster: start a gateway with an empty data directory, and repeat the import there"
 	var devices *cluster.HasDevicesError
 	var full *cluster.ReadOnlyError
 	switch {
