@@ -36,8 +36,9 @@ func serviceCommand() *cli.Command {
 				Description: "The flags are those of `gatemesh up`. They are saved in a file that only the administrator can read, along with the contents\n" +
 					"of any file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
 					"service runs the package's program.\n\n" +
-					"Under systemd, run the command again to change flags or to update the program; the other flags keep their values. The\n" +
-					"service restarts if something changes, and gets its former program and settings back if the gateway does not start.\n" +
+					"Under systemd, run the command again to change flags or to update the program; the other flags keep their values.\n" +
+					"An empty value, as in --public=, removes a flag; a switch is turned off as in --standby=false.\n" +
+					"The service restarts if something changes, and gets its former program and settings back if the gateway does not start.\n" +
 					"If you have replaced the program or edited the settings yourself, run `systemctl restart gatemesh` instead.",
 				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
@@ -105,7 +106,7 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 			return nil, err
 		}
 	}
-	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
+	maps.DeleteFunc(all, func(name, value string) bool { return value == "" && !given.emptied(name) })
 	return all, nil
 }
 
@@ -138,19 +139,7 @@ func serviceInstall(c *cli.Context) error {
 			return api.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
 		}
 	}
-	gateway, err := serviceGateway(c.Context, in)
-	served := err == nil && !strings.HasPrefix(gateway, gatewayStarting) // then the gateway must serve after the change, too
-	end := time.Now().Add(serviceWait)
-	err = in.Install(c.Context, settings, func(ctx context.Context) (err error) {
-		if served { // the restart has included a drain
-			end = time.Now().Add(serviceWait)
-		}
-		gateway, err = awaitGateway(ctx, in, end)
-		if err == nil && served && strings.HasPrefix(gateway, gatewayStarting) {
-			return api.Hintf(in.LogHint, "after %v the gateway still waits for its network or its cluster", serviceWait)
-		}
-		return err
-	})
+	gateway, err := installAndAwait(c.Context, installedService{in}, settings, in.LogHint)
 	if err != nil {
 		return err
 	}
@@ -159,17 +148,49 @@ func serviceInstall(c *cli.Context) error {
 	return err
 }
 
+// gatewayService is the system service and its gateway.
+type gatewayService interface {
+	Install(ctx context.Context, s installer.Settings, await func(context.Context) error) error
+	State(context.Context) (installer.State, error)
+	gateway(context.Context) (string, error) // see serviceGateway
+}
+
+type installedService struct{ *installer.Installer }
+
+func (s installedService) gateway(ctx context.Context) (string, error) {
+	return serviceGateway(ctx, s.Installer)
+}
+
+// installAndAwait installs or changes the service, and returns the state of its gateway. A gateway that served before the change
+// must serve afterwards, too; otherwise the change is undone.
+func installAndAwait(ctx context.Context, s gatewayService, settings installer.Settings, logHint string) (string, error) {
+	gateway, err := s.gateway(ctx)
+	served := err == nil && !strings.HasPrefix(gateway, gatewayStarting)
+	end := time.Now().Add(serviceWait)
+	err = s.Install(ctx, settings, func(ctx context.Context) (err error) {
+		if served { // the restart has included a drain
+			end = time.Now().Add(serviceWait)
+		}
+		gateway, err = awaitGateway(ctx, s, end, logHint)
+		if err == nil && served && strings.HasPrefix(gateway, gatewayStarting) {
+			return api.Hintf(logHint, "after %v the gateway still waits for its network or its cluster", serviceWait)
+		}
+		return err
+	})
+	return gateway, err
+}
+
 // awaitGateway waits until the service's gateway has started or the deadline (end) has passed, and returns the gateway's state.
 // It returns an error if the gateway has exited or does not respond.
-func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (string, error) {
+func awaitGateway(ctx context.Context, s gatewayService, end time.Time, logHint string) (string, error) {
 	for {
-		text, err := serviceGateway(ctx, in)
+		text, err := s.gateway(ctx)
 		late := !time.Now().Before(end)
 		if err == nil && (late || !strings.HasPrefix(text, gatewayStarting)) {
 			return text, nil
 		}
-		if state, _ := in.State(ctx); ctx.Err() == nil && (late || state == installer.Failed) {
-			return "", api.Hintf(in.LogHint, "the service did not start")
+		if state, _ := s.State(ctx); ctx.Err() == nil && (late || state == installer.Failed) {
+			return "", api.Hintf(logHint, "the service did not start")
 		}
 		if err := loop.Sleep(ctx, servicePoll); err != nil {
 			return "", err

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"io"
 	"maps"
 	"os"
@@ -9,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/urfave/cli/v2"
 
@@ -69,6 +72,56 @@ func TestServiceSettings(t *testing.T) {
 	got, err = read("--health-metrics")
 	if want := (installer.Settings{"health-metrics": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
 		t.Errorf("with saved flags: got %v, %v", got, err)
+	}
+	got, err = read("--site=", "--join=", "--virtual-address=", "--virtual-address-hook=")
+	if want := (installer.Settings{"site": "", "join": "", "virtual-address": "", "virtual-address-hook": ""}); err != nil || !maps.Equal(got, want) {
+		t.Errorf("with empty values: got %v, %v", got, err)
+	}
+}
+
+// slowService is a service whose gateway is starting for a while after each installation.
+type slowService struct {
+	drain, start time.Duration // how long the gateway takes to stop, and to start
+	serves       time.Time     // when the gateway has started
+	undone       bool
+}
+
+func (s *slowService) Install(ctx context.Context, _ installer.Settings, await func(context.Context) error) error {
+	time.Sleep(s.drain)
+	s.serves = time.Now().Add(s.start)
+	err := await(ctx)
+	s.undone = err != nil
+	return err
+}
+
+func (*slowService) State(context.Context) (installer.State, error) { return installer.Running, nil }
+
+func (s *slowService) gateway(context.Context) (string, error) {
+	if time.Now().Before(s.serves) {
+		return gatewayStarting, nil
+	}
+	return "active", nil
+}
+
+func TestChangeIsUndoneIfGatewayKeepsStarting(t *testing.T) {
+	for _, c := range []struct {
+		name           string
+		start          time.Duration
+		served, undone bool
+	}{
+		{name: "served before", start: time.Hour, served: true, undone: true},
+		{name: "starts in time after a long drain", start: serviceWait - time.Second, served: true},
+		{name: "waited before", start: time.Hour},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &slowService{drain: serviceWait, start: c.start}
+			if !c.served {
+				s.serves = time.Now().Add(time.Hour)
+			}
+			if _, err := installAndAwait(t.Context(), s, nil, ""); s.undone != c.undone || (err != nil) != c.undone {
+				t.Errorf("%s: undone is %v; %v", c.name, s.undone, err)
+			}
+		})
 	}
 }
 

@@ -35,7 +35,7 @@ func upCommand() *cli.Command {
 		Usage: "start a gateway",
 		Description: "Without flags it creates a cluster, or rejoins the cluster that it already belongs to. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
-			"saved in the data directory: a restart needs only --data.",
+			"saved in the data directory: a restart needs only --data. An empty value, as in --public=, removes a saved flag.",
 		Flags: slices.Concat(gatewayFlags(), []cli.Flag{configFlag}, loginFlags(), []cli.Flag{
 			&cli.StringFlag{
 				Name: importName, Category: importGroup, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT"),

@@ -28,7 +28,7 @@ var configFlag = &cli.StringFlag{
 //
 //	flag, environment, --config, GATEMESH_CONFIG, flags of the last start
 //
-// An empty value counts as unset, as is usual in environment files.
+// An empty value counts as unset, as is usual in environment files. It also removes the flag from those of the last start.
 type upSettings struct {
 	c     *cli.Context
 	file  map[string]string // settings from --config and GATEMESH_CONFIG; --config takes precedence
@@ -111,12 +111,21 @@ func (s upSettings) forThisStart(flag string) string {
 	return cmp.Or(s.flagValue(flag), s.file[flag])
 }
 
+// emptied reports whether a setting is given for this start, but only with an empty value.
+func (s upSettings) emptied(flag string) bool {
+	_, inFile := s.file[flag]
+	return (inFile || s.c.IsSet(flag)) && s.forThisStart(flag) == ""
+}
+
 // value returns a setting, or def if it is not set. A value from the command line or the environment is saved for the next
 // start. A value from a configuration file is not saved, because the file is read again at the next start.
 func (s upSettings) value(flag, def string) string {
 	if v := s.flagValue(flag); v != "" {
 		s.saved[flag] = v
 		return v
+	}
+	if s.emptied(flag) {
+		delete(s.saved, flag)
 	}
 	return cmp.Or(s.file[flag], s.saved[flag], def)
 }

@@ -28,7 +28,7 @@ const (
 	Running      State = "running"
 )
 
-// Settings are the values of flags of `gatemesh up`, by name.
+// Settings are the values of flags of `gatemesh up`, by name. An empty value removes a flag.
 type Settings map[string]string
 
 // Installer installs the service with the host's service manager.
