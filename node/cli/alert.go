@@ -56,7 +56,7 @@ func printAlerts(o *output, alerts []api.ClusterAlert) error {
 		return err
 	}
 	head := table.Row{"since", "gateway", "problem", "state", "rule", "sent to", "id"}
-	err = asTable(head, func(a api.ClusterAlert) table.Row {
+	err = asTable("No alerts.", head, func(a api.ClusterAlert) table.Row {
 		problem := text.WrapSoft(strings.Join(append([]string{a.Text}, a.Details...), "; "), 48)
 		return table.Row{localTime(a.Since), dash(a.Gateway), problem, alertState(a), a.Rule, dash(strings.Join(a.SentTo, ",")), a.ID}
 	})(o, alerts)
@@ -113,12 +113,12 @@ func silenceScope(x api.Silence) string {
 	return scope
 }
 
-var silenceTable = asTable(table.Row{"id", "silences", "until", "comment"},
+var silenceTable = asTable("No silences.", table.Row{"id", "silences", "until", "comment"},
 	func(x api.Silence) table.Row {
 		return table.Row{x.ID, silenceScope(x), localTime(x.Until), dash(x.Comment)}
 	})
 
-var alertRuleTable = asTable(table.Row{"name", "category", "severity", "wait", "threshold", "meaning"},
+var alertRuleTable = asTable("No alert rules.", table.Row{"name", "category", "severity", "wait", "threshold", "meaning"},
 	func(r api.AlertRule) table.Row {
 		return table.Row{r.Name, r.Category, ruleSeverity(r), secondsText(r.Wait), dash(ruleThreshold(r)), r.Meaning}
 	})
@@ -206,7 +206,7 @@ func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 	return err
 }
 
-var receiverTable = asTable(table.Row{"name", "kind", "server", "to", "categories", "severity", "problem"},
+var receiverTable = asTable("No receivers.", table.Row{"name", "kind", "server", "to", "categories", "severity", "problem"},
 	func(r api.Receiver) table.Row {
 		categories := cmp.Or(strings.Join(r.Categories, ","), "all")
 		return table.Row{r.Name, dash(r.Kind), dash(r.Server), dash(strings.Join(r.To, ",")), categories, dash(r.Severity), dash(r.Problem)}

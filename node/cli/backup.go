@@ -232,7 +232,7 @@ func printObjects(w io.Writer, objects []api.BackupObject) error {
 		}
 		rows[i] = table.Row{o.Kind + ":" + o.Name, state, o.Details}
 	}
-	return printTable(w, table.Row{"object", "state", "details"}, rows)
+	return printList(w, "No objects to restore.", table.Row{"object", "state", "details"}, rows)
 }
 
 // restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that directory.

@@ -439,7 +439,7 @@ func clusterCommand() *cli.Command {
 	}
 }
 
-var settingTable = asTable(table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
+var settingTable = asTable("No settings.", table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
 	return table.Row{x.Name, dash(cmp.Or(x.Value, x.Empty)), x.Meaning}
 })
 

@@ -194,7 +194,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		rows = append(rows, endRow(row, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
 			expiryText(d), dash(text.Snip(valueOf(d.Note), maxNote, "…")), d.ID))
 	}
-	return printTable(w, header, rows)
+	return printList(w, "No devices found.", header, rows)
 }
 
 func needsFile(d api.Device) bool {

@@ -226,7 +226,7 @@ func listRemoved(c *cli.Context, since time.Time) error {
 		return usagef("--list takes no names; --dry-run lists the devices that names and patterns select")
 	}
 	now := time.Now()
-	printTable := asTable(table.Row{"name", "address", "tags", "state", "removed", "by", "id"}, func(d api.RemovedDevice) table.Row {
+	printTable := asTable("No removed devices.", table.Row{"name", "address", "tags", "state", "removed", "by", "id"}, func(d api.RemovedDevice) table.Row {
 		return table.Row{
 			d.Name, dash(firstOf(d.Addresses)), dash(strings.Join(d.Tags, ",")), removedState(d, now), ago(&d.Removed, now), dash(d.RemovedBy), d.ID,
 		}

@@ -217,7 +217,7 @@ func readAuditQuery(c *cli.Context, q *api.AuditQuery) error {
 	return nil
 }
 
-var auditTable = asTable(table.Row{"time", "gateway", "actor", "source", "action", "object", "changes"},
+var auditTable = asTable("No audit records found.", table.Row{"time", "gateway", "actor", "source", "action", "object", "changes"},
 	func(r api.AuditRecord) table.Row {
 		return table.Row{localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, r.Object, changesText(r.Changes)}
 	})

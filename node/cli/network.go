@@ -94,7 +94,7 @@ func printNetworks(o *output, networks []api.Network) error {
 	return cmp.Or(o.printf("\n"), printBranchTable(o, branches))
 }
 
-var printBranchTable = asTable(table.Row{"branch", "prefixes", "state"}, func(d api.Device) table.Row {
+var printBranchTable = asTable("No branches.", table.Row{"branch", "prefixes", "state"}, func(d api.Device) table.Row {
 	state := "not connected"
 	switch {
 	case !d.Enabled:
@@ -109,7 +109,7 @@ var printBranchTable = asTable(table.Row{"branch", "prefixes", "state"}, func(d 
 	return table.Row{d.Name, api.JoinNetworks(d.Networks), state}
 })
 
-var printNetworkTable = asTable(table.Row{"name", "prefixes", "via", "mode", "probe"},
+var printNetworkTable = asTable("No networks.", table.Row{"name", "prefixes", "via", "mode", "probe"},
 	func(n api.Network) table.Row {
 		var via []string
 		for _, e := range n.Exits {

@@ -223,8 +223,8 @@ func toStdout[T any](write func(io.Writer, T) error) printer[T] {
 	return func(o *output, v T) error { return write(o.stdout, v) }
 }
 
-// asTable returns a printer of a list with one row for each item.
-func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
+// asTable returns a printer of a list with one row for each item. For an empty list it prints the sentence none.
+func asTable[T any](none string, head table.Row, row func(T) table.Row) printer[[]T] {
 	return func(o *output, all []T) error {
 		if o.json != nil { // skip the table, which is slow for thousands of rows
 			return nil
@@ -233,7 +233,7 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 		for i, x := range all {
 			rows[i] = row(x)
 		}
-		return printTable(o.stdout, head, rows)
+		return printList(o.stdout, none, head, rows)
 	}
 }
 

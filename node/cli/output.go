@@ -40,6 +40,15 @@ func printTable(w io.Writer, header table.Row, rows []table.Row) error {
 	return err
 }
 
+// printList is like printTable, but prints the sentence none in place of a table without rows.
+func printList(w io.Writer, none string, header table.Row, rows []table.Row) error {
+	if len(rows) == 0 {
+		_, err := fmt.Fprintln(w, none)
+		return err
+	}
+	return printTable(w, header, rows)
+}
+
 // fittingColumns returns how many columns renderTable can show within width; all of them if width is not positive.
 func fittingColumns(header table.Row, rows []table.Row, width int) int {
 	if width <= 0 {

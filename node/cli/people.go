@@ -25,10 +25,10 @@ func groupChangeCommand(name, usage string, field func(*api.UserChange) *[]strin
 	}, nil)
 }
 
-var groupTable = asTable(table.Row{"name", "source", "people", "in rules"},
+var groupTable = asTable("No groups.", table.Row{"name", "source", "people", "in rules"},
 	func(g api.Group) table.Row { return table.Row{g.Name, g.Source, g.People, g.Selector} })
 
-var personTable = asTable(table.Row{"name", "source", "state", "totp", "devices", "in rules", "groups"},
+var personTable = asTable("No people.", table.Row{"name", "source", "state", "totp", "devices", "in rules", "groups"},
 	func(p api.Person) table.Row {
 		state, totp := "enabled", "off"
 		if p.Disabled {

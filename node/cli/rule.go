@@ -171,7 +171,7 @@ func checkAccessQuery(_ *cli.Context, q *api.AccessQuery) error {
 	return nil
 }
 
-var accessTable = asTable(table.Row{"from", "to", "ports", "allowed by"}, func(a api.Access) table.Row {
+var accessTable = asTable("No access found.", table.Row{"from", "to", "ports", "allowed by"}, func(a api.Access) table.Row {
 	end := func(name, addresses string) string {
 		if name == addresses {
 			return name
@@ -231,6 +231,10 @@ func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 		}
 		return table.Row{id, from, to, problem, note}
 	}
+	none := "No rules."
+	if expectations {
+		none = "No expectations."
+	}
 	rows := make([]table.Row, len(rules))
 	for i, r := range rules {
 		if r.IsDisabled() {
@@ -238,7 +242,7 @@ func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 		}
 		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))
 	}
-	return printTable(w, row("id", "from", "to", "expected", "problem", "note"), rows)
+	return printList(w, none, row("id", "from", "to", "expected", "problem", "note"), rows)
 }
 
 var errDenied = errors.New("the flow is denied")

@@ -33,7 +33,7 @@ func printSync(w io.Writer, st api.Sync) error {
 		})
 	}
 	header := table.Row{"gateway", "state", "behind", "revocations", "ahead", "since", "last seen", "failed", "id"}
-	if err := printTable(w, header, rows); err != nil {
+	if err := printList(w, "This is the only gateway, so there is nothing to compare.", header, rows); err != nil {
 		return err
 	}
 	if err := printDifferences(w, st, now); err != nil || len(st.Alerts) == 0 {
@@ -132,7 +132,7 @@ func conflictsCommand() *cli.Command {
 	}, nil, conflictTable)
 }
 
-var conflictTable = asTable(table.Row{"id", "kind", "name", "field", "reason", "current", "written", "other", "written"},
+var conflictTable = asTable("No conflicts.", table.Row{"id", "kind", "name", "field", "reason", "current", "written", "other", "written"},
 	func(x api.Conflict) table.Row {
 		return table.Row{
 			x.ID[:min(len(x.ID), 8)], x.Kind, x.Name, dash(x.Field), x.Reason,
@@ -176,7 +176,7 @@ func deviceAddressesCommand() *cli.Command {
 	return derive(api.ListAddresses, cli.Command{Name: "addresses", Usage: "list the addresses inside the tunnel, and their devices"}, nil, addressTable)
 }
 
-var addressTable = asTable(table.Row{"address", "device", "state", "why", "id"}, func(a api.Address) table.Row {
+var addressTable = asTable("No addresses.", table.Row{"address", "device", "state", "why", "id"}, func(a api.Address) table.Row {
 	state := "kept"
 	switch {
 	case !a.Keeps:

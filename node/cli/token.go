@@ -72,7 +72,7 @@ func forText(t api.Token) string {
 	return text
 }
 
-var tokenTable = asTable(table.Row{"id", "state", "used", "expires", "for", "issued by", "used by", "label"},
+var tokenTable = asTable("No join tokens.", table.Row{"id", "state", "used", "expires", "for", "issued by", "used by", "label"},
 	func(t api.Token) table.Row {
 		return table.Row{
 			t.ID[:8], t.State, fmt.Sprintf("%d/%d", t.Spent, t.Uses), t.Expires.UTC().Format(time.RFC3339), forText(t), t.Gateway,
@@ -136,7 +136,7 @@ func printAPIToken(o *output, t api.MintedAPIToken) error {
 	return o.printf("%s\n", t.Secret)
 }
 
-var apiTokenTable = asTable(table.Row{"name", "id", "role", "state", "expires", "created by"},
+var apiTokenTable = asTable("No API tokens.", table.Row{"name", "id", "role", "state", "expires", "created by"},
 	func(t api.APIToken) table.Row {
 		return table.Row{t.Name, t.ID[:8], t.Role, t.State, localTime(t.Expires), t.CreatedBy}
 	})
@@ -195,7 +195,7 @@ func printEnrolKey(o *output, k api.MintedEnrolKey) error {
 	return nil
 }
 
-var enrolKeyTable = asTable(table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
+var enrolKeyTable = asTable("No enrol keys.", table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
 	func(k api.EnrolKey) table.Row {
 		var options []string
 		if k.Approve {
@@ -279,7 +279,7 @@ func invitationCommands() []*cli.Command {
 	}
 }
 
-var invitationTable = asTable(table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
+var invitationTable = asTable("No open invitations.", table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
 	func(i api.Invitation) table.Row {
 		return table.Row{i.Device, i.ID[:8], dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State, localTime(i.Expires), i.CreatedBy}
 	})

@@ -142,7 +142,7 @@ func logOut(c *cli.Context, ref string) error {
 	})
 }
 
-var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "devices", "groups"},
+var userTable = asTable("No users.", table.Row{"name", "role", "totp", "created", "state", "devices", "groups"},
 	func(u api.User) table.Row {
 		totp := "off"
 		if u.TOTP {
@@ -157,7 +157,7 @@ var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "d
 		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices), strings.Join(u.Groups, ",")}
 	})
 
-var loginTable = asTable(table.Row{"id", "name", "role", "by", "from", "since", "expires", "device"},
+var loginTable = asTable("Nobody is logged in.", table.Row{"id", "name", "role", "by", "from", "since", "expires", "device"},
 	func(l api.Login) table.Row {
 		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires), dash(l.Device)}
 	})
