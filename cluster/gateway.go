@@ -37,7 +37,7 @@ type Gateway struct {
 	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
 
 	Admin     string         // URL of the gateway's web page; empty if it has none
-	AdminURL  string         // URL of the web page behind a reverse proxy; empty if there is none
+	AdminURL  string         // URL of the web page at a reverse proxy or at a container's host; empty if Admin is the only URL
 	Dataplane string         // data plane in use; "": not reported
 	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
 	Further   []netip.Addr   // host addresses other than Mesh; the rules protect the gateway's ports at these too

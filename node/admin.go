@@ -162,7 +162,7 @@ type adminPort struct {
 	url      atomic.Pointer[string]    // "": the port is off or not open
 
 	mu        sync.Mutex // held during update; guards the fields below
-	published *string    // the URL in the store entry; nil: not written since startup
+	published *[2]string // Admin and AdminURL in the store entry; nil: not written since startup
 	logged    api.AdminPort
 }
 
@@ -279,9 +279,9 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	return nil
 }
 
-// linkURL returns the URL for links to the admin port; "": the port is off or not open. That is the URL in the gateway's entry,
+// linkURL returns the URL for links to the admin port; "": the port is off or not open. That is Admin in the gateway's entry,
 // except in a container, whose own address browsers rarely reach. There it has the host of the public address, unless that
-// address is shared and may lead to another gateway. The entry keeps the gateway's own address, because the rules read it.
+// address is shared and may lead to another gateway. The entry's Admin keeps the gateway's own address, because the rules read it.
 func (p *adminPort) linkURL(own cluster.Gateway) string {
 	public, _, err := net.SplitHostPort(own.Public)
 	if own.Admin == "" || !p.cfg.Container || p.cfg.Public == "" || err != nil {
@@ -298,7 +298,7 @@ func (p *adminPort) linkURL(own cluster.Gateway) string {
 	return p.certificates.URL(public, port, own)
 }
 
-// publish writes the gateway's store entry whenever the URL has changed. It returns the intended entry, even if a full disk
+// publish writes the gateway's store entry whenever a URL has changed. It returns the intended entry, even if a full disk
 // prevented the write.
 func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	own, err := p.store.Gateway(p.self)
@@ -309,18 +309,22 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	if p.cfg.Admin != "" && p.closed.Load() == nil {
 		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
 		own.Admin, own.AdminURL = p.certificates.URL(host, port, own), p.cfg.AdminURL
+		if link := p.linkURL(own); link != own.Admin {
+			own.AdminURL = cmp.Or(own.AdminURL, link)
+		}
 	}
+	urls := [2]string{own.Admin, own.AdminURL}
 	for _, v := range p.cfg.Virtual {
 		own.Virtual = append(own.Virtual, v.Addr())
 	}
-	if err != nil || (p.published != nil && *p.published == own.Admin) {
+	if err != nil || (p.published != nil && *p.published == urls) {
 		return own, nil
 	}
 	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {
 		g.Admin, g.AdminURL, g.Dataplane, g.Virtual = own.Admin, own.AdminURL, own.Dataplane, own.Virtual
 	})
 	if err == nil {
-		p.published = &own.Admin
+		p.published = &urls
 	} else if !errors.Is(err, cluster.ErrReadOnly) {
 		return own, fmt.Errorf("write own entry: %w", err)
 	}

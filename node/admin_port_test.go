@@ -102,8 +102,18 @@ func TestAdminPortInContainer(t *testing.T) {
 		container := func(c *node.Config) { c.Container = true }
 		mustLink := func(when, host string) {
 			t.Helper()
-			if st, err := a.Status(t.Context()); err != nil || st.Admin.URL != "https://"+host+":7443" {
-				t.Errorf("%s: the page is at %+v, want the host %s; %v", when, st.Admin, host, err)
+			want := "https://" + host + ":7443"
+			if st, err := a.Status(t.Context()); err != nil || st.Admin.URL != want {
+				t.Errorf("%s: the page is at %+v, want %s; %v", when, st.Admin, want, err)
+			}
+			list := succeeds(a.ListGateways(t.Context()))
+			own := list[slices.IndexFunc(list, func(g api.Gateway) bool { return g.Name == "a" })]
+			if own.Admin != want || !strings.HasPrefix(own.Mesh, a.Addr.String()+":") {
+				t.Errorf("%s: the list has the page at %s, want %s; and the mesh at %s", when, own.Admin, want, own.Mesh)
+			}
+			// An address inside the tunnel does not depend on the container.
+			if login := succeeds(a.ShowLoginPolicy(t.Context())).URL; login != want && !strings.HasPrefix(login, "https://100.") {
+				t.Errorf("%s: owners log in at %s, want %s", when, login, want)
 			}
 		}
 		restart := func(changes ...func(*node.Config)) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net"
 	"net/netip"
 	"net/url"
 	"slices"
@@ -123,11 +124,17 @@ const noLoginPage = "no gateway serves the web page at an address that devices c
 // address that devices can reach.
 func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
 	gateways, err := s.store.Members()
-	return chooseLoginURL(gateways, s.self, c.InnerPage), err
+	inner := c.InnerPage
+	if r := s.running.Load(); r != nil && r.Admin != nil {
+		if port := r.Admin(); port != nil && port.Proxied {
+			inner = netip.AddrPort{}
+		}
+	}
+	return chooseLoginURL(gateways, s.self, inner), err
 }
 
-// chooseLoginURL prefers a host name, because a reverse proxy or a trusted certificate works only under that name. The next
-// choice is the address inside the tunnel, which survives a failover. inner is zero if the page is not served there.
+// chooseLoginURL prefers a host name at the admin port, because a trusted certificate works only under that name. The next choice is
+// the address inside the tunnel, which survives a failover. inner is zero if the page is not served there, or is behind a reverse proxy.
 func chooseLoginURL(gateways []cluster.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
 	for _, g := range gateways {
 		page := cmp.Or(g.AdminURL, g.Admin)
@@ -138,8 +145,7 @@ func chooseLoginURL(gateways []cluster.Gateway, self gateway.ID, inner netip.Add
 			chosen = cmp.Or(chosen, page)
 			continue
 		}
-		u, _ := url.Parse(page) // IsRemoteURL has parsed it
-		if _, err := netip.ParseAddr(u.Hostname()); err == nil && g.AdminURL == "" && inner.IsValid() {
+		if u, err := url.Parse(g.Admin); err == nil && inner.IsValid() && net.ParseIP(u.Hostname()) != nil {
 			return "https://" + inner.String()
 		}
 		return page
