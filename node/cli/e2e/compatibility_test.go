@@ -9,13 +9,16 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
+	"golang.org/x/mod/semver"
 
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 )
 
@@ -30,7 +33,7 @@ func TestCompatibility(t *testing.T) {
 	g := startHTTPS(t)
 	_, document := g.request(g.login(api.RoleViewer), http.MethodGet, "/api/v1/openapi.json", "")
 	if *release != "" {
-		writeRelease(t, filepath.Join(compatibilityDir, *release), document)
+		writeRelease(t, *release, document)
 	}
 	documents, _ := filepath.Glob(filepath.Join(compatibilityDir, "*", "openapi.json")) // fails only for a bad pattern
 	if len(documents) == 0 {
@@ -53,11 +56,49 @@ func TestCompatibility(t *testing.T) {
 }
 
 // writeRelease replaces the folder of a release with what this build writes.
-func writeRelease(t *testing.T, dir string, document []byte) {
-	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o755), os.WriteFile(filepath.Join(dir, "openapi.json"), document, 0o644)); err != nil {
+func writeRelease(t *testing.T, version string, document []byte) {
+	dir, err := emptyReleaseDir(".", version)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(filepath.Join(dir, "openapi.json"), document, 0o644); err != nil {
 		t.Fatal(err)
 	}
 	t.Run("write", func(t *testing.T) { runReleaseScript(t, "write.txtar", dir) })
+}
+
+// emptyReleaseDir empties or creates the folder of a release in a Git checkout, and returns its path. It refuses a version that has a tag.
+func emptyReleaseDir(checkout, version string) (string, error) {
+	if v := "v" + version; semver.Canonical(v) != v {
+		return "", fmt.Errorf("%q is not a version such as 0.1.0", version)
+	}
+	switch tag, err := exec.Command("git", "-C", checkout, "tag", "--list", "v"+version).Output(); {
+	case err != nil:
+		return "", fmt.Errorf("look for the tag v%s: %w", version, err)
+	case len(tag) > 0:
+		return "", fmt.Errorf("the tag v%s exists, and the files of a published release never change", version)
+	}
+	dir := filepath.Join(checkout, compatibilityDir, version)
+	return dir, errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o755))
+}
+
+func TestPublishedReleaseIsKept(t *testing.T) {
+	t.Parallel()
+	testenv.NeedPrograms(t, "git", "sh")
+	checkout := t.TempDir()
+	setup := exec.Command("sh", "-ec", `git init; git tag v0.1.0 "$(git hash-object -w /dev/null)"
+		mkdir -p "$0/0.1.0" "$0/0.2.0"; touch "$0/0.1.0/file" "$0/0.2.0/file"`, compatibilityDir)
+	setup.Dir = checkout
+	if out, err := setup.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	for version, refused := range map[string]bool{"0.1.0": true, "0.1.0/": true, "0.2.0": false} {
+		_, err := emptyReleaseDir(checkout, version)
+		_, gone := os.Stat(filepath.Join(checkout, compatibilityDir, version, "file"))
+		if (err != nil) != refused || (gone == nil) != refused {
+			t.Errorf("%s: %v; its file: %v", version, err, gone)
+		}
+	}
 }
 
 // runReleaseScript runs a script as TestScripts does, with the folder of a release in $RELEASE and two more commands:
