@@ -191,9 +191,13 @@ func TestAnsible(t *testing.T) {
 	s := newAnsibleSite(t, lab)
 	const allChanged, allOK = "gw1 changed, gw2 changed, gw3 changed", "gw1 ok, gw2 ok, gw3 ok"
 
-	output := s.play("a mistyped flag", "gw1 failed", old, "-e", `{"gatemesh_flags": ["--mistyped"]}`)
+	const create = "gatemesh_create=true"
+	output := s.play("only new hosts", "gw1 failed", old)
+	lab.Must(strings.Contains(output, create), "the playbook says how to create a cluster")
+	s.hosts[0].root("test ! -e /var/lib/gatemesh/node.key")
+	output = s.play("a mistyped flag", "gw1 failed", old, "-e", create, "-e", `{"gatemesh_flags": ["--mistyped"]}`)
 	lab.Must(strings.Contains(output, "mistyped"), "the playbook says why the service was not installed")
-	output = s.play("install", allChanged, old, "-vvv", "-e", "gatemesh_settle=0")
+	output = s.play("install", allChanged, old, "-vvv", "-e", create, "-e", "gatemesh_settle=0")
 	awaitServing(lab, s.hosts)
 	for _, h := range s.hosts[1:] {
 		token := strings.TrimSpace(h.root(`. /etc/default/gatemesh; echo "$GATEMESH_JOIN"`))

@@ -1,6 +1,8 @@
 # Installs, joins and updates the hosts of the group "gateways", one at a time. See docs/update.md.
 #
 #   ansible-playbook -i inventory gatemesh.yml -e gatemesh_package=$PWD/gatemesh_VERSION_amd64.deb
+#
+# The first run of a new cluster also needs -e gatemesh_create=true.
 - name: Install or update gatemesh
   hosts: gateways
   become: true
@@ -13,6 +15,7 @@
     settle: "{{ gatemesh_settle | default(45) | int }}"
     attempts: "{{ [gatemesh_timeout | default(120) | int // 5, 1] | max }}" # with 0, Ansible would ignore "until"
     force: "{{ gatemesh_force | default(false) | bool }}"
+    create: "{{ gatemesh_create | default(false) | bool }}"
 
   tasks:
     - name: Copy the package
@@ -68,6 +71,11 @@
           delegate_to: "{{ item }}"
           loop: "{{ groups.gateways | reject('eq', inventory_hostname) | list }}"
           register: identities
+
+        - name: Refuse to create a cluster unasked
+          ansible.builtin.fail:
+            msg: "no host of the inventory has a gateway: list the cluster's gateways, too, or create a cluster with -e gatemesh_create=true"
+          when: members | length == 0 and not create | bool
 
         - name: Create a join token
           ansible.builtin.command: gatemesh token create --quiet --ttl 10m
