@@ -28,11 +28,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:
-          go-version: "1.26"
-          check-latest: true
+          go-version: "1.26.8" # another version builds other bytes
           cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
+          micromamba-version: "2.9.0-0"
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - name: The publisher's values are set
