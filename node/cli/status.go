@@ -88,15 +88,11 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
-	switch {
-	case o.CanLoseOne:
-		row("failover", "you can lose any one gateway, because %s", o.Because)
-	case o.Unknown:
-		row("failover", "it is unknown whether you can lose a gateway, because %s", o.Because)
-		row("", "hint: %s", o.Hint)
-	case o.Because != "":
-		row("failover", "a single gateway failure can cause an outage, because %s", o.Because)
-		row("", "hint: %s", o.Hint)
+	if o.Because != "" {
+		row("failover", "%s", failoverText(o))
+		if !o.CanLoseOne {
+			row("", "hint: %s", o.Hint)
+		}
 	}
 	if c := o.Connections; c.Text != "" {
 		row("", "%s", c.Text)
@@ -154,6 +150,16 @@ func statusText(st api.Status, o api.Overview) string {
 	return b.String()
 }
 
+func failoverText(o api.Overview) string {
+	switch {
+	case o.CanLoseOne:
+		return "you can lose any one gateway, because " + o.Because
+	case o.Unknown:
+		return "it is unknown whether you can lose a gateway, because " + o.Because
+	}
+	return "a single gateway failure can cause an outage, because " + o.Because
+}
+
 func presenceText(p api.Presence) string {
 	text := fmt.Sprintf("%d of %d connected", p.Connected, p.Total)
 	if p.Offline > 0 {
@@ -208,9 +214,12 @@ func doctorCommand() *cli.Command {
 	return &cli.Command{
 		Name: "doctor", Usage: "find problems and say how to fix them",
 		Description: "It checks ports, reachability, clocks, multicast, forwarding, firewall and disk of the running gateway, or of this\n" +
-			"machine if none runs. A problem is listed under its code; see docs/problems.md. The exit status is 1 if a check fails.",
+			"machine if none runs. A problem is listed under its code; see docs/problems.md. The exit status is 1 if a check fails.\n\n" +
+			"With --production it lists only the problems, and then the checklist of docs/production.md. That needs a running gateway\n" +
+			"and the role admin. The exit status is then 1 unless every line is ok.",
 		Flags: []cli.Flag{
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that is not running", EnvVars: env("DATA")},
+			&cli.BoolFlag{Name: "production", Usage: "also check that the cluster is ready for production"},
 			jsonFlag,
 		},
 		Action: withoutArgs(doctor),
@@ -218,6 +227,9 @@ func doctorCommand() *cli.Command {
 }
 
 func doctor(c *cli.Context) error {
+	if c.Bool("production") {
+		return ask(c, func(s *api.Client) error { return doctorProduction(c, s) })
+	}
 	var checks []api.Check
 	err := ask(c, func(s *api.Client) (err error) {
 		checks, err = api.Doctor.Call(c.Context, s, "", nil)
@@ -233,13 +245,16 @@ func doctor(c *cli.Context) error {
 }
 
 // printChecks prints the checks. If a check fails, it returns an error with the given hint.
-func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
+func printChecks(c *cli.Context, checks []api.Check, hint string) error {
+	return cmp.Or(writeChecks(c, checks), failedChecks(checks, hint))
+}
+
+func writeChecks(c *cli.Context, checks []api.Check) error {
 	if c.Bool("json") {
-		err = printJSON(c.App.Writer, checks)
-	} else {
-		_, err = fmt.Fprint(c.App.Writer, checksText(checks))
+		return printJSON(c.App.Writer, checks)
 	}
-	return cmp.Or(err, failedChecks(checks, hint))
+	_, err := fmt.Fprint(c.App.Writer, checksText(checks))
+	return err
 }
 
 // failedChecks returns an error with the hint if a check fails.

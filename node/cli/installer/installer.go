@@ -28,6 +28,16 @@ const (
 	Running      State = "running"
 )
 
+// Boot says whether a running gateway starts again when its host boots.
+type Boot int
+
+// The values of Boot.
+const (
+	BootUnknown Boot = iota
+	BootDisabled
+	BootEnabled
+)
+
 // Settings are the values of flags of `gatemesh up`, by name. An empty value removes a flag.
 type Settings map[string]string
 

@@ -269,3 +269,29 @@ func TestEnvironmentFileLeadsToOneCluster(t *testing.T) {
 		}
 	}
 }
+
+func TestStartsAtBoot(t *testing.T) {
+	const enabled = "ActiveState=active\nUnitFileState=enabled\n"
+	h := newFakeHost(t)
+	if got, err := (systemd{h.host}).startsAtBoot(t.Context(), h.root); got != BootUnknown || err != nil {
+		t.Errorf("without systemd: %v, %v", got, err)
+	}
+	if err := errors.Join(os.MkdirAll(h.root+systemdBooted, 0o755), os.MkdirAll(h.root+unixData, 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	for _, tt := range []struct {
+		data, unit string
+		want       Boot
+	}{
+		{unixData, enabled, BootEnabled},
+		{"/run", enabled, BootDisabled}, // a second gateway beside the service
+		{unixData, "ActiveState=active\nUnitFileState=disabled\n", BootDisabled},
+		{unixData, "ActiveState=active\nUnitFileState=enabled-runtime\n", BootDisabled},
+		{unixData, "ActiveState=failed\nUnitFileState=enabled\n", BootDisabled}, // the gateway was started by hand
+	} {
+		h.run = func(context.Context, ...string) (string, error) { return tt.unit, nil }
+		if got, err := (systemd{h.host}).startsAtBoot(t.Context(), h.root+tt.data); got != tt.want || err != nil {
+			t.Errorf("%+v: got %v, %v", tt, got, err)
+		}
+	}
+}

@@ -1,0 +1,84 @@
+package cli
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/cli/installer"
+)
+
+func readyDeployment() deployment {
+	now := time.Unix(1e9, 0)
+	return deployment{
+		now: now,
+		overview: api.Overview{CanLoseOne: true, Hint: "of the verdict", Status: api.Status{ID: "1", Gateways: 2}, Gateways: []api.Gateway{
+			{ID: "1", Name: "gw1", State: api.Alive, Public: "10.0.0.1:51820", Probe: "10.9.0.1", ProbeState: api.ProbeAnswered},
+			{ID: "2", Name: "gw2", State: api.Alive, Public: "vpn.example.org:51820", Probe: "10.9.0.1", ProbeState: api.ProbeAnswered},
+			{ID: "3", Name: "gw3", State: api.Left},
+		}},
+		receivers: []api.Receiver{{Name: "ops"}},
+		defaults:  api.RuleDefaults{Devices: api.Deny, Networks: api.Deny},
+		users:     []api.User{{Name: "anna", Role: api.RoleAdmin, TOTP: true}, {Name: "bob", Role: api.RoleAdmin, TOTPMissing: true, Disabled: true}},
+		settings:  map[string]string{"totp-roles": "operator,admin", "joins": "on", "join-hosts": "192.0.2.0/24"},
+		signing:   api.Signing{OfflineKeys: []string{"5f0c"}},
+		audit:     []api.AuditRecord{{Action: "backup", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
+		boot:      installer.BootEnabled,
+	}
+}
+
+func TestChecklist(t *testing.T) {
+	for _, tt := range []struct {
+		name   string
+		change func(*deployment)
+		want   string // part of the only line that is not ok; "": all lines are ok
+	}{
+		{"ready", func(*deployment) {}, ""},
+		{"alone", func(d *deployment) { d.overview.Status.Gateways = 1 }, "gateways: this is the only"},
+		{"no failover", func(d *deployment) { d.overview.CanLoseOne = false }, "failover: a single gateway failure"},
+		{"failover unknown", func(d *deployment) { d.overview.CanLoseOne, d.overview.Unknown = false, true }, "failover: it is unknown"},
+		{"private by chance", func(d *deployment) { d.overview.Status.PrivateEndpoint = "10.0.0.1:51820" }, "with --public 10.0.0.1:51820"},
+		{"loopback", func(d *deployment) { d.overview.Gateways[0].Public = "127.0.0.1:51820" }, "endpoint: "},
+		{"a name as endpoint", func(d *deployment) { d.overview.Status.ID = "2" }, ""},
+		{"no probe", func(d *deployment) { d.overview.Gateways[1].Probe = "" }, "probe: no uplink probe is set for gw2"},
+		{"not probed yet", func(d *deployment) { d.overview.Gateways[1].ProbeState = api.ProbeUnknown }, "not succeeded at gw2"},
+		{"no receiver", func(d *deployment) { d.receivers = nil }, "alerts: no alert receiver"},
+		{"failing receiver", func(d *deployment) { d.receivers[0].Problem = "refused" }, "alerts: delivery to ops fails"},
+		{"no defaults", func(d *deployment) { d.defaults = api.RuleDefaults{} }, "rules: devices reach each other and all networks"},
+		{"open networks", func(d *deployment) { d.defaults.Networks = api.Allow }, "rules: devices reach all networks"},
+		{"codes for others", func(d *deployment) { d.settings["totp-roles"] = "operator" }, "totp-roles operator,admin`"},
+		{"codes not set up", func(d *deployment) { d.users[1].Disabled = false }, "not set up yet for bob"},
+		{"any host", func(d *deployment) { d.settings["join-hosts"] = "" }, "joins: "},
+		{"all addresses", func(d *deployment) { d.settings["join-hosts"] = "192.0.2.1,0.0.0.0/0" }, "joins: "},
+		{"joins off", func(d *deployment) { d.settings["joins"], d.settings["join-hosts"] = "off", "" }, ""},
+		{"signing key online", func(d *deployment) { d.signing = api.Signing{} }, "signing-key: "},
+		{"no backup", func(d *deployment) { d.audit = d.audit[1:] }, "backup: the audit log has no backup"},
+		{"no audit log", func(d *deployment) { d.audit, d.settings["audit-level"] = nil, "off" }, "the audit log is off"},
+		{"no service", func(d *deployment) { d.boot = installer.BootDisabled }, "boot: "},
+	} {
+		d := readyDeployment()
+		tt.change(&d)
+		var got []string
+		for _, c := range d.checklist() {
+			if c.Result != api.OK {
+				got = append(got, c.Name+": "+c.Text+"; "+c.Hint)
+			}
+			if (c.Result == api.Warn) != (c.Hint != "") {
+				t.Errorf("%s: exactly the warnings must have hints: %+v", tt.name, c)
+			}
+		}
+		if len(got) != min(len(tt.want), 1) || !strings.Contains(strings.Join(got, ""), tt.want) {
+			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+func TestChecklistOmitsUnknownBoot(t *testing.T) {
+	d := readyDeployment()
+	d.boot = installer.BootUnknown
+	if all := d.checklist(); slices.ContainsFunc(all, func(c api.Check) bool { return c.Name == "boot" }) {
+		t.Errorf("got %+v", all)
+	}
+}
