@@ -72,7 +72,7 @@ func TestLabManyDevices(t *testing.T) {
 	first.Start()
 	first.WaitReady()
 	var table labtest.Table
-	table.Row("with", "started after", "joined after", "RSS when ready", "10 cells: after healing", "after the link was back", "bytes from healing on")
+	table.Row("with", "started after", "joined after", "RSS when ready", "10 cells: after healing", "after the link was back", "bytes from healing on", "of these on the mesh's TCP")
 	started, rss := time.Since(began), first.Process.Usage().RSS
 
 	gws := []*labtest.Gateway{first, lab.Gateway("gw2"), lab.Gateway("gw3")}
@@ -86,6 +86,7 @@ func TestLabManyDevices(t *testing.T) {
 	clients := apiClients(t, gws)
 	away := gws[2]
 	wholeStore := trafficOf(away) // the join has transferred it
+	meshBytes := countMeshTCP(t, away)
 	inStep := func() bool {
 		s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 		if err != nil || len(s.Peers) != len(gws)-1 {
@@ -117,7 +118,7 @@ func TestLabManyDevices(t *testing.T) {
 		named = changed
 		lab.Observe(2 * time.Second)
 		log := len(away.Process.Log())
-		bytes := trafficOf(away)
+		bytes, bytesOnMesh := trafficOf(away), meshBytes()
 		healed := time.Now()
 		away.Loss(0, 0)
 		var linked time.Time
@@ -133,11 +134,11 @@ func TestLabManyDevices(t *testing.T) {
 			return !linked.IsZero()
 		})
 		took, sinceLink := time.Since(healed), time.Since(linked)
-		used := trafficOf(away) - bytes
-		table.Row(fmt.Sprint(n, " devices"), started, joined, fmt.Sprint(rss>>20, " MiB"), took, sinceLink, used)
+		onMesh, used := meshBytes()-bytesOnMesh, trafficOf(away)-bytes
+		table.Row(fmt.Sprint(n, " devices"), started, joined, fmt.Sprint(rss>>20, " MiB"), took, sinceLink, used, onMesh)
 		// Most of the traffic is for new connections, and their number depends on timing.
 		lab.Must(used < wholeStore/8, "only the changes are sent: %d bytes, the join took %d", used, wholeStore)
-		lab.Measure(used < 64<<10, "ten cells take less than 64 KiB: %d bytes", used)
+		lab.Measure(onMesh < 64<<10, "ten cells take less than 64 KiB, with the new connections: %d bytes", onMesh)
 		lab.Measure(sinceLink < time.Second, "ten cells take less than 1 s: %v", sinceLink)
 	}
 	for _, g := range gws {
@@ -203,6 +204,21 @@ func deviceKey(i int) (k cluster.Key) {
 	binary.BigEndian.PutUint64(k[:], uint64(i)+1)
 	k[20] = 7
 	return k
+}
+
+// countMeshTCP returns a function that says how many bytes a gateway has sent and received on the mesh's TCP connections since this
+// call, with their IP headers. Cells travel only there. The count leaves out multicast DNS, gossip datagrams, trunks and probes.
+func countMeshTCP(t *testing.T, g *labtest.Gateway) func() uint64 {
+	const rules = "tcp sport 7946 counter name mesh; tcp dport 7946 counter name mesh;"
+	g.Run("nft", "table inet count { counter mesh {}; chain in { type filter hook input priority 0; "+rules+
+		" }; chain out { type filter hook output priority 0; "+rules+" }; }")
+	return func() (n uint64) {
+		_, count, _ := strings.Cut(g.Run("nft", "list", "counter", "inet", "count", "mesh"), "bytes ")
+		if _, err := fmt.Sscan(count, &n); err != nil || n == 0 {
+			t.Fatalf("no bytes were counted on the mesh port: %q", count)
+		}
+		return n
+	}
 }
 
 // trafficOf returns how many bytes a node has sent and received.
