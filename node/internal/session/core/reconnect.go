@@ -264,11 +264,12 @@ func (s *candidatePorts) exclude(at netip.AddrPort) {
 	}
 }
 
-// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be forged, so every
-// fourth attempt uses the port from the backup file. dialRoute changes the source address on every third attempt. Because the two
-// periods differ, each port is tried from each source address.
+// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be forged, so the
+// attempts 0, 2, 6, 10 and so on use the port from the backup file. That leaves the attempts 4 and 5 to the collected ports: keepalives
+// are 25 s apart, so the last ports arrive just before these attempts. dialRoute changes the source address on every third attempt.
+// Because the two periods differ, each port is tried from each source address.
 func (s *candidatePorts) target(last netip.AddrPort, attempt int, random func(n int) int) netip.AddrPort {
-	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%4 != 0 {
+	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt > 0 && attempt%4 != 2 {
 		return netip.AddrPortFrom(last.Addr(), ports[random(len(ports))])
 	}
 	return last
