@@ -582,6 +582,15 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	return networks, nil
 }
 
+// warnOfNoNetwork says that a branch's file routes nothing behind the gateways, if the cluster has no network for it to route.
+func warnOfNoNetwork(c *cli.Context, s *api.Client) {
+	networks, err := api.ListNetworks.Call(c.Context, s, "", nil)
+	if err == nil && len(networks) == 0 && !c.IsSet("allowed-ips") {
+		fmt.Fprint(c.App.ErrWriter, "note: the cluster has no network, so by default a branch has no route to the gateways' LAN\n"+
+			"hint: run `gatemesh network add NAME PREFIX --via GATEWAYS`, and renew the branch's file with `gatemesh device file`\n")
+	}
+}
+
 // warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
 // has already been made.
 func warnOfOldRoutes(c *cli.Context, s *api.Client) {

@@ -129,6 +129,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
 		if err == nil && len(d.Networks) > 0 {
+			warnOfNoNetwork(c, s)
 			warnOfOldRoutes(c, s)
 		}
 		if err == nil || isFinal(err) || c.IsSet("public-key") {

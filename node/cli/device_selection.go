@@ -132,6 +132,9 @@ func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.D
 			warnOfExpiry(c, a)
 		}
 		if change.Networks != nil && !a.DryRun {
+			if len(change.Networks) > 0 {
+				warnOfNoNetwork(c, s)
+			}
 			warnOfOldRoutes(c, s)
 		}
 		return printAffected(c, v, a)
