@@ -195,9 +195,9 @@ func TestContainerCompose(t *testing.T) {
 // The first host has the TUN data plane.
 func TestContainerOnEachHost(t *testing.T) {
 	blocks := sectionBlocks(t, "One gateway on each host", 5)
-	prepare, start, check, update, tun := blocks[0], blocks[1], blocks[2], blocks[3], blocks[4]
+	prepare, tun, start, check, update := blocks[0], blocks[1], blocks[2], blocks[3], blocks[4]
 	first, _ := hostWithImage(t)
-	first.run(prepare + "\npodman save -q -o image.tar gatemesh")
+	first.run("cd packaging/compose\n" + prepare + "\ncd ~; podman save -q -o image.tar gatemesh")
 	hosts := []*podmanHost{first, newPodmanHost(t, first.lab, 2), newPodmanHost(t, first.lab, 3)}
 	for _, h := range hosts[1:] {
 		h.run(fmt.Sprintf("cp -a %[1]s/gatemesh .; podman load -q -i %[1]s/image.tar", first.dir))

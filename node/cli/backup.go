@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -97,7 +98,7 @@ func restoreCommand() *cli.Command {
 			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
 			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
-			&cli.BoolFlag{Name: "list", Usage: "list the devices, networks and rules that the backup has and the cluster lacks"},
+			&cli.BoolFlag{Name: "list", Usage: "list the devices, networks and rules that the backup has and the cluster lacks; without a gateway, only check the backup"},
 			&cli.StringSliceFlag{Name: "only", Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME or rule:ID; NAME may be a pattern; may be repeated"},
 			&cli.BoolFlag{Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing"},
 			yesFlag,
@@ -125,29 +126,42 @@ func restore(c *cli.Context, path string) error {
 	if err != nil {
 		return err
 	}
-	f, err := openBackup(c, path)
+	f, size, done, err := openBackup(c, path)
 	if err != nil {
 		return err
 	}
-	defer f.Close()
-	st, err := f.Stat()
-	if err != nil {
-		return err
-	}
-	plain, err := agefile.Decrypt(c.Context, f, st.Size(), ids, agefile.MaxWorkFactor)
+	defer done()
+	plain, err := agefile.Decrypt(c.Context, f, size, ids, agefile.MaxWorkFactor)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
-	if _, err := node.CheckBackup(plain); err != nil {
+	summary, err := node.CheckBackup(plain)
+	if err != nil {
 		return fmt.Errorf("%s: %w", path, node.ExplainBackup(err))
 	}
 	if _, err := plain.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	if choosing {
+	switch {
+	case c.Bool("list") && !c.Bool("json"):
+		return listBackup(c, summary, plain)
+	case choosing:
 		return restoreObjects(c, plain)
 	}
 	return restoreAll(c, plain)
+}
+
+// listBackup describes a backup that has been checked, and lists what the cluster lacks. It succeeds without a gateway, unless
+// the user has named a gateway, so that a backup can be checked on the machine that has its key.
+func listBackup(c *cli.Context, b api.Restored, plain io.Reader) error {
+	fmt.Fprintf(c.App.ErrWriter, "The backup decrypts and is complete: cluster %s, made %s, %s, %d records.\n",
+		b.Cluster, localTime(b.Made), count(b.Devices, "device"), b.Records)
+	err := restoreObjects(c, plain)
+	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {
+		fmt.Fprintln(c.App.ErrWriter, "note: the backup was not compared with a cluster, because no gateway is running here for this user")
+		return nil
+	}
+	return err
 }
 
 func restoreAll(c *cli.Context, plain io.Reader) error {
@@ -195,6 +209,9 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 			return err
 		case c.Bool("json"):
 			return printJSON(c.App.Writer, r)
+		case r.DryRun && len(r.Objects) == 0:
+			_, err = fmt.Fprintln(c.App.Writer, "Nothing to restore: the cluster already has every device, network and rule of the backup.")
+			return err
 		case r.DryRun:
 			defer fmt.Fprintf(c.App.ErrWriter, "%s from the backup of %s. Nothing was changed.\n", count(len(r.Objects), "object"), localTime(r.Made))
 			return printObjects(c.App.Writer, r.Objects)
@@ -232,7 +249,7 @@ func printObjects(w io.Writer, objects []api.BackupObject) error {
 		}
 		rows[i] = table.Row{o.Kind + ":" + o.Name, state, o.Details}
 	}
-	return printList(w, "No objects to restore.", table.Row{"object", "state", "details"}, rows)
+	return printTable(w, table.Row{"object", "state", "details"}, rows)
 }
 
 // restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that directory.
@@ -269,21 +286,22 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	return out, dir, err
 }
 
-// openBackup opens a backup file. For "-" it copies stdin to a temporary file.
-func openBackup(c *cli.Context, path string) (*os.File, error) {
-	if path != "-" {
-		return os.Open(path)
+// openBackup opens a backup file, and returns its size in bytes. For "-" it reads stdin into memory, because a container may have
+// no directory for a temporary file. The caller must call done.
+func openBackup(c *cli.Context, path string) (r io.ReaderAt, size int64, done func() error, err error) {
+	if path == "-" {
+		b, err := io.ReadAll(c.App.Reader)
+		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
 	}
-	f, err := os.CreateTemp("", "gatemesh-*")
+	f, err := os.Open(path)
 	if err != nil {
-		return nil, err
+		return nil, 0, nil, err
 	}
-	_ = os.Remove(f.Name()) // fails on Windows; the contents are encrypted
-	if _, err := io.Copy(f, c.App.Reader); err != nil {
-		_ = f.Close()
-		return nil, fmt.Errorf("read stdin: %w", err)
+	st, err := f.Stat()
+	if err != nil {
+		return nil, 0, nil, errors.Join(err, f.Close())
 	}
-	return f, nil
+	return f, st.Size(), f.Close, nil
 }
 
 var (

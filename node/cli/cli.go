@@ -114,6 +114,8 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	var usage *usageError
 	var clientUsage *command.UsageError
 	switch {
+	case errors.Is(err, errEmptyInput):
+		hint = emptyInputHint
 	case errors.As(err, &refused):
 		hint = refused.Hint
 	case errors.As(err, &advice):
@@ -131,6 +133,9 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	if hint != "" {
 		fmt.Fprintf(stderr, "hint: %s\n", hint)
 	}
+	if lacksHostFile(err, path) {
+		fmt.Fprintf(stderr, "hint: %s\n", containerFileHint)
+	}
 	return status
 }
 
@@ -140,6 +145,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
 		HideHelp:       true, // Main prints the help
 		HideVersion:    true,
+		Reader:         &requiredInput{r: os.Stdin},
 		Writer:         stdout,
 		ErrWriter:      stderr,
 		Flags:          []cli.Flag{socketFlag, serverFlag, apiTokenFlag, trustFlag},

@@ -148,6 +148,8 @@ func readSecret(f *os.File) (string, error) {
 	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
 	if err == nil && len(b) > maxSecretFile {
 		err = fmt.Errorf("%s is larger than %d bytes", f.Name(), maxSecretFile)
+	} else if err == nil && len(b) == 0 && f.Name() == "/dev/stdin" {
+		err = errEmptyInput
 	}
 	return string(b), err
 }

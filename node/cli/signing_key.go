@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"slices"
 	"strings"
@@ -28,6 +29,8 @@ var (
 	signingKey     = secret{what: "signing key", flag: "signing-key", optional: true}
 	signingKeyFlag = signingKey.newFlag("the cluster's signing key or its spare, if the key is offline")
 )
+
+var errWriteSigningKey = errors.New("cannot write the signing key")
 
 // readSigningKey returns the key that --signing-key names, or nil without that flag.
 func readSigningKey(c *cli.Context) (ed25519.PrivateKey, error) {
@@ -139,7 +142,11 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 			if i > 0 {
 				_ = os.Remove(paths[0]) // a key that the cluster does not know is harmless
 			}
-			return api.Hintf("name a file that does not exist yet", "cannot write the signing key to %s: %w", path, err)
+			hint := "name a file in a directory that you can write to, on your own machine; see docs/keys.md"
+			if errors.Is(err, fs.ErrExist) {
+				hint = "name a file that does not exist yet"
+			}
+			return api.Hintf(hint, "%w to %s: %w", errWriteSigningKey, path, err)
 		}
 	}
 	return nil

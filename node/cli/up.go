@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"runtime/debug"
 	"slices"
@@ -173,7 +172,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		}
 	}
 	cfg.Data, cfg.Socket, cfg.Version = data, given.c.String(socketFlag.Name), Version()
-	cfg.Container = os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "" // podman and the gatemesh image set $container
+	cfg.Container = inContainer()
 	cfg.FlagAdvice = flagAdvice(data, given.c.String(configFlag.Name), cfg.Container)
 	cfg.AdminOptional = given.value("admin", "") == "" // a busy admin port is an error only if --admin was set
 	if given.c.Command.Name == benchGateway {
