@@ -100,14 +100,19 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 	}
 	err = f(client)
 	if _, hasHint := errors.AsType[*api.Error](err); !hasHint && errors.Is(err, api.ErrNotRunning) {
-		return api.Hintf(notRunningHint(startCommand(c)), "%w", err)
+		return explainNotRunning(err, startCommand(c), hasRootGateway() && !namesGateway(c))
 	}
 	return err
 }
 
+// namesGateway reports whether the user has chosen a gateway on this host by its socket or its data directory.
+func namesGateway(c *cli.Context) bool {
+	return c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") != ""
+}
+
 // serviceStartCommand returns the command that starts this host's service; "" if there is no service, or another gateway is named.
 func serviceStartCommand(c *cli.Context) string {
-	if c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") != "" {
+	if namesGateway(c) {
 		return ""
 	}
 	return installer.StartCommand()
@@ -116,12 +121,17 @@ func serviceStartCommand(c *cli.Context) string {
 // startCommand returns the command that starts the target gateway.
 func startCommand(c *cli.Context) string { return cmp.Or(serviceStartCommand(c), self()+" up") }
 
-func notRunningHint(start string) string {
-	hint := "start it with `" + start + "`, or name its socket with --socket"
-	if hasRootGateway() {
-		hint += "; use sudo for a gateway that root started"
+// explainNotRunning adds a hint to an [api.ErrNotRunning]. needsSudo means that the user probably wants the system's gateway, and
+// has looked for a gateway of their own.
+func explainNotRunning(err error, start string, needsSudo bool) error {
+	if needsSudo {
+		return api.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", api.ErrNotRunning)
 	}
-	return hint
+	return api.Hintf(notRunningHint(start), "%w", err)
+}
+
+func notRunningHint(start string) string {
+	return "start it with `" + start + "`, or name its socket with --socket"
 }
 
 // self returns the program's name as invoked, for use in suggested commands.

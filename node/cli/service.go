@@ -139,13 +139,24 @@ func serviceInstall(c *cli.Context) error {
 			return api.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
 		}
 	}
+	if n := settings["bootstrap-expect"]; n != "" {
+		fmt.Fprintf(c.App.ErrWriter, "note: a new cluster starts when %s gateways run, so install the others now; this command waits up to %v\n", n, serviceWait)
+	}
 	gateway, err := installAndAwait(c.Context, installedService{in}, settings, in.LogHint)
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n"+
-		"`gatemesh status` shows the cluster, `gatemesh user setup-link` opens the web page, and %s.\n", gateway, in.Settings, in.Data, in.LogHint)
+	_, err = fmt.Fprint(c.App.Writer, installedText(in, gateway))
 	return err
+}
+
+// installedText reports a successful installation, given the state of the gateway.
+func installedText(in *installer.Installer, gateway string) string {
+	text := fmt.Sprintf("The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n", gateway, in.Settings, in.Data)
+	if strings.HasPrefix(gateway, gatewayStarting) {
+		text += "The gateway keeps trying in the background; you need not repeat this command.\n"
+	}
+	return text + fmt.Sprintf("`%[1]sgatemesh status` shows the cluster, `%[1]sgatemesh user setup-link` opens the web page, and %[2]s.\n", asAdministrator, in.LogHint)
 }
 
 // gatewayService is the system service and its gateway.
@@ -200,13 +211,21 @@ func awaitGateway(ctx context.Context, s gatewayService, end time.Time, logHint 
 
 const gatewayStarting = "starting"
 
+// startingText returns the state of a gateway that refuses requests with the given message.
+func startingText(message string) string {
+	if reason, ok := strings.CutPrefix(message, "the gateway is still starting"); ok {
+		return gatewayStarting + reason
+	}
+	return gatewayStarting + ": " + message
+}
+
 // serviceGateway queries the state of the gateway in the service's data directory.
 func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
 	client := api.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()
 	st, err := api.ShowStatus.Call(ctx, client, "", nil)
 	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.Unavailable {
-		return gatewayStarting + ": it is waiting for its network or its cluster", nil
+		return startingText(refused.Message), nil
 	} else if err != nil {
 		return "", err
 	}
@@ -256,10 +275,19 @@ func serviceStatus(c *cli.Context) error {
 	if silent != nil {
 		gateway = "does not answer"
 	}
+	fields, service := map[string]any{"service": state, "gateway": gateway, "settings": in.Settings, "data": in.Data}, string(state)
+	if starts, known := in.StartsAtBoot(c.Context); known && state != installer.NotInstalled {
+		fields["starts_at_boot"] = starts
+		if starts {
+			service += "; starts at boot"
+		} else {
+			service += "; does not start at boot until `sudo systemctl enable gatemesh`"
+		}
+	}
 	if c.Bool("json") {
-		err = printJSON(c.App.Writer, map[string]any{"service": state, "gateway": gateway, "settings": in.Settings, "data": in.Data})
+		err = printJSON(c.App.Writer, fields)
 	} else {
-		_, err = fmt.Fprintf(c.App.Writer, "service   %s\ngateway   %s\nsettings  %s\ndata      %s\n", state, gateway, in.Settings, in.Data)
+		_, err = fmt.Fprintf(c.App.Writer, "service   %s\ngateway   %s\nsettings  %s\ndata      %s\n", service, gateway, in.Settings, in.Data)
 	}
 	switch {
 	case err != nil:

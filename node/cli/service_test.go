@@ -3,6 +3,8 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"os"
@@ -15,6 +17,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node/api"
 	"gatemesh/node/cli/installer"
 	"gatemesh/node/internal/membership"
 )
@@ -157,5 +160,29 @@ func TestEmptyVariableIsNotSet(t *testing.T) {
 				t.Errorf("saved %q, want %q", got, tc.want)
 			}
 		})
+	}
+}
+
+func TestSudoComesFirst(t *testing.T) {
+	var said strings.Builder
+	err := explainNotRunning(fmt.Errorf("%w: dial unix /home/anna", api.ErrNotRunning), "sudo gatemesh service install", true)
+	report(&said, err, nil)
+	if !errors.Is(err, api.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
+		t.Errorf("without sudo:\n%s", &said)
+	}
+	if text := installedText(new(installer.Installer), "active"); !strings.Contains(text, "`"+asAdministrator+"gatemesh status`") {
+		t.Errorf("after the installation:\n%s", text)
+	}
+}
+
+func TestServiceSaysWhatGatewayWaitsFor(t *testing.T) {
+	for why, want := range map[string]string{
+		"the gateway is still starting":                                    "starting",
+		"the gateway is still starting: it has not joined its cluster yet": "starting: it has not joined its cluster yet",
+		"the gateway waits for the network of 192.0.2.1":                   "starting: the gateway waits for the network of 192.0.2.1",
+	} {
+		if got := startingText(why); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
 	}
 }

@@ -8,6 +8,9 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
+// asAdministrator precedes a suggested command that reaches the service's gateway.
+const asAdministrator = "sudo "
+
 // systemData returns the data directory of the service if this user is root, and "" otherwise.
 func systemData() string {
 	if os.Geteuid() == 0 {

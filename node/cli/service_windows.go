@@ -11,6 +11,9 @@ import (
 	"gatemesh/node/cli/installer"
 )
 
+// asAdministrator precedes a suggested command that reaches the service's gateway. The terminal is elevated already.
+const asAdministrator = ""
+
 // systemData returns the data directory of the service if this process is elevated, and "" otherwise.
 func systemData() string {
 	in, err := installer.New()

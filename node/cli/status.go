@@ -296,7 +296,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 		Hint: "start it with `" + startCommand(c) + "`",
 	}}
 	if hasRootGateway() {
-		first = append(first, api.Check{
+		first = slices.Insert(first, 0, api.Check{
 			Name: "gateway", Result: api.Warn, Text: "root has started a gateway, which this user cannot access", Hint: "run this with sudo",
 		})
 	}

@@ -65,6 +65,11 @@ type updater interface {
 	update(ctx context.Context, s Settings, state State, undo *undoList) error
 }
 
+// enabler is a manager that tells whether the service starts at boot.
+type enabler interface {
+	isEnabled(context.Context) (bool, error)
+}
+
 // undoList holds the functions that roll back the steps of an installation.
 type undoList []func(context.Context) error
 
@@ -104,6 +109,17 @@ func hasIdentity(data string) bool {
 
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
+
+// StartsAtBoot reports whether the service starts at boot. Only systemd is asked; with another service manager, or if systemd
+// does not answer, known is false.
+func (in *Installer) StartsAtBoot(ctx context.Context) (starts, known bool) {
+	m, ok := in.manager.(enabler)
+	if !ok {
+		return false, false
+	}
+	starts, err := m.isEnabled(ctx)
+	return starts, err == nil
+}
 
 // Install copies this program, creates the service and starts it. It then calls await, which must wait for the gateway and
 // return nil once the gateway has started. On error, Install removes the service and its files. It also removes the data

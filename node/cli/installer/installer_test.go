@@ -295,3 +295,15 @@ func TestStartsAtBoot(t *testing.T) {
 		}
 	}
 }
+
+func TestIsEnabled(t *testing.T) {
+	for state, want := range map[string]bool{"enabled": true, "enabled-runtime": false, "disabled": false} {
+		h := host{run: func(context.Context, ...string) (string, error) { return "UnitFileState=" + state + "\n", nil }}
+		if starts, known := newSystemd(h).StartsAtBoot(t.Context()); starts != want || !known {
+			t.Errorf("%s: starts is %v, known is %v", state, starts, known)
+		}
+		if _, known := newLaunchd(h).StartsAtBoot(t.Context()); known {
+			t.Error("launchd was not asked, and the answer is known")
+		}
+	}
+}

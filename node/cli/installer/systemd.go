@@ -109,6 +109,11 @@ func (d systemd) state(ctx context.Context) (State, error) {
 	return Running, nil
 }
 
+func (d systemd) isEnabled(ctx context.Context) (bool, error) {
+	out, err := d.run(ctx, "systemctl", "show", "--property=UnitFileState", unitName)
+	return strings.TrimSpace(out) == "UnitFileState=enabled", err
+}
+
 func (d systemd) install(ctx context.Context, s Settings, undo *undoList) error {
 	reload := d.step("systemctl", "daemon-reload")
 	undo.add(reload)
