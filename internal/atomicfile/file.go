@@ -19,9 +19,16 @@ import (
 func Write(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
 // Replace is like Write, but the content comes from the write callback. If the callback fails, the file at path is
-// unchanged.
+// unchanged. If root replaces the file of another user, that user stays the owner; see keepOwner.
 func Replace(path string, write func(io.Writer) error) error {
-	return place(path, write, os.Rename)
+	return place(path, func(f *os.File) error {
+		keepOwner(f, path)
+		w := bufio.NewWriterSize(f, 64<<10)
+		if err := write(w); err != nil {
+			return err
+		}
+		return w.Flush()
+	}, os.Rename)
 }
 
 // Create is like Write, but fails with [fs.ErrExist] if the file exists.
@@ -37,26 +44,22 @@ func RemoveLeftovers(path string) {
 
 func tempPattern(path string) string { return "." + filepath.Base(path) + "-*" }
 
-func content(b []byte) func(io.Writer) error {
-	return func(w io.Writer) error {
-		_, err := w.Write(b)
+func content(b []byte) func(*os.File) error {
+	return func(f *os.File) error {
+		_, err := f.Write(b)
 		return err
 	}
 }
 
 // place durably writes a temporary file next to path, and then puts the file at path by calling move, which is os.Rename or
 // os.Link.
-func place(path string, write func(io.Writer) error, move func(from, to string) error) error {
+func place(path string, write func(*os.File) error, move func(from, to string) error) error {
 	f, err := os.CreateTemp(filepath.Dir(path), tempPattern(path))
 	if err != nil {
 		return fmt.Errorf("write file: %w", err)
 	}
 	defer os.Remove(f.Name())
-	w := bufio.NewWriterSize(f, 64<<10)
-	if err = write(w); err == nil {
-		err = w.Flush()
-	}
-	if err == nil {
+	if err = write(f); err == nil {
 		err = f.Sync()
 	}
 	if err := errors.Join(err, f.Close()); err != nil {

@@ -288,7 +288,11 @@ func replaceFile(c *cli.Context, path, text string) error {
 	if err != nil {
 		return err
 	}
-	if err := atomicfile.Write(target, []byte(text)); err != nil {
+	err = atomicfile.Replace(target, func(w io.Writer) error {
+		_, err := io.WriteString(w, text)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "Updated %s. Load it on the device.\n", path)
