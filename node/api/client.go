@@ -274,7 +274,14 @@ func (c *Client) explainRemote(err error) error {
 		return Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		return Hintf(fingerprint, "the server at %s is not trusted: %w", c.where, e.Err)
+		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
+		hint := fingerprint + "; or " + export
+		if name, ok := errors.AsType[x509.HostnameError](e.Err); ok {
+			hint = "at a gateway, add " + name.Host + " to the names in `gatemesh cluster set admin-names`, and then " + export
+		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
+			hint = "the cluster's names or addresses have changed: at a gateway, " + export
+		}
+		return Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
 		return Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)

@@ -1,0 +1,24 @@
+package api
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"strings"
+	"testing"
+)
+
+func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
+	cert := &x509.Certificate{DNSNames: []string{"localhost"}}
+	for want, cause := range map[string]error{
+		"at a gateway, add gw1.example.org to the names in `gatemesh cluster set admin-names`": cert.VerifyHostname("gw1.example.org"),
+
+		"the cluster's names or addresses have changed": x509.CertificateInvalidError{Cert: cert, Reason: x509.CANotAuthorizedForThisName},
+		"`gatemesh status` at the gateway shows":        x509.UnknownAuthorityError{},
+	} {
+		err := new(Client).explainRemote(&tls.CertificateVerificationError{Err: cause})
+		if e, ok := errors.AsType[*Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
+			t.Errorf("%v: got %+v, want a hint that begins with %q", cause, e, want)
+		}
+	}
+}
