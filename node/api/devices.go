@@ -272,6 +272,9 @@ type Enrolment struct {
 	// FollowsNetworks is true if AllowedIPs was derived from the cluster's networks. AllowedIPs then replaces the allowed IPs of an
 	// old configuration.
 	FollowsNetworks bool `json:"follows_networks,omitempty"`
+	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and virtual addresses,
+	// and the networks behind the device.
+	Omitted []netip.Prefix `json:"omitted,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
 }

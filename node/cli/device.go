@@ -15,6 +15,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
+	"go4.org/netipx"
 
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
@@ -613,13 +614,17 @@ func warnOfOldRoutes(c *cli.Context, s *api.Client) {
 }
 
 // warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been added by
-// hand.
+// hand. It skips what the gateway would leave out again.
 func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
+	var b netipx.IPSetBuilder
+	for _, p := range slices.Concat(e.AllowedIPs, e.Omitted) {
+		b.AddPrefix(p)
+	}
+	settled, _ := b.IPSet() // the error only reports invalid prefixes, which are left out
 	var dropped []string
 	for f := range strings.SplitSeq(old.Peer.Get("AllowedIPs"), ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(f))
-		covers := func(q netip.Prefix) bool { return q.Bits() <= p.Bits() && q.Contains(p.Addr()) }
-		if err == nil && e.FollowsNetworks && !slices.ContainsFunc(e.AllowedIPs, covers) {
+		if err == nil && e.FollowsNetworks && !settled.ContainsPrefix(p.Masked()) {
 			dropped = append(dropped, p.String())
 		}
 	}

@@ -223,6 +223,9 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwor
 		AllowedIPs: s.routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
 		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.mtu), IPv4Only: f.IPv4Only,
 	}
+	if e.FollowsNetworks {
+		e.Omitted = s.routes.omitted(f, own).Prefixes()
+	}
 	if f.DNS == "" && s.names.Inside {
 		return withResolver(e, s.inner, s.names.Domain)
 	}

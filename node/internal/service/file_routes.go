@@ -99,7 +99,27 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 	if withCluster {
 		chosen = slices.Concat(chosen, r.networks, r.pool)
 	}
-	var outside, inside netipx.IPSetBuilder
+	var inside netipx.IPSetBuilder
+	for _, p := range chosen {
+		inside.AddPrefix(p)
+	}
+	inside.RemoveSet(r.omitted(f, own))
+	for _, p := range chosen {
+		if cluster.IsDefaultRoute(p) {
+			inside.AddPrefix(p)
+		}
+	}
+	left := setOf(&inside).Prefixes()
+	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
+		return r.pool // an empty list would mean all destinations
+	}
+	return left
+}
+
+// omitted returns what a file that follows the networks does not route: the networks behind the device, and the addresses that
+// devices send to.
+func (r clusterRoutes) omitted(f cluster.DeviceFile, own []cluster.BranchNetwork) *netipx.IPSet {
+	var outside netipx.IPSetBuilder
 	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
 		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
 	}
@@ -112,20 +132,7 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 			outside.Add(a)
 		}
 	}
-	for _, p := range chosen {
-		inside.AddPrefix(p)
-	}
-	inside.RemoveSet(setOf(&outside))
-	for _, p := range chosen {
-		if cluster.IsDefaultRoute(p) {
-			inside.AddPrefix(p)
-		}
-	}
-	left := setOf(&inside).Prefixes()
-	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
-		return r.pool // an empty list would mean all destinations
-	}
-	return left
+	return setOf(&outside)
 }
 
 // local returns the prefixes that the hosts behind a device use on their LAN.

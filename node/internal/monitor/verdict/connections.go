@@ -28,8 +28,7 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool { return !cluster.IsDefaultRoute(p) })...)
 	}
 	if len(in.Networks) == 0 {
-		v.Hint = "start the gateways with a free address of their LAN as --virtual-address, then run " +
-			"`gatemesh network add NAME PREFIX --via GATEWAYS --nat-address ADDRESS`"
+		v.Hint = in.stepToFirstNetwork()
 	}
 	var userspace []string
 	for _, g := range in.Gateways {
@@ -39,7 +38,7 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 	}
 	slices.Sort(userspace)
 	v.Survive = len(v.Protected) == len(in.Networks) && len(defaults) == 2 // one for each IP version
-	v.Text = connectionsText(v, userspace)
+	v.Text = connectionsText(v, userspace, len(defaults) > 0)
 	if len(userspace) > 0 && !v.Survive {
 		v.Hint = "start " + api.Listed(userspace) + " as root with --dataplane tun"
 	}
@@ -49,7 +48,8 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 	return v
 }
 
-func connectionsText(v api.ConnectionVerdict, userspace []string) string {
+// connectionsText words a verdict. withDefault means that a protected network has a default route.
+func connectionsText(v api.ConnectionVerdict, userspace []string, withDefault bool) string {
 	if v.Survive {
 		return "open connections survive maintenance and the failure of any one gateway"
 	}
@@ -65,8 +65,25 @@ func connectionsText(v api.ConnectionVerdict, userspace []string) string {
 	for _, name := range v.Protected {
 		names = append(names, strconv.Quote(name))
 	}
-	return fmt.Sprintf("open connections to %s %s survive the failure of any one gateway; other %s",
-		api.ByNumber(len(names), "network", "networks"), api.Listed(names), strings.TrimPrefix(text, "open "))
+	others := "connections to other destinations, such as the internet,"
+	if withDefault {
+		others = "connections to other destinations"
+	}
+	return fmt.Sprintf("open connections to %s %s survive the failure of any one gateway; %s%s",
+		api.ByNumber(len(names), "network", "networks"), api.Listed(names), others, strings.TrimPrefix(text, "open connections"))
+}
+
+// stepToFirstNetwork says how to protect connections in a cluster without networks.
+func (in Infrastructure) stepToFirstNetwork() string {
+	const command = "`gatemesh network add NAME PREFIX --via GATEWAYS --nat-address ADDRESS`"
+	if len(in.Virtual) == 0 {
+		return "start the gateways with a free address of their LAN as --virtual-address, then run " + command
+	}
+	var held []string
+	for _, v := range in.Virtual {
+		held = append(held, v.Addr.String())
+	}
+	return "run " + command + " with a virtual address on the servers' LAN; the gateways have " + api.NameFew(held)
 }
 
 // stepToProtect returns what to do so that the connections to a network survive the failure of any one host, or "" if they do.

@@ -37,8 +37,8 @@ func newConnectionCase() *connectionCase {
 func TestAssessConnections(t *testing.T) {
 	const (
 		unprotected = "open connections survive restarts and updates, but end if the gateway at which they leave fails"
-		protected   = `open connections to network "lan" survive the failure of any one gateway; other connections survive restarts and updates, ` +
-			"but end if the gateway at which they leave fails"
+		protected   = `open connections to network "lan" survive the failure of any one gateway; ` +
+			"connections to other destinations, such as the internet, survive restarts and updates, but end if the gateway at which they leave fails"
 		all       = "open connections survive maintenance and the failure of any one gateway"
 		userspace = "open connections end if the gateway at which they leave fails, and also at a restart of b, which runs in userspace"
 	)
@@ -49,7 +49,8 @@ func TestAssessConnections(t *testing.T) {
 	}{
 		"NAT address":    {func(*connectionCase) {}, protected, ""},
 		"routed":         {routed, protected, ""},
-		"no network":     {func(c *connectionCase) { c.Networks = nil }, unprotected, "start the gateways with a free address of their LAN"},
+		"no network":     {func(c *connectionCase) { c.Networks = nil }, unprotected, "run `gatemesh network add "},
+		"nothing":        {func(c *connectionCase) { c.Networks, c.Virtual = nil, nil }, unprotected, "start the gateways with a free address of their LAN"},
 		"no NAT address": {func(c *connectionCase) { c.Networks[0].NAT = nil }, unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250`"},
 		"no virtual address": {
 			func(c *connectionCase) { c.Networks[0].NAT, c.Gateways[1].Virtual = nil, nil },

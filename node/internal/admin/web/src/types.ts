@@ -677,6 +677,7 @@ export interface Enrolment {
   ipv4_only: boolean
   backup_gateways: Array<BackupGateway> | null
   follows_networks?: boolean
+  omitted?: Array<string> | null
   text?: string
 }
 
