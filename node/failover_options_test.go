@@ -161,6 +161,23 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 
 func TestDoctorOnProxies(t *testing.T) {
 	t.Parallel()
+	withFleet(t, "a gateway joins", 1, 0, func(f *fleet) {
+		f.gateways = append(f.gateways, f.Gateway(2, "b"))
+		f.Internet.Cut(f.gateways[0].Addr, f.last().Addr, true) // the first probes get no answer
+		f.last().Start()
+		for range 250 {
+			time.Sleep(20 * time.Millisecond)
+			for _, g := range f.gateways {
+				s, _ := g.Status(f.t.Context())
+				if slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "proxy-blocked" }) {
+					f.t.Fatalf("a false alarm: %+v", s.Problems)
+				}
+			}
+		}
+		if !f.last().Ready(2) {
+			f.t.Error("the gateway has not joined yet")
+		}
+	})
 	withFleet(t, "UDP is blocked", 2, 0, func(f *fleet) {
 		for _, blocked := range []bool{false, true} {
 			f.Internet.Cut(f.gateways[0].Addr, f.last().Addr, blocked)

@@ -14,6 +14,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/problem"
+	"gatemesh/vpn"
 )
 
 const (
@@ -234,7 +235,8 @@ func (d *Doctor) checkSharedAddress() []api.Check {
 		"gateways share %s, but no setting says whether that address is a load balancer", public)
 }
 
-// checkProxies warns of gateways to which this gateway cannot proxy packets.
+// checkProxies warns of gateways to which this gateway cannot proxy packets. A gateway that has just come up has had no
+// time to answer a probe.
 func (d *Doctor) checkProxies() []api.Check {
 	gateways, err := d.cfg.Store.Gateways()
 	if err != nil {
@@ -243,7 +245,7 @@ func (d *Doctor) checkProxies() []api.Check {
 	var names []string
 	for _, g := range gateways {
 		p := d.cfg.Peers.Of(g.Node)
-		if p.Report.Serving && g.HasGatewayKey() && (!p.CanProxy(time.Now()) || p.Port.Blocked) {
+		if p.Report.Serving && g.HasGatewayKey() && time.Since(p.Since) >= vpn.ProbeTimeout && (!p.CanProxy(time.Now()) || p.Port.Blocked) {
 			names = append(names, g.Name)
 		}
 	}
