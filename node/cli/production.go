@@ -31,22 +31,21 @@ func doctorProduction(c *cli.Context, s *api.Client) error {
 	if err != nil {
 		return err
 	}
-	if !isRemote(c) && !d.overview.Status.Container {
+	if in, err := installer.New(); err == nil && !isRemote(c) && !d.overview.Status.Container {
 		socket, err := socketPath(c)
 		if err != nil {
 			return err
 		}
-		if d.boot, err = installer.StartsAtBoot(c.Context, filepath.Dir(socket)); err != nil {
-			return fmt.Errorf("check whether the gateway starts at boot: %w", err)
-		}
+		d.startsAtBoot, d.bootKnown = in.StartsAtBoot(c.Context)
+		d.startsAtBoot = d.startsAtBoot && in.RunsIn(c.Context, filepath.Dir(socket))
 	}
 	passed := func(k api.Check) bool { return k.Result == api.OK }
 	checks = append(slices.DeleteFunc(checks, passed), d.checklist()...)
 	if err := writeChecks(c, checks); err != nil {
 		return err
 	}
-	if d.boot == installer.BootUnknown {
-		fmt.Fprintln(c.App.ErrWriter, "note: check yourself that the gateway starts at boot; doctor sees that only on the gateway's host, under systemd")
+	if !d.bootKnown {
+		fmt.Fprintln(c.App.ErrWriter, "note: check yourself that the gateway starts at boot; doctor sees that only as root on the gateway's host, under systemd")
 	}
 	if open := len(slices.DeleteFunc(checks, passed)); open > 0 {
 		return api.Hintf("follow the hints above and run it again", "not ready for production: %d %s not ok", open, api.ByNumber(open, "check is", "checks are"))
@@ -65,10 +64,11 @@ type deployment struct {
 	settings  map[string]string
 	signing   api.Signing
 	audit     []api.AuditRecord // those of the last backupAge, oldest first
-	boot      installer.Boot
+
+	startsAtBoot, bootKnown bool
 }
 
-// readDeployment fills in all fields but boot. It needs the role admin.
+// readDeployment fills in all fields but those about the boot. It needs the role admin.
 func readDeployment(ctx context.Context, s *api.Client, now time.Time) (deployment, error) {
 	overview, err1 := api.ShowOverview.Call(ctx, s, "", nil)
 	receivers, err2 := api.ListReceivers.Call(ctx, s, "", nil)
@@ -93,13 +93,11 @@ func (d deployment) checklist() []api.Check {
 		d.checkGateways(), d.checkFailover(), d.checkEndpoint(), d.checkProbes(), d.checkAlerts(), d.checkRules(),
 		d.checkSecondFactor(), d.checkJoins(), d.checkSigningKey(), d.checkBackup(),
 	}
-	switch d.boot {
-	case installer.BootEnabled:
+	if d.startsAtBoot {
 		all = append(all, problem.Passed("boot", "systemd runs this gateway, and starts it at boot"))
-	case installer.BootDisabled:
+	} else if d.bootKnown {
 		all = append(all, unmet("boot", "this gateway is not a service that starts at boot",
 			"run `sudo gatemesh service install`; first stop a gateway that was started by hand"))
-	case installer.BootUnknown:
 	}
 	return all
 }

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/cli/installer"
 )
 
 func readyDeployment() deployment {
@@ -25,7 +24,8 @@ func readyDeployment() deployment {
 		settings:  map[string]string{"totp-roles": "operator,admin", "joins": "on", "join-hosts": "192.0.2.0/24"},
 		signing:   api.Signing{OfflineKeys: []string{"5f0c"}},
 		audit:     []api.AuditRecord{{Action: "backup", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
-		boot:      installer.BootEnabled,
+
+		startsAtBoot: true, bootKnown: true,
 	}
 }
 
@@ -56,7 +56,7 @@ func TestChecklist(t *testing.T) {
 		{"signing key online", func(d *deployment) { d.signing = api.Signing{} }, "signing-key: "},
 		{"no backup", func(d *deployment) { d.audit = d.audit[1:] }, "backup: the audit log has no backup"},
 		{"no audit log", func(d *deployment) { d.audit, d.settings["audit-level"] = nil, "off" }, "the audit log is off"},
-		{"no service", func(d *deployment) { d.boot = installer.BootDisabled }, "boot: "},
+		{"no service", func(d *deployment) { d.startsAtBoot = false }, "boot: "},
 	} {
 		d := readyDeployment()
 		tt.change(&d)
@@ -77,7 +77,7 @@ func TestChecklist(t *testing.T) {
 
 func TestChecklistOmitsUnknownBoot(t *testing.T) {
 	d := readyDeployment()
-	d.boot = installer.BootUnknown
+	d.startsAtBoot, d.bootKnown = false, false
 	if all := d.checklist(); slices.ContainsFunc(all, func(c api.Check) bool { return c.Name == "boot" }) {
 		t.Errorf("got %+v", all)
 	}

@@ -51,13 +51,6 @@ func (h host) exists(path string) bool {
 	return err == nil
 }
 
-// sameFile reports whether both paths lead to one existing file.
-func sameFile(a, b string) bool {
-	infoA, errA := os.Stat(a)
-	infoB, errB := os.Stat(b)
-	return errA == nil && errB == nil && os.SameFile(infoA, infoB)
-}
-
 // remove removes the given files, ignoring any that do not exist.
 func (h host) remove(paths ...string) (all error) {
 	for _, path := range paths {
@@ -136,7 +129,7 @@ func New() (*Installer, error) {
 	switch h := (host{program: program, run: runCommand}); {
 	case runtime.GOOS == "darwin":
 		return newLaunchd(h), nil
-	case h.exists(systemdBooted):
+	case h.exists("/run/systemd/system"): // see sd_booted(3)
 		return newSystemd(h), nil
 	}
 	return nil, api.Hintf("have this host's service manager run `gatemesh up`", "neither systemd nor launchd runs on this host")

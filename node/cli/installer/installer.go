@@ -28,16 +28,6 @@ const (
 	Running      State = "running"
 )
 
-// Boot says whether a running gateway starts again when its host boots.
-type Boot int
-
-// The values of Boot.
-const (
-	BootUnknown Boot = iota
-	BootDisabled
-	BootEnabled
-)
-
 // Settings are the values of flags of `gatemesh up`, by name. An empty value removes a flag.
 type Settings map[string]string
 
@@ -109,6 +99,14 @@ func hasIdentity(data string) bool {
 
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
+
+// RunsIn reports whether the service runs, and has the data directory dir. Otherwise a gateway in dir was started by hand.
+func (in *Installer) RunsIn(ctx context.Context, dir string) bool {
+	own, err1 := os.Stat(in.Data)
+	asked, err2 := os.Stat(dir)
+	state, err3 := in.State(ctx)
+	return errors.Join(err1, err2, err3) == nil && os.SameFile(own, asked) && state == Running
+}
 
 // StartsAtBoot reports whether the service starts at boot. Only systemd is asked; with another service manager, or if systemd
 // does not answer, known is false.

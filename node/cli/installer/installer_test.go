@@ -270,33 +270,29 @@ func TestEnvironmentFileLeadsToOneCluster(t *testing.T) {
 	}
 }
 
-func TestStartsAtBoot(t *testing.T) {
-	const enabled = "ActiveState=active\nUnitFileState=enabled\n"
+func TestRunsIn(t *testing.T) {
 	h := newFakeHost(t)
-	if got, err := (systemd{h.host}).startsAtBoot(t.Context(), h.root); got != BootUnknown || err != nil {
-		t.Errorf("without systemd: %v, %v", got, err)
-	}
-	if err := errors.Join(os.MkdirAll(h.root+systemdBooted, 0o755), os.MkdirAll(h.root+unixData, 0o700)); err != nil {
+	if err := os.MkdirAll(h.root+unixData, 0o700); err != nil {
 		t.Fatal(err)
 	}
 	for _, tt := range []struct {
-		data, unit string
-		want       Boot
+		dir, state string
+		want       bool
 	}{
-		{unixData, enabled, BootEnabled},
-		{"/run", enabled, BootDisabled}, // a second gateway beside the service
-		{unixData, "ActiveState=active\nUnitFileState=disabled\n", BootDisabled},
-		{unixData, "ActiveState=active\nUnitFileState=enabled-runtime\n", BootDisabled},
-		{unixData, "ActiveState=failed\nUnitFileState=enabled\n", BootDisabled}, // the gateway was started by hand
+		{unixData, "active", true},
+		{"/", "active", false},      // a second gateway beside the service
+		{unixData, "failed", false}, // the gateway was started by hand
 	} {
-		h.run = func(context.Context, ...string) (string, error) { return tt.unit, nil }
-		if got, err := (systemd{h.host}).startsAtBoot(t.Context(), h.root+tt.data); got != tt.want || err != nil {
-			t.Errorf("%+v: got %v, %v", tt, got, err)
+		h.run = func(context.Context, ...string) (string, error) {
+			return "LoadState=loaded\nActiveState=" + tt.state + "\n", nil
+		}
+		if got := newSystemd(h.host).RunsIn(t.Context(), h.root+tt.dir); got != tt.want {
+			t.Errorf("%+v: got %v", tt, got)
 		}
 	}
 }
 
-func TestIsEnabled(t *testing.T) {
+func TestStartsAtBoot(t *testing.T) {
 	for state, want := range map[string]bool{"enabled": true, "enabled-runtime": false, "disabled": false} {
 		h := host{run: func(context.Context, ...string) (string, error) { return "UnitFileState=" + state + "\n", nil }}
 		if starts, known := newSystemd(h).StartsAtBoot(t.Context()); starts != want || !known {

@@ -35,9 +35,6 @@ func New() (*Installer, error) {
 // StartCommand returns "": only systemd can start its service by a second installation.
 func StartCommand() string { return "" }
 
-// StartsAtBoot returns BootUnknown: only systemd is asked.
-func StartsAtBoot(context.Context, string) (Boot, error) { return BootUnknown, nil }
-
 type windowsManager struct{ data, settings string }
 
 func (windowsManager) state(context.Context) (State, error) {

@@ -37,9 +37,6 @@ const (
 	systemdLogHint = "`journalctl -u gatemesh` shows its messages"
 )
 
-// systemdBooted exists if systemd manages this host; see sd_booted(3).
-const systemdBooted = "/run/systemd/system"
-
 type systemd struct{ host }
 
 func newSystemd(h host) *Installer {
@@ -52,29 +49,6 @@ func StartCommand() string {
 		return ""
 	}
 	return "sudo gatemesh service install"
-}
-
-// StartsAtBoot reports whether the gateway that runs in the directory data is the service, and the service is enabled. It returns
-// BootUnknown on a host without systemd. It needs no privileges.
-func StartsAtBoot(ctx context.Context, data string) (Boot, error) {
-	return systemd{host{run: runCommand}}.startsAtBoot(ctx, data)
-}
-
-func (d systemd) startsAtBoot(ctx context.Context, data string) (Boot, error) {
-	if !d.exists(systemdBooted) {
-		return BootUnknown, nil
-	}
-	if !sameFile(data, d.root+unixData) {
-		return BootDisabled, nil
-	}
-	out, err := d.run(ctx, "systemctl", "show", "--property=ActiveState,UnitFileState", unitName)
-	if err != nil {
-		return BootUnknown, err
-	}
-	if lines := strings.Fields(out); slices.Contains(lines, "ActiveState=active") && slices.Contains(lines, "UnitFileState=enabled") {
-		return BootEnabled, nil
-	}
-	return BootDisabled, nil
 }
 
 // hasUnit reports whether the unit is where a package or an installation puts it.
