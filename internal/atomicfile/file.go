@@ -19,15 +19,22 @@ import (
 func Write(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
 // Replace is like Write, but the content comes from the write callback. If the callback fails, the file at path is
-// unchanged. If root replaces the file of another user, that user stays the owner; see keepOwner.
+// unchanged.
 func Replace(path string, write func(io.Writer) error) error {
 	return place(path, func(f *os.File) error {
-		keepOwner(f, path)
 		w := bufio.NewWriterSize(f, 64<<10)
 		if err := write(w); err != nil {
 			return err
 		}
 		return w.Flush()
+	}, os.Rename)
+}
+
+// Update is like Write, but if root replaces the file of another user, that user stays the owner. So that user can read b.
+func Update(path string, b []byte) error {
+	return place(path, func(f *os.File) error {
+		keepOwner(f, path)
+		return content(b)(f)
 	}, os.Rename)
 }
 

@@ -288,11 +288,7 @@ func replaceFile(c *cli.Context, path, text string) error {
 	if err != nil {
 		return err
 	}
-	err = atomicfile.Replace(target, func(w io.Writer) error {
-		_, err := io.WriteString(w, text)
-		return err
-	})
-	if err != nil {
+	if err := atomicfile.Update(target, []byte(text)); err != nil { // the file's owner has the private key already
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "Updated %s. Load it on the device.\n", path)
