@@ -273,7 +273,7 @@ type Enrolment struct {
 	// old configuration.
 	FollowsNetworks bool `json:"follows_networks,omitempty"`
 	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and virtual addresses,
-	// and the networks behind the device.
+	// and the networks behind the device. It is set only for a renewed file or a new key.
 	Omitted []netip.Prefix `json:"omitted,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`

@@ -49,7 +49,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if d.PresharedKey != (cluster.Key{}) {
 		s.audit(ctx, "show", "preshared key of device "+d.Name)
 	}
-	return s.enrolment(d)
+	return s.renewedEnrolment(d)
 }
 
 // newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
@@ -177,6 +177,21 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	return e, err
 }
 
+// renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names the
+// addresses of all gateways, so it is not for the role user.
+func (s *Service) renewedEnrolment(d cluster.Device) (api.Enrolment, error) {
+	e, err := s.enrolment(d)
+	if err != nil || !e.FollowsNetworks {
+		return e, err
+	}
+	settings, err := s.fileSettings()
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	e.Omitted = settings.routes.omitted(s.store.DeviceFile(d.Key), d.Networks).Prefixes()
+	return e, nil
+}
+
 // commonEnrolment is [fileSettings.enrolment] with the current settings.
 func (s *Service) commonEnrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) (api.Enrolment, error) {
 	settings, err := s.fileSettings()
@@ -222,9 +237,6 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwor
 		For: clientkind.Of(f.Kind).Name, PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
 		AllowedIPs: s.routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
 		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.mtu), IPv4Only: f.IPv4Only,
-	}
-	if e.FollowsNetworks {
-		e.Omitted = s.routes.omitted(f, own).Prefixes()
 	}
 	if f.DNS == "" && s.names.Inside {
 		return withResolver(e, s.inner, s.names.Domain)

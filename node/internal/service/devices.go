@@ -188,7 +188,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	return s.enrolment(d)
+	return s.renewedEnrolment(d)
 }
 
 // parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private key.
