@@ -286,12 +286,14 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	return out, dir, err
 }
 
-// openBackup opens a backup file, and returns its size in bytes. For "-" it reads stdin into memory, because a container may have
-// no directory for a temporary file. The caller must call done.
+// maxBackupInMemory is the size in bytes up to which a backup can be read from stdin without a temporary file.
+const maxBackupInMemory = 128 << 20
+
+// openBackup opens a backup file, and returns its size in bytes. For "-" it copies stdin to a temporary file, or into memory if there is no
+// directory for such a file, as in a container. The caller must call done.
 func openBackup(c *cli.Context, path string) (r io.ReaderAt, size int64, done func() error, err error) {
 	if path == "-" {
-		b, err := io.ReadAll(c.App.Reader)
-		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
+		return spoolBackup(c.App.Reader)
 	}
 	f, err := os.Open(path)
 	if err != nil {
@@ -302,6 +304,22 @@ func openBackup(c *cli.Context, path string) (r io.ReaderAt, size int64, done fu
 		return nil, 0, nil, errors.Join(err, f.Close())
 	}
 	return f, st.Size(), f.Close, nil
+}
+
+func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error, err error) {
+	f, err := os.CreateTemp("", "gatemesh-*")
+	if err != nil {
+		b, err := io.ReadAll(io.LimitReader(stdin, maxBackupInMemory+1))
+		if len(b) > maxBackupInMemory {
+			err = api.Hintf("name the backup's file, or set TMPDIR to a directory with room", "the backup is too large to be read into memory")
+		}
+		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
+	}
+	_ = os.Remove(f.Name()) // fails on Windows; the contents are encrypted
+	if size, err = io.Copy(f, stdin); err != nil {
+		return nil, 0, nil, errors.Join(fmt.Errorf("read stdin: %w", err), f.Close())
+	}
+	return f, size, f.Close, nil
 }
 
 var (
