@@ -61,7 +61,8 @@ func (s *soak) report(w wire) {
 	s.lab.Must(lost["end"] == 0, "0 pings lost when a gateway ends as asked: %d", lost["end"])
 	s.lab.Must(forged == 0, "0 packets fail authentication: %d", forged)
 	s.t.Log(s.resources.table())
-	s.resources.mustLevelOff(s.lab, 0)
+	writes := 2 * (s.changes["disabled"] + s.changes["replaced"])
+	s.resources.mustLevelOff(s.lab, float64(writes*auditRecordSize))
 }
 
 // Causes of a lost ping, besides a fault of a gateway.

@@ -108,21 +108,36 @@ func (w *webhook) alerts() (all []api.ClusterAlert) {
 	return all
 }
 
-// reused returns the IDs that have stood for problems that began at different times.
+// reused returns the IDs that have stood for a problem that began after the ID's earlier problem had ended. Different beginnings alone are
+// no reuse: a gateway that dies during a split is down since the split for one side, and since its death for the other side.
 func (w *webhook) reused() (texts []string) {
-	first := map[string]time.Time{}
-	for _, a := range w.received() {
-		skew := gatewaySkew
-		if fromCheck(a) {
-			skew = checkSkew
-		}
-		if since, known := first[a.ID]; !known {
-			first[a.ID] = a.Since
-		} else if a.Since.Sub(since).Abs() > skew {
-			texts = append(texts, fmt.Sprintf("%s %s since %v and %v", a.ID, a.Rule, since, a.Since))
+	all := w.received()
+	for _, later := range all {
+		i := slices.IndexFunc(all, func(a api.ClusterAlert) bool {
+			skew := gatewaySkew
+			if fromCheck(a) {
+				skew = checkSkew
+			}
+			return a.ID == later.ID && a.Resolved != nil && !later.Since.Before(*a.Resolved) && later.Since.Sub(a.Since) > skew
+		})
+		if i >= 0 {
+			texts = append(texts, fmt.Sprintf("%s %s since %v and %v", later.ID, later.Rule, all[i].Since, later.Since))
 		}
 	}
 	return texts
+}
+
+func TestReusedAlertIDs(t *testing.T) {
+	at := func(second int64) time.Time { return time.Unix(second, 0) }
+	for since, want := range map[int64]int{0: 0, 10: 0, 21: 1} {
+		w := webhook{messages: []webhookMessage{{Alerts: []api.ClusterAlert{
+			{ID: "1", Rule: "gateway-down", Since: at(0), Resolved: new(at(20))},
+			{ID: "1", Rule: "gateway-down", Since: at(since)},
+		}}}}
+		if got := w.reused(); len(got) != want {
+			t.Errorf("an alert since %d s, after an alert from 0 to 20 s: %q", since, got)
+		}
+	}
 }
 
 // unresolved returns the alerts that fire, for the webhook or for one of the gateways.
