@@ -277,7 +277,7 @@ func (c *Client) explainRemote(err error) error {
 		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
 		hint := fingerprint + "; or " + export
 		if name, ok := errors.AsType[x509.HostnameError](e.Err); ok {
-			hint = "at a gateway, add " + name.Host + " to the names in `gatemesh cluster set admin-names`, and then " + export
+			hint = "if the server has the cluster's own certificate: at a gateway, add " + name.Host + " to the names in `gatemesh cluster set admin-names`, and then " + export
 		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
 			hint = "the cluster's names or addresses have changed: at a gateway, " + export
 		}

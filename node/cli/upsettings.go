@@ -124,7 +124,8 @@ func (s upSettings) value(flag, def string) string {
 		s.saved[flag] = v
 		return v
 	}
-	if s.emptied(flag) {
+	if s.saved[flag] != "" && s.emptied(flag) {
+		fmt.Fprintf(s.c.App.ErrWriter, "note: the saved flag --%s is removed, because an empty value was given\n", flag)
 		delete(s.saved, flag)
 	}
 	return cmp.Or(s.file[flag], s.saved[flag], def)

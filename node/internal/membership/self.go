@@ -467,7 +467,7 @@ func CheckName(name string) error {
 func CheckPublic(address string) error {
 	host, _, err := SplitPort(address)
 	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
-		return api.Errorf(api.Invalid, "use --public HOST:PORT with the address that devices connect to", "public address %q is not HOST:PORT", address)
+		return api.Errorf(api.Invalid, "give the host and port that devices connect to", "public address %q is not HOST:PORT", address)
 	}
 	return nil
 }
@@ -497,7 +497,7 @@ func CheckSite(site string) error {
 // CheckCapacity returns an *api.Error if n is not a valid capacity.
 func CheckCapacity(n int) error {
 	if n < 1 || n > 1<<20 {
-		return api.Errorf(api.Invalid, "give --capacity a number from 1 to 1048576", "capacity %d is out of range", n)
+		return api.Errorf(api.Invalid, "give a number from 1 to 1048576", "capacity %d is out of range", n)
 	}
 	return nil
 }

@@ -138,7 +138,6 @@ const flags: [phrase: string, words: string][] = [
   ["--mtu is", "the MTU is"],
   ["without --mtu", "without their own MTU"],
   ["--dns:", "DNS:"],
-  ["give --capacity a number", "give a number"],
   ["use --ttl", "use a duration"],
   ["use --uses", "allow a number of uses from"],
   ["give --host a", "give a"],
