@@ -67,7 +67,7 @@ packages() {
 	(IFS=, && sed "s/^\( *targets:\).*/\1 [${targets[*]}]/" .goreleaser.yaml) >"$work/goreleaser.yaml"
 	# The setting names a remote: in a repository without any, goreleaser ignores tag and commit.
 	GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=remote.origin.url GIT_CONFIG_VALUE_0=. \
-		goreleaser release --clean --snapshot --config "$work/goreleaser.yaml"
+		goreleaser release --clean --snapshot --timeout 4h --config "$work/goreleaser.yaml"
 	version=$(sed 's/.*"version":"\([^"]*\)".*/\1/' dist/metadata.json)
 }
 
