@@ -30,7 +30,7 @@ func Replace(path string, write func(io.Writer) error) error {
 	}, os.Rename)
 }
 
-// Update is like Write, but if root replaces the file of another user, that user stays the owner. So that user can read b.
+// Update is like Write, but under sudo a file of the user who has run sudo stays that user's.
 func Update(path string, b []byte) error {
 	return place(path, func(f *os.File) error {
 		keepOwner(f, path)

@@ -4,19 +4,18 @@ package atomicfile
 
 import (
 	"os"
-	"path/filepath"
+	"strconv"
 	"syscall"
 )
 
-// keepOwner gives f the owner and the group of the regular file at path, if there is one. It does not in a directory like /tmp,
-// where anybody could have created that file to read what root writes.
+// keepOwner gives f the owner and the group of the file at path, if that owner is the user who has run sudo. Any other owner may
+// have put the file there to read what root writes.
 func keepOwner(f *os.File, path string) {
-	old, err1 := os.Lstat(path)
-	dir, err2 := os.Stat(filepath.Dir(path))
-	if err1 != nil || err2 != nil || !old.Mode().IsRegular() || dir.Mode()&0o002 != 0 {
+	old, err := os.Lstat(path)
+	if err != nil {
 		return
 	}
-	if st, ok := old.Sys().(*syscall.Stat_t); ok {
+	if st, ok := old.Sys().(*syscall.Stat_t); ok && strconv.FormatUint(uint64(st.Uid), 10) == os.Getenv("SUDO_UID") {
 		_ = f.Chown(int(st.Uid), int(st.Gid)) // only root may give a file away
 	}
 }

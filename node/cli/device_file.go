@@ -288,7 +288,7 @@ func replaceFile(c *cli.Context, path, text string) error {
 	if err != nil {
 		return err
 	}
-	if err := atomicfile.Update(target, []byte(text)); err != nil { // the file's owner has the private key already
+	if err := atomicfile.Update(target, []byte(text)); err != nil {
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "Updated %s. Load it on the device.\n", path)
