@@ -62,7 +62,7 @@ func (s *soak) report(w wire) {
 	s.lab.Must(forged == 0, "0 packets fail authentication: %d", forged)
 	s.t.Log(s.resources.table())
 	writes := 2 * (s.changes["disabled"] + s.changes["replaced"])
-	s.resources.mustLevelOff(s.lab, float64(writes*auditRecordSize))
+	s.resources.mustLevelOff(s.lab, float64(writes)*2/3*auditRecordSize)
 }
 
 // Causes of a lost ping, besides a fault of a gateway.

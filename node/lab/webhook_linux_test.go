@@ -41,8 +41,9 @@ type webhookMessage struct {
 
 // webhook records the alerts of a cluster.
 type webhook struct {
-	t   *testing.T
-	lab *labtest.Lab
+	t      *testing.T
+	lab    *labtest.Lab
+	splits bool // the test splits the cluster
 
 	mu       sync.Mutex // guards messages
 	messages []webhookMessage
@@ -108,20 +109,23 @@ func (w *webhook) alerts() (all []api.ClusterAlert) {
 	return all
 }
 
-// reused returns the IDs that have stood for a problem that began after the ID's earlier problem had ended. Different beginnings alone are
-// no reuse: a gateway that dies during a split is down since the split for one side, and since its death for the other side.
+// reused returns the IDs that have stood for problems that began at different times. With splits, two beginnings of one outage are in
+// order: a gateway that dies during a split is down since the split for one side, and since its death for the other side.
 func (w *webhook) reused() (texts []string) {
-	all := w.received()
-	for _, later := range all {
-		i := slices.IndexFunc(all, func(a api.ClusterAlert) bool {
-			skew := gatewaySkew
-			if fromCheck(a) {
-				skew = checkSkew
-			}
-			return a.ID == later.ID && a.Resolved != nil && !later.Since.Before(*a.Resolved) && later.Since.Sub(a.Since) > skew
-		})
-		if i >= 0 {
-			texts = append(texts, fmt.Sprintf("%s %s since %v and %v", later.ID, later.Rule, all[i].Since, later.Since))
+	first, ended := map[string]time.Time{}, map[string]time.Time{}
+	for _, a := range w.received() {
+		skew := gatewaySkew
+		if fromCheck(a) {
+			skew = checkSkew
+		}
+		sameOutage := w.splits && a.Rule == "gateway-down" && (ended[a.ID].IsZero() || a.Since.Before(ended[a.ID]))
+		if since, known := first[a.ID]; !known {
+			first[a.ID] = a.Since
+		} else if a.Since.Sub(since).Abs() > skew && !sameOutage {
+			texts = append(texts, fmt.Sprintf("%s %s since %v and %v", a.ID, a.Rule, since, a.Since))
+		}
+		if a.Resolved != nil && ended[a.ID].IsZero() {
+			ended[a.ID] = *a.Resolved
 		}
 	}
 	return texts
@@ -130,7 +134,7 @@ func (w *webhook) reused() (texts []string) {
 func TestReusedAlertIDs(t *testing.T) {
 	at := func(second int64) time.Time { return time.Unix(second, 0) }
 	for since, want := range map[int64]int{0: 0, 10: 0, 21: 1} {
-		w := webhook{messages: []webhookMessage{{Alerts: []api.ClusterAlert{
+		w := webhook{splits: true, messages: []webhookMessage{{Alerts: []api.ClusterAlert{
 			{ID: "1", Rule: "gateway-down", Since: at(0), Resolved: new(at(20))},
 			{ID: "1", Rule: "gateway-down", Since: at(since)},
 		}}}}
