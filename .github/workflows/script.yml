@@ -14,7 +14,7 @@ permissions:
 jobs:
   script:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 130 # for the part "cross" of .ci/full
     container:
       image: golang:1.26-bookworm
       options: --privileged --init
