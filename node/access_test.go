@@ -175,9 +175,13 @@ func TestPeopleKeepToTheirOwn(t *testing.T) {
 		}
 
 		_, others := w.Enrol(a, "server")
+		succeeds(a.ChangeSettings(context.Background(), map[string]string{"device-allowed-ips": "cluster"}))
 		e, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
 		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
 			t.Fatalf("%+v, %v", e.Device, err)
+		}
+		if !e.FollowsNetworks || len(e.Omitted) > 0 {
+			t.Errorf("the file follows the networks: %v; it names the addresses of the gateways: %v", e.FollowsNetworks, e.Omitted)
 		}
 		time.Sleep(time.Second)
 		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
