@@ -316,10 +316,14 @@ func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error,
 		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
 	}
 	_ = os.Remove(f.Name()) // fails on Windows; the contents are encrypted
-	if size, err = io.Copy(f, stdin); err != nil {
-		return nil, 0, nil, errors.Join(fmt.Errorf("read stdin: %w", err), f.Close())
+	done = func() error {
+		defer os.Remove(f.Name()) // for Windows
+		return f.Close()
 	}
-	return f, size, f.Close, nil
+	if size, err = io.Copy(f, stdin); err != nil {
+		return nil, 0, nil, errors.Join(fmt.Errorf("read stdin: %w", err), done())
+	}
+	return f, size, done, nil
 }
 
 var (

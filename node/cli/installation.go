@@ -16,7 +16,7 @@ func flagAdvice(data, config string, container bool) api.FlagAdvice {
 	case data == os.Getenv("STATE_DIRECTORY"): // set by the systemd unit
 		lasting = "under the service, `sudo gatemesh service install` sets the flags, and an empty value removes one"
 		once = "under the service, run `sudo systemctl stop gatemesh`, then `sudo -u gatemesh gatemesh up --data " + quote(data) +
-			" --forget-eviction`; press Ctrl-C unless it exits by itself, and run `sudo systemctl start gatemesh`"
+			" --forget-eviction`; wait until it has started or exited, press Ctrl-C, and run `sudo systemctl start gatemesh`"
 	case container:
 		lasting = "in a container, flags are the container's arguments, or its GATEMESH_… variables"
 		once = "in a container, add the flag to the container's arguments for one start"

@@ -204,6 +204,9 @@ func (d deployment) checkSecondFactor() api.Check {
 		return unmet("second-factor", "one-time codes are not set up yet for "+api.NameFew(missing),
 			"they must log in to the web page once; or run `gatemesh user disable NAME`")
 	}
+	if !slices.ContainsFunc(d.users, func(u api.User) bool { return u.Role == api.RoleAdmin }) {
+		return problem.Passed("second-factor", "administrators need a one-time code; there is no local administrator yet")
+	}
 	return problem.Passed("second-factor", "administrators need a one-time code")
 }
 

@@ -125,7 +125,7 @@ func (s upSettings) value(flag, def string) string {
 		return v
 	}
 	if s.saved[flag] != "" && s.emptied(flag) {
-		fmt.Fprintf(s.c.App.ErrWriter, "note: the saved flag --%s is removed, because an empty value was given\n", flag)
+		fmt.Fprintf(s.c.App.ErrWriter, "note: the saved flag --%s is not used, because an empty value was given\n", flag)
 		delete(s.saved, flag)
 	}
 	return cmp.Or(s.file[flag], s.saved[flag], def)
