@@ -76,6 +76,14 @@ func inNamespace(t *testing.T, test func(m machine)) {
 		"addr add 192.168.1.2/24 dev wan", "addr add 2001:db8::2/64 dev wan nodad",
 		"addr add 10.20.0.1/24 dev lan", "addr add fd20::1/64 dev lan nodad",
 		"route add default via 192.168.1.1", "route add default via 2001:db8::1")
+	// Even with nodad, a kernel thread completes the IPv6 addresses, and adds their local routes only then.
+	for end := time.Now().Add(patience); ; time.Sleep(10 * time.Millisecond) {
+		if routes := m.ip("route show table all"); strings.Contains(routes, "local 2001:db8::2 ") && strings.Contains(routes, "local fd20::1 ") {
+			break
+		} else if time.Now().After(end) {
+			t.Fatalf("the IPv6 addresses have no local routes:\n%s", routes)
+		}
+	}
 	test(m)
 }
 
