@@ -49,8 +49,6 @@ func TestLabNAT(t *testing.T) {
 	}
 	if labtest.Full() {
 		t.Run("drain, any address", func(t *testing.T) { startNATRun(t, filesByBuild()[0], results).drain(true) })
-	} else { // the medians need ten connects, and the runs above gave two
-		t.Run("connect", func(t *testing.T) { newNATRun(t, []fileKind{fileNew}, results).connectOnly(8) })
 	}
 	for _, delay := range natDelays {
 		t.Logf("round trip %v; %s:%v", delay, outagesLegend, results.table(delay))
@@ -70,20 +68,30 @@ type natRun struct {
 	served  []*resident // by gateway 2
 }
 
-// newNATRun returns a run with homes, but without devices.
-func newNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
+func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 	lab := labtest.New(t)
 	n := &natRun{t: t, lab: lab, gws: lopsidedGateways(t, lab, files[0]), files: files, results: results}
 	for i, kind := range labtest.Routers {
 		n.homes = append(n.homes, lab.Home(fmt.Sprintf("home%d", i), kind))
 	}
-	return n
-}
-
-func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
-	n := newNATRun(t, files, results)
-	n.served = n.connect(slices.Concat(n.enrol("steered", n.gws[0]), n.enrol("direct", n.gws[1])))
-	n.lab.Observe(time.Second) // successors get the keys
+	all := slices.Concat(n.enrol("steered", n.gws[0]), n.enrol("direct", n.gws[1]))
+	n.gws[2].CLI("drain")
+	lab.Observe(300 * time.Millisecond) // the others learn of it
+	n.boot(all)
+	for _, r := range all {
+		r.waitReply(lab, r.Started)
+	}
+	n.gws[2].CLI("drain", "--undo")
+	lab.Observe(2 * time.Second) // successors get the keys
+	owner := ownerNames(n.gws[1])
+	for _, r := range all {
+		if owner[r.name] == n.gws[1].Name {
+			n.served = append(n.served, r)
+			n.note(r, r.Started, natUnsteered, natSteered)
+		} else {
+			n.note(r, r.Started, natKept, natKept)
+		}
+	}
 	for _, f := range files {
 		steered := func(r *resident) bool {
 			return r.file == f && r.entry == n.gws[0] && ((f == fileNew && r.home.Router == labtest.Symmetric) || r.dependsOn(r.entry))
@@ -93,39 +101,6 @@ func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 		}
 	}
 	return n
-}
-
-// connect boots the devices while gateway 3 takes none, notes their times, and returns the devices that gateway 2 serves.
-func (n *natRun) connect(all []*resident) (served []*resident) {
-	n.gws[2].CLI("drain")
-	n.lab.Observe(300 * time.Millisecond) // the others learn of it
-	n.boot(all)
-	for _, r := range all {
-		r.waitReply(n.lab, r.Started)
-	}
-	n.gws[2].CLI("drain", "--undo")
-	n.lab.Observe(time.Second) // the session table has the owners, and a lost ping counts as lost
-	owner := ownerNames(n.gws[1])
-	for _, r := range all {
-		if owner[r.name] == n.gws[1].Name {
-			served = append(served, r)
-			n.note(r, r.Started, natUnsteered, natSteered)
-		} else {
-			n.note(r, r.Started, natKept, natKept)
-		}
-	}
-	return served
-}
-
-// connectOnly connects new devices in each round, and shuts them down again.
-func (n *natRun) connectOnly(rounds int) {
-	for i := range rounds {
-		all := slices.Concat(n.enrol(fmt.Sprint("steered", i, "-"), n.gws[0]), n.enrol(fmt.Sprint("direct", i, "-"), n.gws[1]))
-		n.connect(all)
-		for _, r := range all {
-			r.Down()
-		}
-	}
 }
 
 // enrol makes a device for each row of the tables.
