@@ -48,7 +48,7 @@ func newOffice(t *testing.T) *office {
 	o := &office{chaos: startChaos(t, 5, officeExits)}
 	g := o.gws[0]
 	o.peer, o.hook = o.lab.Host("server").ServeConnections(), newWebhook(t, o.lab, g)
-	o.server, o.hook.splits = o.peer.LAN, true
+	o.server = o.peer.LAN
 	g.CLI("alert", "rule", "set", "devices-stranded", "--off") // evictions do strand the writeLog's devices, which get no new files
 	g.CLI("alert", "rule", "set", "conflict", "--off")         // the administrator writes during splits
 	for rule := range explanations {

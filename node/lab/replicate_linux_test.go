@@ -138,7 +138,7 @@ func TestLabManyDevices(t *testing.T) {
 		table.Row(fmt.Sprint(n, " devices"), started, joined, fmt.Sprint(rss>>20, " MiB"), took, sinceLink, used, onMesh)
 		// Most of the traffic is for new connections, and their number depends on timing.
 		lab.Must(used < wholeStore/8, "only the changes are sent: %d bytes, the join took %d", used, wholeStore)
-		lab.Measure(onMesh < 64<<10, "ten cells take less than 64 KiB, with the new connections: %d bytes", onMesh)
+		lab.Measure(used < 64<<10, "ten cells take less than 64 KiB: %d bytes", used)
 		lab.Measure(sinceLink < time.Second, "ten cells take less than 1 s: %v", sinceLink)
 	}
 	for _, g := range gws {

@@ -41,9 +41,8 @@ type webhookMessage struct {
 
 // webhook records the alerts of a cluster.
 type webhook struct {
-	t      *testing.T
-	lab    *labtest.Lab
-	splits bool // the test splits the cluster
+	t   *testing.T
+	lab *labtest.Lab
 
 	mu       sync.Mutex // guards messages
 	messages []webhookMessage
@@ -109,39 +108,21 @@ func (w *webhook) alerts() (all []api.ClusterAlert) {
 	return all
 }
 
-// reused returns the IDs that have stood for problems that began at different times. With splits, two beginnings of one outage are in
-// order: a gateway that dies during a split is down since the split for one side, and since its death for the other side.
+// reused returns the IDs that have stood for problems that began at different times.
 func (w *webhook) reused() (texts []string) {
-	first, ended := map[string]time.Time{}, map[string]time.Time{}
+	first := map[string]time.Time{}
 	for _, a := range w.received() {
 		skew := gatewaySkew
 		if fromCheck(a) {
 			skew = checkSkew
 		}
-		sameOutage := w.splits && a.Rule == "gateway-down" && (ended[a.ID].IsZero() || a.Since.Before(ended[a.ID]))
 		if since, known := first[a.ID]; !known {
 			first[a.ID] = a.Since
-		} else if a.Since.Sub(since).Abs() > skew && !sameOutage {
+		} else if a.Since.Sub(since).Abs() > skew {
 			texts = append(texts, fmt.Sprintf("%s %s since %v and %v", a.ID, a.Rule, since, a.Since))
-		}
-		if a.Resolved != nil && ended[a.ID].IsZero() {
-			ended[a.ID] = *a.Resolved
 		}
 	}
 	return texts
-}
-
-func TestReusedAlertIDs(t *testing.T) {
-	at := func(second int64) time.Time { return time.Unix(second, 0) }
-	for since, want := range map[int64]int{0: 0, 10: 0, 21: 1} {
-		w := webhook{splits: true, messages: []webhookMessage{{Alerts: []api.ClusterAlert{
-			{ID: "1", Rule: "gateway-down", Since: at(0), Resolved: new(at(20))},
-			{ID: "1", Rule: "gateway-down", Since: at(since)},
-		}}}}
-		if got := w.reused(); len(got) != want {
-			t.Errorf("an alert since %d s, after an alert from 0 to 20 s: %q", since, got)
-		}
-	}
 }
 
 // unresolved returns the alerts that fire, for the webhook or for one of the gateways.
