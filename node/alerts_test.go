@@ -233,6 +233,56 @@ func TestAlertOnce(t *testing.T) {
 	})
 }
 
+// During a split the larger side reports a gateway as down, and then the smaller side sees that gateway crash. Neither alert is
+// resolved while its problem lasts.
+func TestAlertOfACrashDuringASplit(t *testing.T) {
+	t.Parallel()
+	crash := func(a *alerted) *nodetest.Gateway {
+		a.Net.Cut(a.sides(a.gateways[3:]...))
+		time.Sleep(10 * time.Second)
+		a.kill(a.last())
+		a.wantOpen(a.last(), 2)
+		return a.last()
+	}
+	withAlerts(t, "the gateway returns first", 5, func(a *alerted) {
+		victim := crash(a)
+		victim.Start()
+		a.wantOpen(victim, 1)
+		a.heal()
+		a.wantOpen(victim, 0)
+	})
+	if testenv.Long() {
+		withAlerts(t, "the split heals first", 5, func(a *alerted) {
+			victim := crash(a)
+			a.heal()
+			a.wantOpen(victim, 2)
+			a.start(victim)
+			a.wantOpen(victim, 0)
+		})
+	}
+}
+
+// wantOpen waits, and then counts the gateway-down alerts about g that are open at a receiver that tracks alerts by their IDs.
+func (a *alerted) wantOpen(g *nodetest.Gateway, want int) {
+	a.t.Helper()
+	time.Sleep(20 * time.Second)
+	open := map[string]bool{}
+	a.with(func() {
+		for _, m := range a.got["hook"] {
+			for _, alert := range m.Alerts {
+				if alert.Resolved != nil {
+					delete(open, alert.ID)
+				} else if alert.Rule == "gateway-down" && alert.Gateway == g.Name {
+					open[alert.ID] = true
+				}
+			}
+		}
+	})
+	if len(open) != want {
+		a.t.Errorf("%d alerts about %s are open, want %d", len(open), g.Name, want)
+	}
+}
+
 func TestAlertsAfterAnOutage(t *testing.T) {
 	t.Parallel()
 	if testenv.Long() {

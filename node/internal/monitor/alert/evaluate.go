@@ -158,8 +158,9 @@ func (m *Manager) evaluate(next *alarmClock) {
 	for _, e := range m.notificationLog.sorted((*entry).fires) {
 		r := m.settings.rules.named(e.Key.Rule)
 		_, lasts := found[e.Key]
+		superseded := m.notificationLog.firing(e.Key) == nil // a later episode has already ended
 		switch {
-		case m.notificationLog.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
+		case superseded, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
 			m.resolve(e)
 		case !lasts && m.decides(e, r):
 			gone[e.id] = cmp.Or(m.gone[e.id], next.now)
@@ -225,10 +226,17 @@ func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 }
 
 func (m *Manager) raise(k key, r rule, p fault) {
-	e := m.notificationLog.raise(k, raised{
+	details := raised{
 		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
-	})
+	}
+	episode := m.notificationLog.nextEpisode(k, details)
+	if k.Rule == ruleDown && m.cutOff {
+		// The larger side of the partition has used this episode: it reports every gateway of this side as down. With a shared ID, a
+		// restart of the gateway would resolve that alert too, although the partition lasts.
+		episode++
+	}
+	e, _ := m.notificationLog.merge(entry{Key: k, Episode: episode, Raised: details})
 	if e == nil {
 		return
 	}

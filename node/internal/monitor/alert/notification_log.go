@@ -170,16 +170,14 @@ func (l *notificationLog) firing(k key) *entry {
 	return nil
 }
 
-// raise starts the next episode (occurrence) of a problem, or returns nil if the log is full. Gateways that raise the same problem
-// concurrently get the same alert ID. If the log has no earlier episode of the problem, the episode number is derived from the
-// current day. A fixed first number could repeat the ID of an alert that has been pruned.
-func (l *notificationLog) raise(k key, r raised) *entry {
-	episode := uint64(r.Since/day.Milliseconds()) << 20
+// nextEpisode returns the number of the next episode (occurrence) of a problem. Gateways that raise the same problem concurrently
+// get the same number, and so the same alert ID. If the log has no earlier episode of the problem, the number is derived from the
+// day on which the problem began. A fixed first number could repeat the ID of an alert that has been pruned.
+func (l *notificationLog) nextEpisode(k key, r raised) uint64 {
 	if last := l.latest[k]; last != nil {
-		episode = last.Episode + 1
+		return last.Episode + 1
 	}
-	e, _ := l.merge(entry{Key: k, Episode: episode, Raised: r})
-	return e
+	return uint64(r.Since/day.Milliseconds()) << 20
 }
 
 // merge merges a replica of an entry into the log. It returns the log's own entry and reports whether that entry changed. If the
@@ -230,7 +228,7 @@ func compareEntries(a, b *entry) int {
 }
 
 // prune deletes resolved alerts that are too old or exceed keptResolved. The last episode of a problem is kept for at least two
-// days, even beyond keptResolved. If it were deleted sooner, notificationLog.raise could use its episode number again.
+// days, even beyond keptResolved. If it were deleted sooner, nextEpisode could use its episode number again.
 func (l *notificationLog) prune(now time.Time) {
 	resolved := l.sorted(func(e *entry) bool { return !e.fires() })
 	for i, e := range resolved {

@@ -49,7 +49,8 @@ func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
 			now = now.Add(2 * retention)
 		}
 		l.prune(now)
-		e := l.raise(key{Rule: "disk-full"}, raisedAt(now, 1))
+		k, r := key{Rule: "disk-full"}, raisedAt(now, 1)
+		e, _ := l.merge(entry{Key: k, Episode: l.nextEpisode(k, r), Raised: r})
 		if e.resolve(now); ids[e.id] || len(l.entries) > keptResolved+1 {
 			t.Fatalf("episode %d: ID %s, %d entries", i, e.id, len(l.entries))
 		}
