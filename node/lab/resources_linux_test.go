@@ -32,6 +32,8 @@ func (l resourceLog) mean() (m labtest.Resources) {
 	n := float64(len(l))
 	for _, s := range l {
 		m.Resident += s.Resident / n
+		m.Anonymous += s.Anonymous / n
+		m.HeapGoal += s.HeapGoal / n
 		m.Disk += s.Disk / n
 		m.Goroutines += s.Goroutines / n
 		m.Files += s.Files / n
@@ -42,10 +44,11 @@ func (l resourceLog) mean() (m labtest.Resources) {
 // table returns the means of up to ten consecutive parts of the log.
 func (l resourceLog) table() *labtest.Table {
 	var table labtest.Table
-	table.Row("until", "resident MB", "disk MB", "goroutines", "open files")
+	table.Row("until", "resident MB", "anonymous MB", "heap goal MB", "disk MB", "goroutines", "open files")
 	for part := range slices.Chunk(l, max(1, (len(l)+9)/10)) {
 		m := part.mean()
-		table.Row(part[len(part)-1].at.Sub(l[0].at).Round(time.Second), m.Resident/(1<<20), m.Disk/(1<<20), m.Goroutines, m.Files)
+		table.Row(part[len(part)-1].at.Sub(l[0].at).Round(time.Second), m.Resident/(1<<20), m.Anonymous/(1<<20), m.HeapGoal/(1<<20),
+			m.Disk/(1<<20), m.Goroutines, m.Files)
 	}
 	return &table
 }

@@ -17,6 +17,8 @@ import (
 // Resources holds what a gateway uses at one moment.
 type Resources struct {
 	Resident, Disk    float64 // bytes: in memory, and allocated to the data directory
+	Anonymous         float64 // the resident bytes that belong to no file, such as the program or a table of the store
+	HeapGoal          float64 // bytes; about twice the heap that survived the last garbage collection
 	Goroutines, Files float64 // Files counts open descriptors
 }
 
@@ -28,12 +30,14 @@ func (g *Gateway) Resources() (r Resources, err error) {
 	}
 	for name, value := range map[string]*float64{
 		"process_resident_memory_bytes": &r.Resident, "go_goroutines": &r.Goroutines, "process_open_fds": &r.Files,
+		"go_memstats_next_gc_bytes": &r.HeapGoal,
 	} {
 		_, rest, _ := strings.Cut(metrics, "\n"+name+" ")
 		if _, err := fmt.Sscan(rest, value); err != nil {
 			return r, fmt.Errorf("read %s of %s: %w", name, g.Name, err)
 		}
 	}
+	r.Anonymous = float64(g.Process.Footprint().Anonymous)
 	err = filepath.Walk(g.Data, func(_ string, info fs.FileInfo, err error) error {
 		if errors.Is(err, fs.ErrNotExist) { // a compaction has just removed the file
 			return nil
