@@ -17,7 +17,7 @@ import (
 // Resources holds what a gateway uses at one moment.
 type Resources struct {
 	Resident, Disk    float64 // bytes: in memory, and allocated to the data directory
-	Anonymous         float64 // the resident bytes that belong to no file, such as the program or a table of the store
+	Anonymous         float64 // resident bytes, excluding mapped files such as the program and the store's tables
 	HeapGoal          float64 // bytes; about twice the heap that survived the last garbage collection
 	Goroutines, Files float64 // Files counts open descriptors
 }
@@ -37,7 +37,7 @@ func (g *Gateway) Resources() (r Resources, err error) {
 			return r, fmt.Errorf("read %s of %s: %w", name, g.Name, err)
 		}
 	}
-	r.Anonymous = float64(g.Process.Footprint().Anonymous)
+	r.Anonymous = float64(sumOf(fmt.Sprintf("/proc/%d/status", g.Process.cmd.Process.Pid), "RssAnon:") << 10)
 	err = filepath.Walk(g.Data, func(_ string, info fs.FileInfo, err error) error {
 		if errors.Is(err, fs.ErrNotExist) { // a compaction has just removed the file
 			return nil
