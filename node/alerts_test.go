@@ -75,6 +75,12 @@ func (a *alerted) addHook(host string) {
 }
 
 func (a *alerted) start(some ...*nodetest.Gateway) {
+	a.launch(some...)
+	a.WaitReady(15*time.Second, a.gateways...)
+}
+
+// launch starts gateways without waiting for the cluster to be whole.
+func (a *alerted) launch(some ...*nodetest.Gateway) {
 	for _, g := range some {
 		a.with(func() { a.cut[g.Name] = false })
 		g.Start(func(c *node.Config) {
@@ -82,7 +88,6 @@ func (a *alerted) start(some ...*nodetest.Gateway) {
 			c.DialAlerts = func(_ context.Context, _, address string) (net.Conn, error) { return a.dial(g.Name, address) }
 		})
 	}
-	a.WaitReady(15*time.Second, a.gateways...)
 }
 
 func (a *alerted) kill(g *nodetest.Gateway) {
@@ -237,33 +242,37 @@ func TestAlertOnce(t *testing.T) {
 // resolved while its problem lasts.
 func TestAlertOfACrashDuringASplit(t *testing.T) {
 	t.Parallel()
-	crash := func(a *alerted) *nodetest.Gateway {
-		a.Net.Cut(a.sides(a.gateways[3:]...))
-		time.Sleep(10 * time.Second)
-		a.kill(a.last())
-		a.wantOpen(a.last(), 2)
-		return a.last()
-	}
-	withAlerts(t, "the gateway returns first", 5, func(a *alerted) {
-		victim := crash(a)
-		victim.Start()
-		a.wantOpen(victim, 1)
+	testenv.SkipUnlessLong(t, "five gateways run for minutes")
+	withAlerts(t, "the gateways return first", 5, func(a *alerted) {
+		smaller := a.gateways[3:]
+		a.Net.Cut(a.sides(smaller...))
+		for _, victim := range smaller { // the second crash is seen by a gateway that has restarted
+			split := a.wantOpen(victim, 1)
+			a.kill(victim)
+			a.wantOpen(victim, 2)
+			a.launch(victim)
+			if open := a.wantOpen(victim, 1); !maps.Equal(open, split) {
+				a.t.Errorf("open after the restart: %v, want %v", open, split)
+			}
+		}
 		a.heal()
+		a.wantOpen(a.last(), 0)
+	})
+	withAlerts(t, "the split heals first", 5, func(a *alerted) {
+		victim := a.last()
+		a.Net.Cut(a.sides(a.gateways[3:]...))
+		a.wantOpen(victim, 1)
+		a.kill(victim)
+		a.wantOpen(victim, 2)
+		a.heal()
+		a.wantOpen(victim, 2)
+		a.start(victim)
 		a.wantOpen(victim, 0)
 	})
-	if testenv.Long() {
-		withAlerts(t, "the split heals first", 5, func(a *alerted) {
-			victim := crash(a)
-			a.heal()
-			a.wantOpen(victim, 2)
-			a.start(victim)
-			a.wantOpen(victim, 0)
-		})
-	}
 }
 
-// wantOpen waits, and then counts the gateway-down alerts about g that are open at a receiver that tracks alerts by their IDs.
-func (a *alerted) wantOpen(g *nodetest.Gateway, want int) {
+// wantOpen waits, checks the number of gateway-down alerts about g that are open at the receiver, and returns their IDs.
+func (a *alerted) wantOpen(g *nodetest.Gateway, want int) map[string]bool {
 	a.t.Helper()
 	time.Sleep(20 * time.Second)
 	open := map[string]bool{}
@@ -281,6 +290,7 @@ func (a *alerted) wantOpen(g *nodetest.Gateway, want int) {
 	if len(open) != want {
 		a.t.Errorf("%d alerts about %s are open, want %d", len(open), g.Name, want)
 	}
+	return open
 }
 
 func TestAlertsAfterAnOutage(t *testing.T) {

@@ -231,9 +231,9 @@ func (m *Manager) raise(k key, r rule, p fault) {
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
 	}
 	episode := m.notificationLog.nextEpisode(k, details)
-	if k.Rule == ruleDown && m.cutOff {
-		// The larger side of the partition has used this episode: it reports every gateway of this side as down. With a shared ID, a
-		// restart of the gateway would resolve that alert too, although the partition lasts.
+	if k.Rule == ruleDown && m.wasCutOff(k.Gateway) {
+		// The larger side of the partition reports every gateway of this side as down, so it has probably used this episode. With a
+		// shared ID, a restart of the gateway would resolve that alert too, although the partition lasts.
 		episode++
 	}
 	e, _ := m.notificationLog.merge(entry{Key: k, Episode: episode, Raised: details})
@@ -373,6 +373,12 @@ func (m *Manager) evaluateCutOff(found map[key]fault, next *alarmClock) (doubt b
 		found[k] = fault{} // keep the alert firing after a restart of this gateway
 	}
 	return m.cutOff || !next.reached(m.doubtEnds)
+}
+
+// wasCutOff reports whether a peer that has just died was on the smaller side of a partition. If this gateway has restarted during
+// the partition, only the peer's own alert shows that.
+func (m *Manager) wasCutOff(id gateway.ID) bool {
+	return m.cutOff || m.notificationLog.firing(key{Rule: ruleCutOff, Gateway: id}) != nil
 }
 
 func (m *Manager) cutOffProblem(unreached []string) api.Check {

@@ -171,8 +171,8 @@ func (l *notificationLog) firing(k key) *entry {
 }
 
 // nextEpisode returns the number of the next episode (occurrence) of a problem. Gateways that raise the same problem concurrently
-// get the same number, and so the same alert ID. If the log has no earlier episode of the problem, the number is derived from the
-// day on which the problem began. A fixed first number could repeat the ID of an alert that has been pruned.
+// get the same number, and so the same alert ID; Manager.raise makes one exception. If the log has no earlier episode of the problem,
+// the number is derived from the day on which the problem began. A fixed first number could repeat the ID of a pruned alert.
 func (l *notificationLog) nextEpisode(k key, r raised) uint64 {
 	if last := l.latest[k]; last != nil {
 		return last.Episode + 1
@@ -208,8 +208,7 @@ func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 
 // flaps reports whether a problem has occurred three times within the last hour.
 func (l *notificationLog) flaps(e *entry, now time.Time) bool {
-	third := l.entries[l.idOf(e.Key, e.Episode-2)]
-	return third != nil && now.Sub(third.since()) < time.Hour
+	return len(l.sorted(func(o *entry) bool { return o.Key == e.Key && now.Sub(o.since()) < time.Hour })) >= 3
 }
 
 // sorted returns the entries that match the predicate, oldest first.

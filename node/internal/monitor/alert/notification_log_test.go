@@ -58,6 +58,19 @@ func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
 	}
 }
 
+func TestFlapsWithSkippedEpisodes(t *testing.T) {
+	l, now := newNotificationLog("c"), time.Now()
+	for i, episode := range []uint64{1, 3, 4} {
+		e, _ := l.merge(entry{Key: key{Rule: ruleDown}, Episode: episode, Raised: raisedAt(now, 1)})
+		if got := l.flaps(e, now); got != (i == 2) {
+			t.Errorf("occurrence %d flaps: %v", i+1, got)
+		}
+		if l.flaps(e, now.Add(time.Hour)) {
+			t.Errorf("occurrence %d still flaps after an hour", i+1)
+		}
+	}
+}
+
 func TestEveryProblemHasARule(t *testing.T) {
 	self := gateway.ID{1}
 	found := faultsOf(catalogue, self, []api.Check{
