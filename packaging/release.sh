@@ -116,7 +116,7 @@ chart() {
 
 checksums() (
 	cd dist
-	sha256sum -- *.{tar.gz,zip,deb,rpm,apk,sbom.json,tgz} compose*.yaml >checksums.txt
+	sha256sum -- *.{tar.gz,zip,deb,rpm,apk,sbom.json,tgz,yml} compose*.yaml >checksums.txt
 )
 
 export GOROOT
@@ -151,7 +151,7 @@ else
 	mark_untested
 	sboms
 	chart
-	cp packaging/compose/compose*.yaml dist
+	cp packaging/compose/compose*.yaml packaging/ansible/gatemesh.yml dist
 	checksums
 	if [ -n "$SIGNING_KEY" ]; then
 		(export COSIGN_PRIVATE_KEY COSIGN_PASSWORD &&

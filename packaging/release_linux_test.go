@@ -144,7 +144,7 @@ func TestAllTargets(t *testing.T) {
 }
 
 func testReleaseFiles(t *testing.T, dist string) {
-	want := strings.Fields(strings.ReplaceAll(`compose.tun.yaml compose.yaml gatemesh-V.tgz gatemesh-image_V_linux_amd64.tar.gz
+	want := strings.Fields(strings.ReplaceAll(`compose.tun.yaml compose.yaml gatemesh.yml gatemesh-V.tgz gatemesh-image_V_linux_amd64.tar.gz
 		gatemesh_V_amd64.deb gatemesh_V_amd64.rpm gatemesh_V_amd64_untested.apk
 		gatemesh_V_linux_amd64.tar.gz gatemesh_V_linux_amd64.tar.gz.sbom.json
 		gatemesh-connect_V_amd64.deb gatemesh-connect_V_amd64.rpm gatemesh-connect_V_amd64_untested.apk
