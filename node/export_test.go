@@ -3,7 +3,10 @@ package node
 import (
 	"context"
 	"crypto/ed25519"
+	"flag"
 	"log/slog"
+	"runtime/debug"
+	"strconv"
 	"testing"
 
 	"gatemesh/cluster"
@@ -39,6 +42,10 @@ func Loads(n *Node) []placement.Load { return n.sessions.Loads() }
 func TestMain(m *testing.M) {
 	access.PasswordMemory, agefile.WorkFactor = 64, 10
 	testenv.Oversubscribe()
+	if strconv.IntSize == 32 { // each store takes 64 MB to write a table, so many clusters at once exhaust the address space
+		_ = flag.Set("test.parallel", "2") // cannot fail
+		debug.SetMemoryLimit(2 << 30)
+	}
 	m.Run()
 }
 
