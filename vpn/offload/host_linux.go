@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/cilium/ebpf"
@@ -25,6 +26,7 @@ var (
 	errNoTunnel = errors.New("the TUN interface is not open")
 	errNoCard   = errors.New("the host has no Ethernet interface with an address")
 	errIPsec    = errors.New("the host has IPsec policies, which offloaded packets would bypass")
+	errNoCompat = errors.New("a 32-bit program cannot read the IPsec policies of this 64-bit kernel")
 )
 
 // cardTypes lists the kinds of Ethernet interface whose flows are offloaded. A "device" is a physical or paravirtual card.
@@ -229,6 +231,8 @@ func (h *host) checkIPsec() error {
 		return nil
 	}
 	switch policies, err := netlink.XfrmPolicyList(netlink.FAMILY_ALL); {
+	case errors.Is(err, unix.EOPNOTSUPP) && strconv.IntSize == 32: // the kernel lacks CONFIG_XFRM_USER_COMPAT
+		return errNoCompat
 	case err != nil:
 		return fmt.Errorf("read the IPsec policies: %w", err)
 	case len(policies) > 0:

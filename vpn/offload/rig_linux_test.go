@@ -3,6 +3,7 @@ package offload
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math/bits"
@@ -97,6 +98,10 @@ func newRig(t *testing.T) *rig {
 	r.Offload, err = open(log, 1)
 	r.check(err)
 	t.Cleanup(func() { r.bind.Close(); r.Close() })
+	if h := r.leases.host; errors.Is(h.checkIPsec(), errNoCompat) { // a new namespace has no policies, so the rest can be tested
+		h.ipsec.Close()
+		h.ipsec = nil
+	}
 	_, _, err = r.bind.Open(port)
 	r.check(err)
 	r.udp, _ = r.bind.SegmentSockets()
