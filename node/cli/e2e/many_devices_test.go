@@ -84,7 +84,7 @@ func (b *timedBuild) atOne(file string) {
 	b.time("device list, first call", 1+manyDevices, data, "device", "list")
 	for range 5 {
 		b.time("device list", 1+manyDevices, data, "device", "list")
-		b.time("device list --json", 2+manyDevices*26, data, "device", "list", "--json")
+		b.time("device list --json", manyDevices, data, "device", "list", "--json")
 	}
 	b.time("config apply, unchanged", 0, data, "config", "apply", file)
 	stop()
@@ -154,8 +154,8 @@ func (b *timedBuild) run(data string, args ...string) []byte {
 	return out
 }
 
-// time runs a command that has to print so many lines. They go to a file: a reader of a pipe would take a core.
-func (b *timedBuild) time(step string, lines int, data string, args ...string) {
+// time runs a command that has to print so many records. They go to a file: a reader of a pipe would take a core.
+func (b *timedBuild) time(step string, records int, data string, args ...string) {
 	out, err := os.Create(filepath.Join(data, "out"))
 	if err != nil {
 		b.Fatal(err)
@@ -167,9 +167,18 @@ func (b *timedBuild) time(step string, lines int, data string, args ...string) {
 	err = cmd.Run()
 	b.note(step, time.Since(began))
 	text, err2 := os.ReadFile(out.Name())
-	if n := bytes.Count(text, []byte("\n")); err != nil || err2 != nil || n != lines {
-		b.Fatalf("%s: %d lines, want %d: %v", step, n, lines, cmp.Or(err, err2))
+	if n := countRecords(text); err != nil || err2 != nil || n != records {
+		b.Fatalf("%s: %d records, want %d: %v", step, n, records, cmp.Or(err, err2))
 	}
+}
+
+// countRecords counts the elements of a JSON array, or else the lines.
+func countRecords(text []byte) int {
+	var elements []json.RawMessage
+	if json.Unmarshal(text, &elements) == nil {
+		return len(elements)
+	}
+	return bytes.Count(text, []byte("\n"))
 }
 
 func (b *timedBuild) note(step string, d time.Duration) {
