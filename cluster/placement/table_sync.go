@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"iter"
@@ -83,14 +84,29 @@ func (w wireWriter) writer() (writer, error) {
 	return writer{gateway.ID(w.Node), w.Incarnation}, nil
 }
 
-// known returns the writers that a digest lists, sorted: each gateway's latest run, and earlier ones that have rows.
+// known returns the writers that are replicated, sorted: each gateway's latest run, and earlier ones that have rows. Beyond maxWriters,
+// as after a crash loop, it omits the oldest runs that have no effect on who owns a device.
 func (t *Table) known() []*writerRows {
-	var cs []*writerRows
+	hasRows := map[gateway.ID]bool{}
 	for c := range maps.Values(t.writers) {
-		if len(c.rows) > 0 || t.newest[c.node] == c {
+		hasRows[c.node] = hasRows[c.node] || len(c.rows) > 0
+	}
+	var cs, others []*writerRows
+	for c := range maps.Values(t.writers) {
+		switch latest := t.newest[c.node] == c; {
+		case latest && hasRows[c.node]:
 			cs = append(cs, c)
+		case latest || len(c.rows) > 0:
+			others = append(others, c)
 		}
 	}
+	newestFirst := func(a, b *writerRows) int {
+		return cmp.Or(cmp.Compare(b.incarnation, a.incarnation), a.compare(b.writer))
+	}
+	slices.SortFunc(cs, newestFirst)
+	slices.SortFunc(others, newestFirst)
+	cs = append(cs, others...)
+	cs = cs[:min(len(cs), maxWriters)]
 	slices.SortFunc(cs, func(a, b *writerRows) int { return a.compare(b.writer) })
 	return cs
 }
@@ -142,12 +158,9 @@ func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 			yield(nil, err)
 			return
 		}
-		for part := range slices.Chunk(t.missing(known), maxWriters) {
-			for _, w := range splitRows(part) {
-				b, err := encoder.Marshal(w)
-				if !yield(b, err) {
-					return
-				}
+		for _, w := range splitRows(t.missing(known)) {
+			if !yield(encoder.Marshal(w)) {
+				return
 			}
 		}
 	}

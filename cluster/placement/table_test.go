@@ -279,6 +279,30 @@ func TestUnfinishedRunConverges(t *testing.T) {
 	}
 }
 
+// Neither a crash loop nor many former gateways stop the replication of a gateway that has run since before them.
+func TestMoreWritersThanADigestHolds(t *testing.T) {
+	steady, peer := table(0, 1), table(1, 1)
+	for i := range maxWriters + 1 {
+		crashed := table(2, uint64(10+i))
+		crashed.Put(session(0, uint64(10+i)))
+		for _, from := range []*Table{crashed, table(3+i, uint64(10+i))} {
+			for part := range from.Delta(nil) {
+				if _, err := steady.Merge(part); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+	}
+	steady.Put(session(1, 5))
+	meet(t, steady, peer)
+	for device := range 2 {
+		want, _ := steady.Owner(session(device, 0).Device)
+		if got, ok := peer.Owner(want.Device); !ok || got != want {
+			t.Errorf("device %d has the session %+v, want %+v", device, got, want)
+		}
+	}
+}
+
 // TestExpired: expired rows do not come back from gateways that still have them.
 func TestExpired(t *testing.T) {
 	a, b, c := table(0, 1), table(1, 1), table(2, 1)
