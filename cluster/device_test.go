@@ -397,7 +397,7 @@ func testAddressConflict(t *testing.T) {
 	if contested == 0 {
 		t.Fatal("no collision among 20 devices in a /27")
 	}
-	v, err := crdt.DecodeDigest(c.Digest())
+	v, err := c.ExpandDigest(c.Digest())
 	check(t, err)
 	if v[c.Replica()] != 0 {
 		t.Error("a gateway that gave none of the addresses settled at once")
@@ -422,7 +422,7 @@ func testAddressConflict(t *testing.T) {
 			t.Errorf("%s has %v, want %v", d.Name, d.Addresses, want)
 		}
 	}
-	if v, _ := crdt.DecodeDigest(a.Digest()); v[c.Replica()] != 0 || v[a.Replica()] != 11 || v[b.Replica()] <= 10 {
+	if v, _ := a.ExpandDigest(a.Digest()); v[c.Replica()] != 0 || v[a.Replica()] != 11 || v[b.Replica()] <= 10 {
 		t.Error("somebody else settled than who gave the addresses")
 	}
 	t.Logf("%d of 20 devices got another address", contested)

@@ -53,7 +53,7 @@ func shortLine(text string) string {
 // Differences returns the objects with changes that a replica with the given digest lacks: first the revocations, and then the newest.
 // The result omits the gateways' own records, such as the audit log and logins. At most 10,000 cells of objects are examined.
 func (s *Store) Differences(digest []byte) (all []Difference, err error) {
-	theirs, err := crdt.DecodeDigest(digest)
+	theirs, err := s.ExpandDigest(digest)
 	if err != nil {
 		return nil, err
 	}

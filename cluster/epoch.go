@@ -272,7 +272,7 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 		if err != nil {
 			return nil, err
 		}
-		fields[fieldVector] = encodeVector(vector)
+		fields[fieldVector] = vector.Encode()
 		metadata.Vector = sha256.Sum256(fields[fieldVector])
 	}
 	next := epoch.Issue(proposal, metadata, s.identity, slices.Concat(r.Signatures, v.signatures(&proposal))...)
@@ -357,14 +357,12 @@ func (s *Store) entered(t *crdt.Tx, renewals []*epoch.Epoch, late crdt.Vector) e
 		return nil
 	}
 	for _, r := range renewals {
-		if err := t.Put(epochRef(r.ID), fieldLate+s.node.String(), encodeVector(late)); err != nil {
+		if err := t.Put(epochRef(r.ID), fieldLate+s.node.String(), late.Encode()); err != nil {
 			return err
 		}
 	}
 	return nil
 }
-
-func encodeVector(v crdt.Vector) []byte { return must(encoder.Marshal(v.Wire(0))) }
 
 // EpochStatus is what a gateway knows about the cluster's epochs.
 type EpochStatus struct {

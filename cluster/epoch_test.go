@@ -222,6 +222,31 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	}
 }
 
+// The vector of a renewal omits early runs if there are many. A member still gets the whole vector with the base, and a group that
+// an omitted run has granted is still undone.
+func TestEvictionAfterManyRuns(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, b, stolen := c.all[0], c.all[1], c.all[2]
+	c.clock.move(time.Hour)
+	check(t, b.AddUser(ctx, "eve", RoleAdmin, "v", "ops"))
+	check(t, b.submit(ctx, func(t *tx) (err error) {
+		for i := range uint64(crdt.MaxReplicas) {
+			run := crdt.NewReplicaID(b.node, b.Replica().Incarnation()+1+i)
+			written := cell{Field: fieldValue, Seq: 1, Stamp: crdt.Stamp{Time: 1, Replica: run}}.Encoded()
+			err = errors.Join(err, hooks(b).Forge(t.Tx, settingRef(fmt.Sprint(i)), written, 1))
+		}
+		return err
+	}))
+	pull(t, storeState{a}, storeState{b})
+	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: stolen.node, Since: c.clock.now()}))
+	tell(t, b, a)
+	pull(t, storeState{b}, storeState{a})
+	wantPeople(t, b, "eve[]")
+	if cells, _, err := a.Missing(b.Digest()); cells != 0 || err != nil {
+		t.Errorf("the vector lacks %d cells of the base: %v", cells, err)
+	}
+}
+
 func TestReviewIsComplete(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	const n = 1100

@@ -156,7 +156,10 @@ func isUndone(value []byte) bool {
 func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCell, err error) {
 	vector, err1 := t.firstBaseVector(e)
 	joined, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, self[:]))
-	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && vector.Has(c) }
+	inBase := func(c *cell) bool { // a full vector may have omitted the cell's replica
+		return vector.Has(c) || (len(vector) == crdt.MaxReplicas && vector[c.Stamp.Replica] == 0)
+	}
+	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && inBase(c) }
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
 	users := crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {
 		for _, c := range user.Cells {
@@ -211,7 +214,7 @@ func readBaseVector(s source, e *epoch.Epoch) (crdt.Vector, error) {
 	if err != nil || sha256.Sum256(details.Value(fieldVector)) != e.Vector {
 		return nil, err
 	}
-	return crdt.DecodeDigest(details.Value(fieldVector))
+	return crdt.DecodeVector(details.Value(fieldVector))
 }
 
 // firstBaseVector returns the version vector of a renewal. If its base was lost, that of the next renewal takes its place.

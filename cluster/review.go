@@ -51,7 +51,7 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 			return err
 		}
 		for _, c := range details.Cells {
-			late, malformed := crdt.DecodeDigest(c.Value)
+			late, malformed := crdt.DecodeVector(c.Value)
 			if !strings.HasPrefix(c.Field, fieldLate) || malformed != nil {
 				continue
 			}

@@ -12,8 +12,8 @@ import (
 // first digest describes what the gateway has. A change is counted only if the second digest (upTo) covers it, and if the gateway
 // did not write the change itself. At most 10,000 cells are examined.
 func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int, error) {
-	theirs, err1 := crdt.DecodeDigest(digest)
-	limit, err2 := crdt.DecodeDigest(upTo)
+	theirs, err1 := s.ExpandDigest(digest)
+	limit, err2 := s.ExpandDigest(upTo)
 	if err := cmp.Or(err1, err2); err != nil {
 		return 0, err
 	}

@@ -32,6 +32,7 @@ const (
 type base struct {
 	secrets  []epoch.Secret
 	entities map[Ref]*Entity
+	vector   Vector
 	size     int64  // bytes of the cells
 	next     uint64 // next part expected
 	refused  int    // bases turned away since the last part
@@ -58,7 +59,7 @@ func (in *incomingBases) begin(delta uint64, secrets []epoch.Secret) {
 		maps.DeleteFunc(in.byDelta, func(_ uint64, b *base) bool { b.refused++; return b.refused > basePatience })
 	}
 	if len(in.byDelta) < maxBases {
-		in.byDelta[delta] = &base{secrets: secrets, entities: map[Ref]*Entity{}}
+		in.byDelta[delta] = &base{secrets: secrets, entities: map[Ref]*Entity{}, vector: Vector{}}
 	}
 }
 
@@ -71,11 +72,12 @@ func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err
 	if b == nil || p.index < b.next {
 		return nil, b != nil, nil
 	}
-	if p.index > b.next || (p.last && len(p.from) > 0) {
+	if p.index > b.next || !p.from.isEmpty() || len(b.vector) > maxAdvances {
 		delete(in.byDelta, p.delta)
 		return nil, true, nil
 	}
 	b.next, b.refused = b.next+1, 0
+	maps.Copy(b.vector, p.to)
 	for _, c := range p.cells {
 		if b.size += int64(len(c.Ref) + len(c.Cell.Raw) + cellOverhead); b.size > maxBaseSize {
 			delete(in.byDelta, p.delta)
@@ -127,9 +129,9 @@ type replacement struct {
 
 // enterBase replaces the cells in several transactions. From the first to the last of them the replica exchanges no cells, and
 // still awaits the renewal. So after a crash it starts again with the next base.
-func (s *Store) enterBase(b *base, to Vector) error {
+func (s *Store) enterBase(b *base) error {
 	defer s.bases.finish()
-	x := &replacement{base: b, store: s, ours: Vector{}, theirs: to, kept: Vector{}}
+	x := &replacement{base: b, store: s, ours: Vector{}, theirs: b.vector, kept: Vector{}}
 	if err := s.receive(x.start); err != nil || len(x.onlyTheirs) == 0 {
 		return err
 	}
@@ -140,7 +142,7 @@ func (s *Store) enterBase(b *base, to Vector) error {
 	if err == nil {
 		replicas := maps.Clone(x.ours)
 		maps.Copy(replicas, x.theirs)
-		err = inBatches(s, slices.Collect(maps.Keys(replicas)), maxReplicas, x.resetHead)
+		err = inBatches(s, slices.Collect(maps.Keys(replicas)), MaxReplicas, x.resetHead)
 	}
 	if err == nil {
 		err = s.receive(x.finish)
@@ -220,9 +222,6 @@ func (x *replacement) survey() (refs []Ref, err error) {
 	}
 	return refs, err
 }
-
-// Has reports whether the vector covers a cell.
-func (v Vector) Has(c *Cell) bool { return c.Seq <= v[c.Stamp.Replica] }
 
 // holds reports whether the entity has exactly this cell.
 func (e *Entity) holds(c *Cell) bool {
@@ -400,10 +399,8 @@ func (x *replacement) finish(t *Tx) error {
 			return err
 		}
 	}
-	late := maps.Clone(x.kept)
-	maps.DeleteFunc(late, func(a ReplicaID, seq uint64) bool { return seq <= x.theirs[a] })
 	gained := slices.DeleteFunc(notFollowed(was.Chain.All(), was.Entered()), func(r *epoch.Epoch) bool {
 		return !r.Renews() || len(notFollowed([]*epoch.Epoch{r}, x.onlyTheirs)) > 0
 	})
-	return errors.Join(t.setEpochs(was, was.with(x.secrets)), t.schema.Entered(t, gained, late))
+	return errors.Join(t.setEpochs(was, was.with(x.secrets)), t.schema.Entered(t, gained, x.kept.above(x.theirs)))
 }

@@ -115,6 +115,12 @@ func (s *Store) maintain(ctx context.Context) error {
 			return fmt.Errorf("renew incarnation: %w", err)
 		}
 	}
+	if s.needsGreaterIncarnation() {
+		if err := s.pipeline.drain(); err != nil {
+			return err
+		}
+		s.newIncarnation()
+	}
 	now := time.Now()
 	if err := s.trimConflicts(); err != nil {
 		return fmt.Errorf("trim conflicts: %w", err)

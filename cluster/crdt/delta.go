@@ -1,151 +1,14 @@
 package crdt
 
 import (
-	"bytes"
-	"cmp"
 	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"iter"
-	"maps"
-	"slices"
 
 	"github.com/fxamacker/cbor/v2"
 )
-
-// maxReplicas limits a vector, so that its encoding fits 64 KiB.
-const maxReplicas = 1600
-
-// Vector is a version vector: for each replica, the seq up to which all writes are known.
-type Vector map[ReplicaID]uint64
-
-// vectorOf returns the version vector of heads, without replicas that have no stored cells. A missing entry is harmless: the
-// peer just sends its cells of that replica.
-func vectorOf(heads map[ReplicaID]Head) Vector {
-	v := Vector{}
-	for a, h := range heads {
-		if h.Seq > 0 && h.Cells > 0 {
-			v[a] = h.Seq
-		}
-	}
-	return v
-}
-
-// covers reports whether v includes all writes in o.
-func (v Vector) covers(o Vector) bool {
-	for a, seq := range o {
-		if v[a] < seq {
-			return false
-		}
-	}
-	return true
-}
-
-// WireDigest is a digest in CBOR: a version vector and the state hash. Equal vectors do not imply equal states, because a replica may
-// have cells that its vector does not cover yet. The hash detects that difference.
-type WireDigest struct {
-	_         struct{} `cbor:",toarray"`
-	Replicas  []byte   // 24 bytes each, sorted
-	Seqs      []uint64
-	StateHash uint64
-}
-
-func (v Vector) Wire(stateHash uint64) WireDigest {
-	w := WireDigest{StateHash: stateHash}
-	for _, a := range slices.SortedFunc(maps.Keys(v), compareReplicas) {
-		w.Replicas = append(w.Replicas, a[:]...)
-		w.Seqs = append(w.Seqs, v[a])
-	}
-	return w
-}
-
-func compareReplicas(a, b ReplicaID) int { return bytes.Compare(a[:], b[:]) }
-
-func (w WireDigest) Vector() (Vector, error) {
-	n := len(w.Seqs)
-	if n > maxReplicas || len(w.Replicas) != n*len(ReplicaID{}) {
-		return nil, fmt.Errorf("%w: vector of %d seqs and %d bytes of replicas", ErrInvalidPart, n, len(w.Replicas))
-	}
-	v := make(Vector, n)
-	for i, seq := range w.Seqs {
-		if seq == 0 || seq >= MaxCount {
-			return nil, fmt.Errorf("%w: vector with seq %d", ErrInvalidPart, seq)
-		}
-		v[ReplicaID(w.Replicas[i*len(ReplicaID{}):])] = seq
-	}
-	if len(v) != n {
-		return nil, fmt.Errorf("%w: vector lists a replica twice", ErrInvalidPart)
-	}
-	return v, nil
-}
-
-// digest returns the encoding; equal states give equal bytes.
-func (v Vector) digest(stateHash uint64) []byte {
-	return must(Encoder.Marshal(v.Wire(stateHash)))
-}
-
-// DecodeDigest returns the vector of a digest. Empty input is the digest of an empty store.
-func DecodeDigest(b []byte) (Vector, error) {
-	v, _, err := decodeDigest(b)
-	return v, err
-}
-
-// decodeDigest reads a digest: a WireDigest and, if the replica has a chain, its summary.
-func decodeDigest(b []byte) (v Vector, st epochSummary, err error) {
-	if len(b) == 0 {
-		return Vector{}, st, nil
-	}
-	if len(b) > 64<<10 {
-		return nil, st, fmt.Errorf("%w: digest of %d bytes", ErrInvalidPart, len(b))
-	}
-	var w WireDigest
-	if b, err = Decoder.UnmarshalFirst(b, &w); err == nil && len(b) > 0 {
-		err = Decoder.Unmarshal(b, &st)
-	}
-	if err != nil {
-		return nil, st, fmt.Errorf("%w: digest: %w", ErrInvalidPart, err)
-	}
-	v, err = w.Vector()
-	return v, st, err
-}
-
-// ReadHeads reads the heads of all replicas.
-func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
-	heads := map[ReplicaID]Head{}
-	it := txn.NewIterator(Prefixed([]byte{AtHead}))
-	defer it.Close()
-	for it.Rewind(); it.Valid(); it.Next() {
-		k := it.Item().Key()
-		if len(k) != 1+len(ReplicaID{}) {
-			continue
-		}
-		b, err := it.Item().ValueCopy(nil)
-		if err != nil {
-			return nil, fmt.Errorf("read heads: %w", err)
-		}
-		heads[ReplicaID(k[1:])] = DecodeHead(b)
-	}
-	return heads, nil
-}
-
-// KnownWrites returns the version vector as of the last commit. It omits incarnations without stored cells. If more than maxReplicas
-// incarnations remain, it omits those with the fewest cells.
-func (s *Store) KnownWrites() (Vector, error) {
-	var heads map[ReplicaID]Head
-	err := s.read(func(txn Snapshot) (err error) {
-		heads, err = ReadHeads(txn)
-		return err
-	})
-	known := vectorOf(heads)
-	all := slices.SortedFunc(maps.Keys(known), func(a, b ReplicaID) int {
-		return cmp.Or(cmp.Compare(heads[b].Cells, heads[a].Cells), compareReplicas(a, b))
-	})
-	for _, a := range all[min(len(all), maxReplicas):] {
-		delete(known, a)
-	}
-	return known, err
-}
 
 const (
 	MaxPart        = 256 << 10 // bytes of an encoded part
@@ -159,14 +22,16 @@ const (
 //
 //	part 0        cells; or the epochs, if the receiver may lack some
 //	part 1        cells
-//	part n, last  cells, the vector that the delta was made for, the vector to advance to
+//	part n, last  cells, the vector that the delta was made for, the entries of the vector that advance
+//
+// If more than MaxReplicas entries advance, the parts before the last carry some of them.
 type wirePart struct {
 	Delta  uint64           `cbor:"1,keyasint"` // random, the same in all parts
 	Index  uint64           `cbor:"2,keyasint"`
 	Last   bool             `cbor:"3,keyasint,omitempty"`
 	Cells  []wirePlacedCell `cbor:"4,keyasint,omitempty"`
-	From   *WireDigest      `cbor:"5,keyasint,omitempty"`
-	To     *WireDigest      `cbor:"6,keyasint,omitempty"`
+	From   *wireSummary     `cbor:"5,keyasint,omitempty"`
+	To     *wireVector      `cbor:"6,keyasint,omitempty"`
 	Proof  []byte           `cbor:"7,keyasint,omitempty"` // see epochs.go
 	Epochs *wireEpochs      `cbor:"8,keyasint,omitempty"`
 }
@@ -178,10 +43,6 @@ type wirePlacedCell struct {
 	ID   []byte
 	Cell cbor.RawMessage
 }
-
-// Digest returns the version vector and the state hash: equal bytes mean equal contents. The slice must not be
-// modified.
-func (s *Store) Digest() []byte { return *s.digest.Load() }
 
 // Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells are read
 // from one snapshot and yielded in parts of at most 256 KiB, which the caller owns. If no cells are missing, Delta yields
@@ -202,7 +63,7 @@ func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 // errStopped means that the consumer stopped an iteration.
 var errStopped = errors.New("stopped by the consumer")
 
-func (s *Store) delta(txn Snapshot, from Vector, theirs epochSummary, yield func([]byte, error) bool) error {
+func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yield func([]byte, error) bool) error {
 	ours, err := readSummary(txn)
 	if err != nil {
 		return err
@@ -221,7 +82,7 @@ func (s *Store) delta(txn Snapshot, from Vector, theirs epochSummary, yield func
 			return err
 		}
 		if len(first.Secrets) > 0 && theirs.Chain != nil {
-			from = Vector{}
+			from = vectorSummary{}
 		}
 	}
 	if !cells {
@@ -231,25 +92,24 @@ func (s *Store) delta(txn Snapshot, from Vector, theirs epochSummary, yield func
 }
 
 // sendCells sends the cells that a vector does not cover, and the last part.
-func (s *Store) sendCells(txn Snapshot, from Vector, p *packer) error {
+func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
 	heads, err := ReadHeads(txn)
 	if err != nil {
 		return err
 	}
+	ours := vectorOf(heads)
+	from, confirmed := theirs.expand(ours)
 	if own := *s.replica.Load(); from[own] > heads[own].Seq {
 		s.suspectClone(own)
 	}
-	to := vectorOf(heads)
-	if len(from) == 0 { // also list replicas whose cells are all gone, so that the receiver rejects stale copies of those cells
-		to = withEmptyReplicas(to, heads, maxReplicas)
-	}
+	to := ours.above(from)
 	if err := p.addMissing(txn, from); err != nil {
 		return err
 	}
-	if p.index == 0 && len(p.part) == 0 && from.covers(to) {
+	if p.index == 0 && len(p.part) == 0 && len(to) == 0 {
 		return nil
 	}
-	return p.last(from, to)
+	return p.last(confirmed, to)
 }
 
 // packer builds the parts of a delta. Cells of one transaction share a part, so that they become visible together.
@@ -337,16 +197,21 @@ func (p *packer) pack() error {
 	return nil
 }
 
-// last sends the final part.
-func (p *packer) last(from, to Vector) error {
-	const entry = len(ReplicaID{}) + 9
-	if size := (len(from) + len(to)) * entry; p.partSize+size > p.limit {
+// last sends the vectors, which end the delta.
+func (p *packer) last(from vectorSummary, to Vector) error {
+	const entry = len(ReplicaID{}) + 2*9 // with a seq and a hash
+	if size := (len(from.listed) + len(to)) * entry; p.partSize+size > p.limit {
 		if err := p.send(wirePart{}); err != nil {
 			return err
 		}
 	}
-	f, t := from.Wire(0), to.Wire(0)
-	return p.send(wirePart{Last: true, From: &f, To: &t})
+	rest := to.replicas()
+	for n := min(MaxReplicas, max(1, p.limit/entry)); len(rest) > n; rest = rest[n:] {
+		if err := p.send(wirePart{To: new(to.only(rest[:n]).wire())}); err != nil {
+			return err
+		}
+	}
+	return p.send(wirePart{Last: true, From: new(from.wire()), To: new(to.only(rest).wire())})
 }
 
 func (p *packer) send(w wirePart) error {

@@ -56,7 +56,7 @@ func TestParts(t *testing.T) {
 			if lost < len(ps)-1 && !behind {
 				t.Errorf("part %d lost, not behind", lost)
 			}
-			if v, err := DecodeDigest(b.Digest()); err != nil || len(v) > 0 {
+			if v, err := b.ExpandDigest(b.Digest()); err != nil || len(v) > 0 {
 				t.Errorf("part %d lost, vector %v, %v", lost, v, err)
 			}
 			pull(t, b, a)
@@ -249,8 +249,8 @@ func TestLargeEntities(t *testing.T) {
 			if !errors.Is(err, ErrTooLarge) {
 				t.Fatal(err)
 			}
-			to := Vector{NewReplicaID(testNode(50), 1): 3}.Wire(0)
-			last := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i) + 1, Last: true, From: &WireDigest{}, To: &to}, nil)
+			to := Vector{NewReplicaID(testNode(50), 1): 3}.wire()
+			last := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i) + 1, Last: true, From: &wireSummary{}, To: &to}, nil)
 			if behind, err := b.Merge(last); !behind || err != nil {
 				t.Errorf("the vector moved past a part that was not merged: %v, %v", behind, err)
 			}
@@ -265,7 +265,7 @@ func TestCloneSeenByDigest(t *testing.T) {
 	s := openReplica(t, 0)
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	own := *s.replica.Load()
-	for range parts(t, s, Vector{own: 9}.digest(0)) {
+	for range parts(t, s, encodeDigest(Vector{own: 9}.summary(), 0, epochSummary{})) {
 		continue
 	}
 	settled([]*Store{s})
@@ -302,16 +302,16 @@ func TestRestoredBackup(t *testing.T) {
 	}
 }
 
-// TestDeadIncarnations: the vector does not grow with each restart.
+// TestDeadIncarnations: the digest does not grow with each restart, and lists the current run.
 func TestDeadIncarnations(t *testing.T) {
 	dir := t.TempDir()
 	for i := range 8 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
 		check(t, s.SetSettings(context.Background(), map[string][]byte{"started": {byte(i)}}))
-		v, err := DecodeDigest(s.Digest())
+		v, _, err := decodeDigest(s.Digest())
 		check(t, err)
-		if len(v) != 1 {
-			t.Errorf("run %d: %d authors in the vector", i, len(v))
+		if len(v.listed) != min(i+1, listedRuns) || v.listed[s.Replica()] != 1 {
+			t.Errorf("run %d: the digest lists %v", i, v.listed)
 		}
 		sound(t, s)
 		stop()
@@ -392,7 +392,7 @@ func FuzzDigest(f *testing.F) {
 	check(f, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	f.Add(s.Digest())
 	f.Add([]byte{})
-	f.Add(Vector{NewReplicaID(testNode(3), 4): 7}.digest(1))
+	f.Add(encodeDigest(vectorOfRuns(2, 5, 7).summary(), 1, epochSummary{}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for p, err := range s.Delta(b) {
 			if err != nil && !errors.Is(err, ErrInvalidPart) {

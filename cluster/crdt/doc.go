@@ -15,7 +15,7 @@
 // associative and idempotent: the cells form a CRDT. A version vector records which writes a replica has, so a peer can compute
 // which cells it lacks.
 //
-// Read the files in this order. The first eight are the core:
+// Read the files in this order. The first nine are the core:
 //
 //	cell.go          cells, entities, and the merge rule, [Entity.Merge]
 //	hlc.go           the hybrid logical clock that stamps cells
@@ -23,7 +23,8 @@
 //	layout.go        keys in Badger, and reading them
 //	tx.go            a transaction: a local write becomes a cell, and every cell is applied
 //	commit.go        the committer, [Store.Run], which runs all transactions in groups; a full disk
-//	delta.go         version vectors, digests, and the cells that a peer lacks
+//	vector.go        version vectors, and their summaries in digests
+//	delta.go         the cells that a peer lacks
 //	merge.go         received deltas, and when the vector advances; cloned machines
 //
 // The other files each handle one special case:

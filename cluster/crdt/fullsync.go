@@ -74,7 +74,7 @@ func (w *fullSync) observe(p part) {
 func (w *fullSync) hashesOf(p *part) map[uint64]struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.requested || len(p.from) > 0 {
+	if !w.requested || !p.from.isEmpty() {
 		return nil
 	}
 	if d := w.seen[p.delta]; d != nil && d.next == p.index+1 {

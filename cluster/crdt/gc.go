@@ -39,6 +39,29 @@ func (m members) awaited() (nodes []gateway.ID) {
 	return nodes
 }
 
+// unended returns those of the exclusions that their members have not acknowledged yet.
+func (m members) unended(exclusions []exclusion) map[gateway.ID]exclusion {
+	rest := map[gateway.ID]exclusion{}
+	for _, o := range exclusions {
+		if a, ok := m[o.node]; ok && !a.ends(o) {
+			rest[o.node] = o
+		}
+	}
+	return rest
+}
+
+// excluders returns the replicas that have written exclusions of a member.
+func (m members) excluders(n gateway.ID) (replicas []ReplicaID) {
+	for _, a := range m {
+		for _, o := range slices.Concat(a.excluded, a.rolledBack) {
+			if o.node == n {
+				replicas = append(replicas, o.replica)
+			}
+		}
+	}
+	return replicas
+}
+
 // acknowledgedByAll returns the vector that all awaited members acknowledged, empty if there are none.
 func (m members) acknowledgedByAll() Vector {
 	cut := Vector{}
@@ -300,7 +323,7 @@ func (a ack) exclusionOf(n gateway.ID) (exclusion, bool) {
 
 // wireAck is the value of an acknowledgement in CBOR.
 type wireAck struct {
-	Acknowledged WireDigest      `cbor:"1,keyasint"`
+	Acknowledged wireVector      `cbor:"1,keyasint"`
 	Excluded     []wireExclusion `cbor:"2,keyasint,omitempty"` // sorted by node
 	RolledBack   []wireExclusion `cbor:"3,keyasint,omitempty"` // sorted by node
 }
@@ -325,7 +348,7 @@ func decodeAck(e *Entity) ack {
 	if Decoder.Unmarshal(c.Value, &w) != nil {
 		return a
 	}
-	v, err := w.Acknowledged.Vector()
+	v, err := w.Acknowledged.vector()
 	if err != nil {
 		return a
 	}
@@ -347,7 +370,7 @@ func (a ack) decodeExclusions(all []wireExclusion) (out []exclusion) {
 }
 
 func (a ack) encode() ([]byte, error) {
-	w := wireAck{Acknowledged: a.acknowledged.Wire(0), Excluded: encodeExclusions(a.excluded), RolledBack: encodeExclusions(a.rolledBack)}
+	w := wireAck{Acknowledged: a.acknowledged.wire(), Excluded: encodeExclusions(a.excluded), RolledBack: encodeExclusions(a.rolledBack)}
 	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return nil, fmt.Errorf("encode acknowledgement: %w", err)
@@ -402,13 +425,17 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	if !admitted {
 		return nil
 	}
-	have, awaited := s.acknowledgeableVector(), all.awaited()
+	have, awaited := vectorOf(s.heads), all.awaited()
+	writers := map[ReplicaID]bool{} // of tombstones
 	old := uint64(0)
 	if age := uint64(maxAbsence.Milliseconds()) << 16; maxAbsence > 0 && age < t.Time {
 		old = t.Time - age
 	}
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
+		for i := range m.cells {
+			writers[m.cells[i].Stamp.Replica] = true
+		}
 		if t.needs(m) {
 			m.capBelow(have, own.acknowledged) // withhold the acknowledgement
 			return true
@@ -433,20 +460,12 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	if !wanted {
 		return nil
 	}
-	for _, o := range own.excluded { // keep exclusions until the members return
-		if a, ok := all[o.node]; ok && !a.ends(o) {
-			out[o.node] = o
-		}
-	}
-	toSync := map[gateway.ID]exclusion{}
-	for _, o := range own.rolledBack {
-		if a, ok := all[o.node]; ok && !a.ends(o) {
-			toSync[o.node] = o
-		}
-	}
+	maps.Copy(out, all.unended(own.excluded))
+	toSync := all.unended(own.rolledBack)
 	for n := range rolledBack {
 		toSync[n] = exclusion{node: n}
 	}
+	have = acknowledgedPart(have, slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas)))
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
 }
 
@@ -501,22 +520,13 @@ func (s *Store) writeAck(t *Tx, a ack) error {
 	return t.Put(ackRef(s.node), fieldAck, value)
 }
 
-// maxEmptyReplicas limits the replicas without stored cells in an acknowledgement.
-const maxEmptyReplicas = 512
+// maxAcknowledged limits each of the two kinds of entries in an acknowledgement; see acknowledgedPart.
+const maxAcknowledged = 384
 
-// acknowledgeableVector returns the vector for this replica's acknowledgement. Unlike vectorOf, it includes replicas that have no
-// cells left in this store, because other members may still store cells of those replicas.
-func (s *Store) acknowledgeableVector() Vector {
-	v := vectorOf(s.heads)
-	return withEmptyReplicas(v, s.heads, min(maxReplicas, len(v)+maxEmptyReplicas))
-}
-
-// withEmptyReplicas adds replicas without stored cells to a vector, up to limit entries.
-func withEmptyReplicas(v Vector, heads map[ReplicaID]Head, limit int) Vector {
-	for _, a := range slices.SortedFunc(maps.Keys(heads), compareReplicas) {
-		if h := heads[a]; h.Seq > 0 && h.Cells == 0 && len(v) < limit {
-			v[a] = h.Seq
-		}
-	}
-	return v
+// acknowledgedPart returns the entries of v that an acknowledgement holds. Those are the first of the needed replicas; the others
+// follow after a purge. It adds the latest runs, because other members may still store tombstones that this replica no longer has.
+func acknowledgedPart(v Vector, needed []ReplicaID) Vector {
+	part := v.latest(maxAcknowledged, maxAcknowledged)
+	maps.Copy(part, v.only(needed[:min(len(needed), maxAcknowledged)]))
+	return part
 }

@@ -69,7 +69,7 @@ func FuzzAck(f *testing.F) {
 			return
 		}
 		a := decodeAck(&Entity{Cells: []Cell{{Field: fieldAck, Seq: 1, Value: b}}})
-		if len(a.acknowledged) > maxReplicas || len(a.excluded) > MaxValue/len(gateway.ID{}) {
+		if len(a.acknowledged) > MaxReplicas || len(a.excluded) > MaxValue/len(gateway.ID{}) {
 			t.Fatal(len(a.acknowledged), len(a.excluded))
 		}
 	})

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"gatemesh/cluster/disk"
@@ -23,12 +24,15 @@ type part struct {
 	index     uint64
 	last      bool
 	cells     []PlacedCell
-	from, to  Vector
+	from      vectorSummary // only in the last part
+	to        Vector        // entries to advance
 	proof     []byte
 	epochs    *wireEpochs // nil in most parts
 	received  bool        // the part came from another gateway, not from a backup
 	cellsOnly bool        // the part belongs to no delta
 	repair    bool        // merge cells even if the vector already covers them
+	complete  bool        // set by merge in the last part if all parts were merged; to then has the entries of all parts
+	advancing bool        // set by merge if entries of to are left for another transaction
 	fullSync  bool        // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
 	purged    bool        // the missing cells have been dropped
 }
@@ -43,7 +47,7 @@ func DecodePart(b []byte) (part, error) {
 		return part{}, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
 	if len(w.Cells) > maxPartCells || w.Index >= MaxCount || (w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)) ||
-		w.Last != (w.From != nil) || w.Last != (w.To != nil) {
+		w.Last != (w.From != nil) || (w.Last && w.To == nil) {
 		return part{}, fmt.Errorf("%w: part out of bounds", ErrInvalidPart)
 	}
 	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]PlacedCell, len(w.Cells)), proof: w.Proof, epochs: w.Epochs}
@@ -57,14 +61,13 @@ func DecodePart(b []byte) (part, error) {
 		}
 		p.cells[i] = PlacedCell{RefOf(r.Kind, r.ID), c}
 	}
-	if !w.Last {
-		return p, nil
-	}
 	var err error
-	if p.from, err = w.From.Vector(); err != nil {
-		return part{}, err
+	if w.From != nil {
+		p.from, err = w.From.summary()
 	}
-	p.to, err = w.To.Vector()
+	if err == nil && w.To != nil {
+		p.to, err = w.To.vector()
+	}
 	return p, err
 }
 
@@ -102,7 +105,7 @@ func (s *Store) takePart(p part) (behind bool, err error) {
 		behind = learned && len(e.Awaited()) > 0
 	}
 	if complete, ok, err := s.bases.add(&p, s.schema.Kinds); complete != nil {
-		return false, s.enterBase(complete, p.to)
+		return false, s.enterBase(complete)
 	} else if ok {
 		return false, err
 	}
@@ -124,7 +127,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 		return err
 	})
 	r.local, r.received = false, p.received
-	r.failed = func() { s.incoming.drop(p.delta) }
+	r.failed = func() { s.incoming.drop(p.delta); p.complete = false }
 	err = s.enqueue(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
 		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received, proof: p.proof}
@@ -132,6 +135,9 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 			return false, err
 		}
 		p.cells = p.cells[half:]
+		return s.mergePart(p)
+	}
+	if err == nil && p.advancing {
 		return s.mergePart(p)
 	}
 	if err == nil && p.fullSync && !p.purged {
@@ -155,6 +161,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 
 // merge is the transaction of Merge.
 func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
+	p.advancing = false
 	if err := t.accepts(p.proof); err != nil {
 		return false, err
 	}
@@ -185,7 +192,7 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if p.cellsOnly {
 		return false, nil
 	}
-	if !s.incoming.advance(p.delta, p.index) {
+	if !p.complete && !s.incoming.advance(p) {
 		return true, nil
 	}
 	if !p.last {
@@ -194,27 +201,25 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if enough, err := s.mayAdvance(t, p); err != nil || !enough {
 		return true, err
 	}
-	// The sender made the delta for the vector p.from, and omitted every cell that p.from covers. So our vector may advance only if it
-	// covers p.from.
-	for a, seq := range p.from {
+	return s.advanceVector(t, p)
+}
+
+// advanceVector raises up to MaxReplicas entries of the vector after a complete delta, and sets p.advancing if more are left.
+func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
+	ours := t.vector(s.heads)
+	if !p.from.isCoveredBy(ours) { // the sender has omitted every cell that p.from covers
+		return true, nil
+	}
+	due := p.to.above(ours).replicas()
+	for _, a := range due[:min(len(due), MaxReplicas)] {
 		h, err := t.head(a)
 		if err != nil {
 			return false, err
 		}
-		if h.Seq < seq {
-			return true, nil
-		}
+		h.Seq = p.to[a]
+		t.SetHead(a, h)
 	}
-	for a, seq := range p.to {
-		h, err := t.head(a)
-		if err != nil {
-			return false, err
-		}
-		if h.Seq < seq {
-			h.Seq = seq
-			t.SetHead(a, h)
-		}
-	}
+	p.advancing = len(due) > MaxReplicas
 	return false, nil
 }
 
@@ -266,40 +271,55 @@ func (s *Store) suspectClone(a ReplicaID) {
 	loop.Wake(s.raise)
 }
 
-// maxDeltas limits how many incoming deltas are tracked.
-const maxDeltas = 256
+const (
+	maxDeltas   = 256     // incoming deltas that are tracked
+	maxAdvances = 1 << 20 // entries of the vector that one delta can advance
+)
 
 // incomingDeltas tracks the progress of incoming deltas. If a delta's entry is dropped, the delta is requested again.
 type incomingDeltas struct {
-	next  map[uint64]uint64
+	byID  map[uint64]*incomingDelta
 	order []uint64 // oldest first
 }
 
-// advance reports whether all parts up to this one were received. Parts may be repeated.
-func (d *incomingDeltas) advance(id, index uint64) bool {
-	if d.next == nil {
-		d.next = map[uint64]uint64{}
+type incomingDelta struct {
+	next uint64 // next part expected
+	to   Vector // entries from the parts before the last
+}
+
+// advance reports whether all parts up to p were received. Parts may be repeated. If p is the last part, advance completes it.
+func (in *incomingDeltas) advance(p *part) bool {
+	d := in.byID[p.delta]
+	if d == nil && p.index == 0 {
+		d = in.begin(p.delta)
 	}
-	next, known := d.next[id]
-	switch {
-	case index > next:
+	if d == nil || p.index > d.next || len(d.to) > maxAdvances {
 		return false
-	case index < next:
-		return true
-	case !known:
-		if len(d.order) == maxDeltas {
-			delete(d.next, d.order[0])
-			d.order = d.order[1:]
-		}
-		d.order = append(d.order, id)
 	}
-	d.next[id] = index + 1
+	d.next, p.complete = max(d.next, p.index+1), p.last
+	if !p.last {
+		maps.Copy(d.to, p.to)
+	} else if len(d.to) > 0 {
+		maps.Copy(p.to, d.to)
+		in.drop(p.delta) // frees the entries
+	}
 	return true
 }
 
-func (d *incomingDeltas) drop(id uint64) {
-	delete(d.next, id)
-	d.order = slices.DeleteFunc(d.order, func(o uint64) bool { return o == id })
+func (in *incomingDeltas) begin(id uint64) *incomingDelta {
+	if in.byID == nil {
+		in.byID = map[uint64]*incomingDelta{}
+	}
+	if len(in.order) == maxDeltas {
+		in.drop(in.order[0])
+	}
+	in.byID[id], in.order = &incomingDelta{to: Vector{}}, append(in.order, id)
+	return in.byID[id]
+}
+
+func (in *incomingDeltas) drop(id uint64) {
+	delete(in.byID, id)
+	in.order = slices.DeleteFunc(in.order, func(o uint64) bool { return o == id })
 }
 
 // detectRollback calls Schema.OwnWritesLost if the received cells include writes by this gateway that are missing from its disk.

@@ -129,7 +129,7 @@ const MaxMissing = 10_000
 // Missing compares this replica with the replica that has the given digest. It returns the number of cells that the other
 // replica lacks, up to MaxMissing, and the number of writes by which the other replica is ahead.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
-	theirs, err := DecodeDigest(digest)
+	theirs, err := s.ExpandDigest(digest)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -171,9 +171,9 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string)
 
 // SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still differ.
 func SameVector(a, b []byte) bool {
-	v, err := DecodeDigest(a)
-	w, werr := DecodeDigest(b)
-	return err == nil && werr == nil && SameEpochs(a, b) && v.covers(w) && w.covers(v)
+	v, _, err := decodeDigest(a)
+	w, _, werr := decodeDigest(b)
+	return err == nil && werr == nil && SameEpochs(a, b) && v.equal(w)
 }
 
 // SameEpochs reports whether two digests come from replicas that know the same epochs and have entered the same renewals.
@@ -185,6 +185,7 @@ func SameEpochs(a, b []byte) bool {
 
 // Mark is a position in a replica's own writes.
 type Mark struct {
+	store   *Store
 	replica ReplicaID
 	seq     uint64
 }
@@ -194,6 +195,10 @@ func (s *Store) Mark() Mark { return *s.mark.Load() }
 
 // In reports whether a digest covers all writes up to the mark.
 func (m Mark) In(digest []byte) bool {
-	v, err := DecodeDigest(digest)
+	theirs, _, err := decodeDigest(digest)
+	v := theirs.listed
+	if m.seq > 0 && v[m.replica] == 0 && theirs.earlier[m.replica.Node()] != 0 {
+		v, err = m.store.ExpandDigest(digest)
+	}
 	return err == nil && v[m.replica] >= m.seq
 }

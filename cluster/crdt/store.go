@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,8 +23,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Format is the version of the key layout in Badger, see layout.go. Versions 1 and 2 were never released.
-const Format = 3
+// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 3 were never released.
+const Format = 4
 
 var (
 	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
@@ -102,6 +103,7 @@ type Store struct {
 
 	// The committer's state, loaded by Open.
 	heads     map[ReplicaID]Head
+	vector    vectorSummary // of heads
 	stateHash uint64
 	incoming  incomingDeltas
 	pipeline  pipeline
@@ -132,22 +134,42 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		closing: make(chan struct{}), stopped: make(chan struct{}),
 		heads: map[ReplicaID]Head{},
 	}
-	s.newIncarnation()
-	s.pipeline = pipeline{store: s, send: s.send, tx: s.NewTx(nil), next: newGroup(), committed: make(chan error, 1)}
 	s.unsaved.changed = make(chan struct{}, 1)
 	if err := s.load(cfg.Now); err != nil {
 		_ = volume.Close(db, cfg.Dir)
 		return nil, err
 	}
+	s.pipeline = pipeline{store: s, send: s.send, tx: s.NewTx(nil), next: newGroup(), committed: make(chan error, 1)}
 	return s, nil
 }
 
-// newIncarnation draws a random incarnation.
+// incarnationStep bounds the random amount by which an incarnation exceeds the one before.
+const incarnationStep = 1 << 40
+
+// newIncarnation draws an incarnation above those of this gateway's known runs, so that digests list the new run. The step is random
+// because a disk that was rolled back has forgotten some runs.
 func (s *Store) newIncarnation() {
 	var b [8]byte
 	_, _ = io.ReadFull(s.random, b[:]) // never fails, crypto/rand
-	a := NewReplicaID(s.node, binary.BigEndian.Uint64(b[:]))
-	s.replica.Store(&a)
+	s.replica.Store(new(NewReplicaID(s.node, s.lastIncarnation()+1+binary.BigEndian.Uint64(b[:])%incarnationStep)))
+}
+
+// lastIncarnation returns the greatest known incarnation of this gateway, or 0.
+func (s *Store) lastIncarnation() (last uint64) {
+	for a := range s.heads {
+		if a.Node() == s.node {
+			last = max(last, a.Incarnation())
+		}
+	}
+	return last
+}
+
+// needsGreaterIncarnation reports whether runs that the disk had forgotten have pushed the current run out of the digest. Each write
+// would then change the hash of this gateway's earlier runs, and all cells of those runs would be sent again.
+func (s *Store) needsGreaterIncarnation() bool {
+	own := s.Replica()
+	unlisted := s.heads[own].Seq > 0 && s.vector.listed[own] == 0 && s.vector.earlier[s.node] != 0
+	return unlisted && s.lastIncarnation() < math.MaxUint64-incarnationStep // only a forged incarnation is that great
 }
 
 // load initializes the in-memory state, and writes the format version to a new store.
@@ -191,22 +213,34 @@ func (s *Store) load(now func() time.Time) error {
 		}
 	}
 	s.purgeDue, s.newAcks = true, true
-	s.clock = newClock(now, ceiling)
+	s.clock, s.vector = newClock(now, ceiling), vectorOf(s.heads).summary()
+	s.newIncarnation()
+	s.mark.Store(&Mark{})
 	s.publishState()
 	return nil
 }
 
 // remember updates the in-memory state after a commit.
 func (s *Store) remember(group Overlay) {
+	summarize := false
 	for k, v := range group {
 		switch k[0] {
 		case AtHead:
-			s.heads[ReplicaID([]byte(k[1:]))] = DecodeHead(v)
+			a, h := ReplicaID([]byte(k[1:])), DecodeHead(v)
+			if s.vector.listed[a] > 0 && h.Seq > 0 {
+				s.vector.listed[a] = h.Seq
+			} else if h.Seq != s.heads[a].Seq {
+				summarize = true
+			}
+			s.heads[a] = h
 		case AtEntity:
 			if r := Ref(k[1:]); r.Kind() == KindAck || s.schema.Kinds.Of(r).Membership {
 				s.purgeDue, s.newAcks = true, true
 			}
 		}
+	}
+	if summarize {
+		s.vector = vectorOf(s.heads).summary()
 	}
 	if v, ok := group[string(MetaStateHash)]; ok {
 		s.stateHash = binary.BigEndian.Uint64(v)
@@ -222,17 +256,14 @@ func (s *Store) remember(group Overlay) {
 
 // publishState updates the cached results of Digest and Mark.
 func (s *Store) publishState() {
-	v := vectorOf(s.heads)
+	v := s.vector
 	if s.fullSync.isRequested() {
-		v = Vector{}
+		v = vectorSummary{}
 	}
-	d := v.digest(s.stateHash)
-	if s.summary.Chain != nil {
-		d = append(d, must(Encoder.Marshal(s.summary.public()))...)
+	s.digest.Store(new(encodeDigest(v, s.stateHash, s.summary.public())))
+	if own := s.Replica(); s.heads[own].Seq > 0 { // else the last write is that of the previous incarnation, if any
+		s.mark.Store(&Mark{s, own, s.heads[own].Seq})
 	}
-	s.digest.Store(&d)
-	own := *s.replica.Load()
-	s.mark.Store(&Mark{own, s.heads[own].Seq})
 }
 
 // Close ends Run, waits for readers and closes the database. It may be called twice.

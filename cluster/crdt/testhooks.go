@@ -65,8 +65,10 @@ func (TestHooks) TxAfter(group, committing Overlay) (*Tx, Overlay) {
 	return t, t.mine
 }
 
-// Restart takes a new incarnation, as Open does.
-func (h TestHooks) Restart() { h.Store.newIncarnation() }
+// Restart takes a new incarnation, as Open does. It blocks until Run is running.
+func (h TestHooks) Restart() {
+	_ = h.Store.receive(func(*Tx) error { h.Store.newIncarnation(); return nil }) // fails only if the store is closed
+}
 
 // ResetSize lets a transaction grow beyond the size that fits one part of a delta.
 func (TestHooks) ResetSize(t *Tx) { t.written = 0 }

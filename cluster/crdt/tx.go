@@ -224,6 +224,23 @@ func (t *Tx) head(a ReplicaID) (Head, error) {
 	return DecodeHead(b), nil
 }
 
+// vector returns the version vector as t sees it, given the published heads.
+func (t *Tx) vector(published map[ReplicaID]Head) Vector {
+	heads := maps.Clone(published)
+	committing, _ := t.read.(layered)
+	for _, writes := range []Overlay{committing.over, t.group} {
+		for k, v := range writes {
+			if k[0] == AtHead {
+				heads[ReplicaID([]byte(k[1:]))] = DecodeHead(v)
+			}
+		}
+	}
+	for a, h := range t.heads {
+		heads[a] = h.Head
+	}
+	return vectorOf(heads)
+}
+
 func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }
 
 // storeAccounts writes the heads and the state hash.

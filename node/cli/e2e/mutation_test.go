@@ -105,7 +105,7 @@ var mutations = []mutation{
 	}),
 	foundBySimulator("vector moved with the first part", []sourceEdit{
 		{"cluster/crdt/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
-		{"cluster/crdt/delta.go", "	to := vectorOf(heads)\n", "	to := vectorOf(heads)\n	f, o := from.Wire(0), to.Wire(0)\n	p.every = wirePart{Last: true, From: &f, To: &o}\n"},
+		{"cluster/crdt/delta.go", "	to := ours.above(from)\n", "	to := ours.above(from)\n	f, o := confirmed.wire(), to.wire()\n	p.every = wirePart{Last: true, From: &f, To: &o}\n"},
 		{"cluster/crdt/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
 	}),
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{

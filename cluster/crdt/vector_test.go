@@ -1,0 +1,195 @@
+package crdt
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// vectorOfRuns returns a vector in which each gateway has the same number of runs.
+func vectorOfRuns(gateways, runs int, seq uint64) Vector {
+	v := Vector{}
+	for i := range gateways * runs {
+		v[NewReplicaID(testNode(i%gateways), uint64(i))] = seq
+	}
+	return v
+}
+
+// restart restarts a store n times. Each run writes a setting of its own.
+func restart(t testing.TB, s *Store, n int) {
+	t.Helper()
+	for range n {
+		TestHooks{s}.Restart()
+		check(t, s.SetSettings(t.Context(), map[string][]byte{fmt.Sprintf("%x", s.Replica()): nil}))
+	}
+}
+
+// cellsFor counts the cells that one store would send to another.
+func cellsFor(t *testing.T, to, from *Store) (n int) {
+	for _, p := range parts(t, from, to.Digest()) {
+		n += len(must(DecodeCells(p)))
+	}
+	return n
+}
+
+func TestSummaryLaws(t *testing.T) {
+	replica := rapid.Custom(func(t *rapid.T) ReplicaID {
+		return NewReplicaID(testNode(rapid.IntRange(0, 1).Draw(t, "gateway")), rapid.Uint64Range(0, 9).Draw(t, "run"))
+	})
+	rapid.Check(t, func(t *rapid.T) {
+		sender := Vector(rapid.MapOfN(replica, rapid.Uint64Range(1, 3), 5, 14).Draw(t, "sender"))
+		reader := maps.Clone(sender)
+		maps.Copy(reader, rapid.MapOfN(replica, rapid.Uint64Range(0, 3), 0, 3).Draw(t, "differences"))
+		reader = reader.above(nil)
+		summary := must(sender.summary().wire().summary())
+		if v, _ := summary.expand(sender); !maps.Equal(v, sender) {
+			t.Fatalf("an equal reader gets %v", v)
+		}
+		v, confirmed := summary.expand(reader)
+		if len(v.above(sender)) > 0 || !confirmed.isCoveredBy(sender) {
+			t.Fatalf("the reader assumes %v", v)
+		}
+		if summary.isCoveredBy(reader) && len(sender.above(reader)) > 0 {
+			t.Fatal("the reader lacks writes, but covers the summary")
+		}
+	})
+}
+
+func TestLargestVectorsFit(t *testing.T) {
+	v := vectorOfRuns(2*MaxReplicas, 4, MaxCount-1)
+	epochs := epochSummary{make([]byte, proofSize), make([]byte, proofSize), make([]epoch.ID, maxAwaited)}
+	_, _, err := decodeDigest(encodeDigest(v.summary(), math.MaxUint64, epochs))
+	check(t, err)
+	if b := v.Encode(); len(b) > MaxValue || len(must(DecodeVector(b))) != MaxReplicas {
+		t.Errorf("vector of %d bytes", len(b))
+	}
+	a := ack{acknowledged: vectorOfRuns(2, maxAcknowledged, math.MaxUint32)}
+	for i := range 800 { // the limit in docs/design/replication.md
+		a.excluded = append(a.excluded, exclusion{node: testNode(i), seq: math.MaxUint32})
+	}
+	if b := must(a.encode()); len(b) > MaxValue {
+		t.Errorf("acknowledgement of %d bytes", len(b))
+	}
+}
+
+// Deltas, purges and full syncs work with more runs than an encoded vector holds.
+func TestManyRuns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, thing := t.Context(), RefOf("thing", []byte("a"))
+		schema := testSchema()
+		schema.Members = func(Source) (map[gateway.ID]bool, error) {
+			return map[gateway.ID]bool{testNode(0): false, testNode(1): false, testNode(2): false}, nil
+		}
+		open := func(i int) *Store {
+			s, stop := startWith(t, Config{Node: testNode(i)}, schema)
+			t.Cleanup(stop)
+			return s
+		}
+		a, b, absent := open(0), open(1), open(2)
+		check(t, a.Submit(ctx, func(t *Tx) error { return t.Create(thing) }))
+		pull(t, absent, a)
+		check(t, a.Submit(ctx, func(t *Tx) error { return t.Delete(thing) }))
+		time.Sleep(2 * time.Second)
+		check(t, a.AcknowledgeTombstones(ctx, time.Second)) // excludes both peers
+		restart(t, a, MaxReplicas+250)
+
+		converge(t, a, b)
+		restart(t, a, 1)
+		if n := cellsFor(t, b, a); n != 1 || len(a.Digest()) > 200 {
+			t.Errorf("one write takes %d cells and a digest of %d bytes", n, len(a.Digest()))
+		}
+		converge(t, a, b, absent)
+		same(t, a, b, absent)
+		check(t, absent.View(func(txn Snapshot) error {
+			if e := must(ReadEntity(txn, thing)); len(e.Cells) > 0 {
+				t.Errorf("the deleted entity has the cells %v", e.Cells)
+			}
+			if awaited := must(absent.members(absent.NewTx(txn))).awaited(); len(awaited) != 3 {
+				t.Errorf("only %v are awaited again", awaited)
+			}
+			return nil
+		}))
+	})
+}
+
+// A tombstone is purged although many runs have followed that of its writer.
+func TestTombstoneOfEarlyRun(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		schema, thing := testSchema(), RefOf("thing", []byte("a"))
+		schema.Members = func(Source) (map[gateway.ID]bool, error) { return map[gateway.ID]bool{testNode(0): false}, nil }
+		s, stop := startWith(t, Config{Node: testNode(0)}, schema)
+		defer stop()
+		check(t, s.Submit(t.Context(), func(t *Tx) error { return errors.Join(t.Create(thing), t.Delete(thing)) }))
+		restart(t, s, maxAcknowledged)
+		time.Sleep(time.Second)
+		check(t, s.AcknowledgeTombstones(t.Context(), DefaultMaxAbsence))
+		synctest.Wait()
+		if n := must(s.CountTombstones()); n != 0 {
+			t.Errorf("%d tombstones", n)
+		}
+	})
+}
+
+// A write that only an absent peer had still spreads after its run has left the digest.
+func TestLateWriteOfEarlyRun(t *testing.T) {
+	lost, restored, absent, peer := openReplica(t, 0), openReplica(t, 0), openReplica(t, 1), openReplica(t, 2)
+	restart(t, lost, 1)
+	pull(t, restored, lost)
+	check(t, lost.SetSettings(t.Context(), map[string][]byte{"late": nil}))
+	pull(t, absent, lost)
+	restart(t, restored, 2*listedRuns)
+	pull(t, peer, restored)
+	pull(t, absent, peer)
+	if lost.Mark().In(peer.Digest()) {
+		t.Error("the write counts as copied")
+	}
+	pull(t, peer, absent)
+	if _, ok, _ := peer.Setting("late"); !ok || !bytes.Equal(peer.Digest(), absent.Digest()) {
+		t.Errorf("the replicas differ; the write has arrived: %t", ok)
+	}
+}
+
+// After a rollback of its disk, a gateway's run sorts before the runs that the disk has forgotten.
+func TestRollbackBeyondListedRuns(t *testing.T) {
+	before, after, peer := openReplica(t, 0), openReplica(t, 0), openReplica(t, 1)
+	restart(t, before, 40)
+	pull(t, peer, before)
+	restart(t, after, 1)
+	pull(t, after, peer)
+	settled([]*Store{after})
+	if after.Mark().In(peer.Digest()) {
+		t.Error("the first write counts as copied too early")
+	}
+	if pull(t, peer, after); !after.Mark().In(peer.Digest()) {
+		t.Error("the first write does not count as copied")
+	}
+	check(t, after.SetSettings(t.Context(), map[string][]byte{"next": nil}))
+	if n := cellsFor(t, peer, after); n != 1 {
+		t.Errorf("one write takes %d cells", n)
+	}
+}
+
+// BenchmarkWriteAfterRuns measures one write and its delta.
+func BenchmarkWriteAfterRuns(b *testing.B) {
+	for _, runs := range []int{10, 1000, 5000} {
+		b.Run(fmt.Sprint(runs), func(b *testing.B) {
+			from, to := openReplica(b, 0), openReplica(b, 1)
+			restart(b, from, runs)
+			pull(b, to, from)
+			for b.Loop() {
+				check(b, from.SetSettings(b.Context(), map[string][]byte{"a": nil}))
+				pull(b, to, from)
+			}
+		})
+	}
+}
