@@ -310,7 +310,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Key: n.key, Name: n.membership.Self().Name, Cluster: joined.ID, GossipKey: gossip[0],
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
 		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
-		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
+		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData, OnHelloData: n.membership.OnHelloData,
@@ -510,6 +510,12 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	n.sessions.Reconnect(ctx)
 	n.membership.ReplaceAtStart(ctx)
 	return nil
+}
+
+// onAddrsChanged implements [mesh.Config.AddrsChanged].
+func (n *Node) onAddrsChanged() {
+	n.membership.OnAddrsChanged()
+	n.sessions.OnAddrsChanged()
 }
 
 // onMeshEvent dispatches a mesh event to the components that react to it. The view already includes the event.

@@ -211,6 +211,51 @@ func TestLabMeshAddressComesLate(t *testing.T) {
 	says("this host no longer has 192.0.2.1")
 }
 
+// A gateway loses the address that a device sends to. The mesh is on the LAN, so no gateway takes the device over. The device is
+// idle, so only the gateways can make it roam.
+func TestLabDeviceFollowsNewAddress(t *testing.T) {
+	patient(t)
+	for _, role := range []string{"alone", "owner", "proxy"} {
+		t.Run(role, func(t *testing.T) {
+			lab := newLab(t)
+			entry := lab.Gateway("gw1")
+			start := func(g *labtest.Gateway, flags ...string) {
+				g.Start(append(flags, "--name", g.Name, "--public", g.Public().String(), "--mesh", g.LAN.String()+":7946")...)
+				g.WaitReady()
+			}
+			start(entry)
+			owner, c := entry, lab.Client("device", entry.AddDevice("device", "--no-backup-gateways").Quiet())
+			if role != "alone" {
+				other := lab.Gateway("gw2")
+				start(other, "--key", entry.Key(), "--join", entry.LAN.String())
+				waitOneCluster(lab, []*labtest.Gateway{entry, other})
+				if role == "proxy" {
+					owner = other
+					entry.CLI("drain")
+				} else {
+					other.CLI("drain")
+				}
+				lab.Observe(time.Second) // the other gateway learns of it
+			}
+			connect(t, lab, []*labtest.Client{c})
+			lab.Observe(time.Second) // the keepalives of the handshake end
+			if at := owner.Devices()[0].Gateway; at != owner.Name || c.Endpoint() != entry.Public() {
+				t.Fatalf("the device is served by %s, and sends to %v", at, c.Endpoint())
+			}
+
+			keyed := c.Peer().LastHandshake
+			lease(entry, 11)
+			took := lab.Eventually(recoverLimit, "the device sends to the new address", func() bool { return c.Endpoint() == entry.Public() })
+			lab.Measure(took <= 4*time.Second, "the device follows within 4 s: %v", labtest.Round(took))
+			lab.Eventually(recoverLimit, "the device is served", func() bool {
+				_, err := c.PingOnce(inner, time.Second)
+				return err == nil
+			})
+			lab.Must(c.Peer().LastHandshake.Equal(keyed), "the device follows without a handshake")
+		})
+	}
+}
+
 // All gateways lose the addresses that they remember of each other, in several ways.
 func TestLabNewAddresses(t *testing.T) {
 	patient(t)

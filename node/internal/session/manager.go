@@ -95,10 +95,10 @@ type Manager struct {
 	probing       atomic.Bool // Config.Probe is running
 
 	// The ways in which goroutines that must not wait reach the loops.
-	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired chan struct{}
-	misrouted                                                                chan core.Input
-	changedDevices                                                           *loop.Pending[cluster.Key]
-	toAsk                                                                    *loop.Pending[gateway.ID]
+	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired, addrsChanged chan struct{}
+	misrouted                                                                              chan core.Input
+	changedDevices                                                                         *loop.Pending[cluster.Key]
+	toAsk                                                                                  *loop.Pending[gateway.ID]
 
 	mu      sync.Mutex // guards the fields below, and orders the effects
 	core    *core.Core
@@ -115,6 +115,7 @@ func New(cfg Config) *Manager {
 		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, log: cfg.Log,
 		table: placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
 		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(), keysRetired: wake(),
+		addrsChanged:   wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
 		changedDevices: loop.NewPending[cluster.Key](),
 		toAsk:          loop.NewPending[gateway.ID](),
@@ -185,6 +186,10 @@ func (m *Manager) coreLoop(ctx context.Context, g *errgroup.Group) error {
 			m.step(core.Changed{})
 		case <-m.keysRetired:
 			m.step(core.KeysRetired{})
+		case <-m.addrsChanged:
+			if lost := m.lostAddresses(); len(lost) > 0 {
+				m.step(core.AddressesLost(lost))
+			}
 		case <-m.changedDevices.C:
 			for keys := range slices.Chunk(m.changedDevices.Take(), deviceBatch) {
 				m.step(core.DevicesChanged(keys))
@@ -332,6 +337,21 @@ func (m *Manager) Changed() { loop.Wake(m.changed) }
 
 // DevicesChanged must be called with the devices that have changed in the store. It does not block.
 func (m *Manager) DevicesChanged(devices []cluster.Key) { m.changedDevices.Add(devices...) }
+
+// OnAddrsChanged must be called when the addresses of the host have changed. It does not block.
+func (m *Manager) OnAddrsChanged() { loop.Wake(m.addrsChanged) }
+
+// lostAddresses returns the addresses at which devices have reached this gateway, and that the host no longer has. The invalid
+// address is among them if the socket does not tell where a device sends to.
+func (m *Manager) lostAddresses() []netip.Addr {
+	var used []netip.Addr
+	for row := range m.table.Owned() {
+		if row.Entry() == m.self && !slices.Contains(used, row.Local) {
+			used = append(used, row.Local)
+		}
+	}
+	return slices.DeleteFunc(used, m.cfg.IsLocal)
+}
 
 // OnPeer reacts to a mesh event, which the view already includes.
 func (m *Manager) OnPeer(e mesh.Event) {

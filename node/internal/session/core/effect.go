@@ -182,11 +182,11 @@ type (
 		Sessions []TransferredSession
 		Spread   bool // this gateway keeps other devices
 	}
-	// RequestKeepalive asks the successor of a device that still sends to this gateway, on the given route, for a keepalive.
+	// RequestKeepalive asks the owner of a device that sends to this gateway for a keepalive.
 	RequestKeepalive struct {
 		To     gateway.ID
 		Device cluster.Key
-		Route  vpn.Route
+		Route  vpn.Route // on which a transferred device still sends; otherwise zero
 	}
 	// RequestDial asks a gateway to initiate a handshake through its NAT mapping for a device.
 	RequestDial struct {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
 )
@@ -238,6 +239,24 @@ func (c *Core) recoverDevices() {
 		c.repeatKeepalive(d)
 		if c.table.ClaimWithdrawn(row) {
 			c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
+		}
+	}
+}
+
+// onAddressesLost makes the devices roam that send to one of the given addresses of this gateway. No gateway takes them over if the
+// mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address that it refuses.
+//
+// A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
+func (c *Core) onAddressesLost(lost []netip.Addr) {
+	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
+	for _, row := range slices.SortedFunc(c.table.Owned(), byDevice) { // the order of the effects must not depend on chance
+		switch d := c.peek(row.Device); {
+		case row.Entry() != c.self || !slices.Contains(lost, row.Local):
+		case c.isVirtual(row.Local) || c.isBalanced(row) || vpn.IsStream(row.Endpoint):
+		case row.Owner != c.self:
+			c.emit(RequestKeepalive{To: row.Owner, Device: row.Device})
+		case d.phase.sends():
+			c.repeatKeepalive(d)
 		}
 	}
 }

@@ -24,6 +24,8 @@ type (
 	Changed struct{}
 	// KeysRetired says that the engine has stopped sending under all its keys; see [vpn.Gateway.RetireKeys].
 	KeysRetired struct{}
+	// AddressesLost lists addresses that devices send to, and that this gateway's host no longer has.
+	AddressesLost []netip.Addr
 	// DevicesChanged lists devices whose records in the store have changed.
 	DevicesChanged []cluster.Key
 	// Started passes the routes that the devices had before this gateway started. The Core contacts the devices there.
@@ -36,6 +38,7 @@ func (Tick) step(c *Core)              { c.tick() }
 func (Heartbeat) step(c *Core)         { c.observe(); c.updateLoads(); c.review() }
 func (Changed) step(c *Core)           { c.observe(); c.review() }
 func (KeysRetired) step(c *Core)       { c.replaceKeys() }
+func (in AddressesLost) step(c *Core)  { c.onAddressesLost(in) }
 func (in DevicesChanged) step(c *Core) { c.onDevicesChanged(in) }
 func (in Started) step(c *Core)        { c.startReconnection(in.Routes) }
 

@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 )
 
@@ -225,5 +226,34 @@ func TestTransitionsListTheLatestDevices(t *testing.T) {
 	all := l.Transitions()
 	if hasOldest := slices.ContainsFunc(all, func(t Transition) bool { return t.Device == cluster.Key{} }); len(all) != maxLatestDevices || hasOldest {
 		t.Errorf("%d transitions; the oldest is among them: %t", len(all), hasOldest)
+	}
+}
+
+func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
+	addr := netip.MustParseAddr
+	lost, kept, virtual, announced := addr("192.0.2.1"), addr("192.0.2.2"), addr("192.0.2.3"), addr("192.0.2.4")
+	for _, c := range []struct {
+		name  string
+		local netip.Addr
+		proxy gateway.ID
+		want  int
+	}{
+		{name: "the lost address", local: lost, want: 2},
+		{name: "another address", local: kept},
+		{name: "a virtual address", local: virtual},
+		{name: "an announced address", local: announced},
+		{name: "the same address at a proxy", local: lost, proxy: gateway.ID{2}},
+	} {
+		l := newLoneCore()
+		l.around.Virtual = []vip.Status{{Addr: virtual}}
+		l.around.Settings.Balancers = map[gateway.ID]Balancer{l.self: {Address: "192.0.2.4:51820", Announced: announced}}
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Local: c.local, Proxy: c.proxy, At: l.clock})
+		l.pass(time.Second)
+		l.effects = nil
+		l.input(AddressesLost{lost, virtual, announced})
+		l.pass(time.Second)
+		if got := len(emitted[Keepalive](l)); got != c.want {
+			t.Errorf("a device that sends to %s got %d keepalives, want %d", c.name, got, c.want)
+		}
 	}
 }
