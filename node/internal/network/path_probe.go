@@ -36,7 +36,7 @@ type prober struct {
 	echo    func(ctx context.Context, size int) bool
 	control func(context.Context) bool // pings the same address from the host itself; nil: not applicable
 	full    int                        // size of a full-size echo, in bytes
-	smaller []int
+	smaller []int                      // sizes to search, largest first
 }
 
 // sample is the result of one prober run.
@@ -46,8 +46,8 @@ type sample struct {
 	late    bool // the gateway was overloaded, so replies may have been missed
 }
 
-// run sends one full-size echo. If that times out, it retries with echoes of all sizes. Late replies count until the last
-// attempt ends.
+// run sends one full-size echo. If that times out, it retries, and adds the smallest echo. It tries the sizes in between only after
+// a reply, so that a dead path costs little. Late replies count until the last attempt ends.
 func (p prober) run(ctx context.Context) (s sample) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
@@ -62,10 +62,13 @@ func (p prober) run(ctx context.Context) (s sample) {
 			}
 		})
 	}
-	for attempt := range attemptsPerRound {
-		for _, size := range p.sizes(attempt) {
+	send := func(sizes []int) {
+		for _, size := range sizes {
 			start(size, func() bool { return p.echo(ctx, size) })
 		}
+	}
+	for attempt := range attemptsPerRound {
+		send(p.sizes(attempt, s.size))
 		if attempt > 0 && p.control != nil {
 			start(controlAnswered, func() bool { return p.control(ctx) })
 		}
@@ -73,6 +76,9 @@ func (p prober) run(ctx context.Context) (s sample) {
 		for waiting := true; waiting; {
 			select {
 			case size := <-answers:
+				if s.size == 0 && size != controlAnswered {
+					send(p.sizesAbove(size))
+				}
 				if s.size, s.control = max(s.size, size), s.control || size == controlAnswered; size == p.full {
 					return s
 				}
@@ -86,12 +92,22 @@ func (p prober) run(ctx context.Context) (s sample) {
 	return s
 }
 
-// sizes returns the echo sizes of an attempt, largest first, because a full queue drops the end of a burst.
-func (p prober) sizes(attempt int) []int {
+// sizes returns the echo sizes of an attempt, given the largest answered size so far. The largest comes first, because a full queue
+// drops the end of a burst.
+func (p prober) sizes(attempt, answered int) []int {
 	if attempt == 0 {
 		return []int{p.full}
 	}
-	return append([]int{p.full, p.full}, slices.DeleteFunc(slices.Clone(p.smaller), func(n int) bool { return n >= p.full })...)
+	smaller := p.sizesAbove(answered)
+	if answered == 0 && len(smaller) > 0 {
+		smaller = smaller[len(smaller)-1:]
+	}
+	return append([]int{p.full, p.full}, smaller...)
+}
+
+// sizesAbove returns the sizes to search between an answered size and the full size.
+func (p prober) sizesAbove(answered int) []int {
+	return slices.DeleteFunc(slices.Clone(p.smaller), func(n int) bool { return n <= answered || n >= p.full })
 }
 
 // path is a route through the host or a link to another gateway, with its probe results.

@@ -396,6 +396,24 @@ func TestLinkMTUNeedsAgreement(t *testing.T) {
 	}
 }
 
+func TestSizesAreSearchedOnlyAfterAReply(t *testing.T) {
+	for mtu, want := range map[int]int{0: 0, 1300: 1280} {
+		synctest.Test(t, func(t *testing.T) {
+			var searched atomic.Bool
+			echo := func(_ context.Context, size int) bool {
+				if size >= minLinkMTU && size < 1420 {
+					searched.Store(true)
+				}
+				time.Sleep(300 * time.Millisecond)
+				return size <= mtu
+			}
+			if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != want || searched.Load() != (mtu > 0) {
+				t.Errorf("MTU %d: found %d; searched: %t", mtu, s.size, searched.Load())
+			}
+		})
+	}
+}
+
 func TestLateReplyCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		echo := func(ctx context.Context, _ int) bool {
