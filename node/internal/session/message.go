@@ -24,8 +24,8 @@ const (
 	kindDial             mesh.Message[[]byte]                 = "call-device"       // the device's key
 	kindPaths            mesh.Method[pathReport, pathReport]  = "paths"             // the reply is for Restarted
 	kindTransfer         mesh.Method[transferRequest, []bool] = "handover"          // the reply says which exports were accepted
-	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the successor of a device
-	kindPacket           mesh.Message[[]byte]                 = "packet"            // to that successor: the device's key, then a packet
+	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the owner of devices
+	kindPacket           mesh.Message[[]byte]                 = "packet"            // to the successor of a device: the device's key, then a packet
 	kindMinCounters      mesh.Message[[]byte]                 = "floors"            // a chunk from vpn.Gateway.MinCounters
 	kindFlows            mesh.Message[[]byte]                 = "flows"             // a chunk from vpn.Gateway.ExportFlows
 )
@@ -59,7 +59,7 @@ func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	case core.SendDatagram:
 		_ = kindDatagram.Send(m.mesh, e.To, datagram{e.From.Addr, e.Message, e.From.Local})
 	case core.RequestKeepalive:
-		_ = kindKeepaliveRequest.Send(m.mesh, e.To, keepaliveRequest{e.Device[:], rowRouteOf(e.Route)})
+		m.requestKeepalives(e)
 	case core.RequestDial:
 		_ = kindDial.Send(m.mesh, e.To, e.Device[:])
 	case core.ReportPaths:
@@ -194,17 +194,31 @@ func (r rowRoute) route() vpn.Route {
 	return vpn.Route{Addr: r.Endpoint, Local: r.Local, Proxy: r.Proxy}
 }
 
+const keepaliveBatch = 512 // maximum devices per keepaliveRequest
+
 type keepaliveRequest struct {
-	Device []byte   `cbor:"1,keyasint"` // a cluster.Key; not an array, which the decoder would pad or truncate
-	Route  rowRoute `cbor:"2,keyasint"` // the route on which the sender receives from the device
+	Devices []byte   `cbor:"1,keyasint"` // their keys, concatenated
+	Route   rowRoute `cbor:"2,keyasint"` // see core.RequestKeepalive
 }
 
 func (r *keepaliveRequest) Valid() bool {
-	return len(r.Device) == len(cluster.Key{}) && zoneless(r.Route.Endpoint, r.Route.Local)
+	return len(r.Devices) > 0 && len(r.Devices)%len(cluster.Key{}) == 0 && zoneless(r.Route.Endpoint, r.Route.Local)
+}
+
+func (m *Manager) requestKeepalives(e core.RequestKeepalive) {
+	for keys := range slices.Chunk(e.Devices, keepaliveBatch) {
+		r := keepaliveRequest{Route: rowRouteOf(e.Route)}
+		for _, k := range keys {
+			r.Devices = append(r.Devices, k[:]...)
+		}
+		_ = kindKeepaliveRequest.Send(m.mesh, e.To, r)
+	}
 }
 
 func (m *Manager) onKeepaliveRequest(from gateway.ID, r keepaliveRequest) error {
-	m.step(core.KeepaliveRequest{Sender: from, Device: cluster.Key(r.Device), Route: r.Route.route()})
+	for k := range slices.Chunk(r.Devices, len(cluster.Key{})) {
+		m.step(core.KeepaliveRequest{Sender: from, Device: cluster.Key(k), Route: r.Route.route()})
+	}
 	return nil
 }
 

@@ -182,11 +182,11 @@ type (
 		Sessions []TransferredSession
 		Spread   bool // this gateway keeps other devices
 	}
-	// RequestKeepalive asks the owner of a device that sends to this gateway for a keepalive.
+	// RequestKeepalive asks the owner of devices that send to this gateway for a keepalive to each.
 	RequestKeepalive struct {
-		To     gateway.ID
-		Device cluster.Key
-		Route  vpn.Route // on which a transferred device still sends; otherwise zero
+		To      gateway.ID
+		Devices []cluster.Key
+		Route   vpn.Route // on which a single transferred device still sends; otherwise zero
 	}
 	// RequestDial asks a gateway to initiate a handshake through its NAT mapping for a device.
 	RequestDial struct {

@@ -248,16 +248,24 @@ func (c *Core) recoverDevices() {
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
 func (c *Core) onAddressesLost(lost []netip.Addr) {
+	var requests []RequestKeepalive // one for each owner, because a link queues only so many messages
 	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
 	for _, row := range slices.SortedFunc(c.table.Owned(), byDevice) { // the order of the effects must not depend on chance
 		switch d := c.peek(row.Device); {
 		case row.Entry() != c.self || !slices.Contains(lost, row.Local):
 		case c.isVirtual(row.Local) || c.isBalanced(row) || vpn.IsStream(row.Endpoint):
 		case row.Owner != c.self:
-			c.emit(RequestKeepalive{To: row.Owner, Device: row.Device})
+			i := slices.IndexFunc(requests, func(r RequestKeepalive) bool { return r.To == row.Owner })
+			if i < 0 {
+				i, requests = len(requests), append(requests, RequestKeepalive{To: row.Owner})
+			}
+			requests[i].Devices = append(requests[i].Devices, row.Device)
 		case d.phase.sends():
 			c.repeatKeepalive(d)
 		}
+	}
+	for _, r := range requests {
+		c.emit(r)
 	}
 }
 

@@ -312,7 +312,7 @@ func (c *Core) onStillHeard(d *device) {
 	case c.becomesProxy(d) && own.Faulty: // without keys it only proxies, and never decrypts
 		c.drop(d, OnlyProxy, d.move.to)
 	case c.becomesProxy(d) || own.Stopping || c.now.Sub(d.move.since) < successorGrace:
-		c.emit(RequestKeepalive{d.move.to, d.key, c.read.Activity(d.key).Route})
+		c.emit(RequestKeepalive{d.move.to, []cluster.Key{d.key}, c.read.Activity(d.key).Route})
 	default:
 		c.noteMiss(d)
 		c.reclaim(d, StillHeard, d.move.to)

@@ -348,7 +348,9 @@ func (g *simGateway) applyToMesh(e MeshEffect) []Input {
 	case SendDatagram:
 		g.tell(g.gateway(e.To), func(p *simGateway) { p.onDatagram(g.id, e.Misrouted) })
 	case RequestKeepalive:
-		g.tell(g.gateway(e.To), func(p *simGateway) { p.step(KeepaliveRequest{g.id, e.Device, e.Route}) })
+		for _, k := range e.Devices {
+			g.tell(g.gateway(e.To), func(p *simGateway) { p.step(KeepaliveRequest{g.id, k, e.Route}) })
+		}
 	case RequestDial:
 		g.tell(g.gateway(e.To), func(p *simGateway) { p.step(DialRequest{g.id, e.Device}) })
 	case ReportPaths:
