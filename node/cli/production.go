@@ -132,7 +132,8 @@ func (d deployment) checkEndpoint() api.Check {
 	switch at, _ := netip.ParseAddrPort(public); {
 	case st.PrivateEndpoint != "":
 		return unmet("endpoint", st.PrivateEndpoint+" is a private address that was chosen automatically",
-			hint+"; if all devices are in that network, start the gateway with --public "+st.PrivateEndpoint)
+			hint+"; if all devices are in that network, start the gateway with --public "+st.PrivateEndpoint+
+				" (under the service, `sudo gatemesh service install` sets the flags)")
 	case public == "" || at.Addr().IsLoopback():
 		return unmet("endpoint", "this gateway has no address for devices on other machines", hint)
 	}
