@@ -156,9 +156,7 @@ func isUndone(value []byte) bool {
 func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCell, err error) {
 	vector, err1 := t.firstBaseVector(e)
 	joined, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, self[:]))
-	inBase := func(c *cell) bool { // a full vector may have omitted the cell's replica
-		return vector.Has(c) || (len(vector) == crdt.MaxReplicas && vector[c.Stamp.Replica] == 0)
-	}
+	inBase := func(c *cell) bool { return vector.Has(c) || vector.MayOmit(c.Stamp.Replica) }
 	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && inBase(c) }
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
 	users := crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {

@@ -72,23 +72,24 @@ func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err
 	if b == nil || p.index < b.next {
 		return nil, b != nil, nil
 	}
-	if p.index > b.next || !p.from.isEmpty() || len(b.vector) > maxAdvances {
+	if p.index > b.next || !p.from.isEmpty() {
 		delete(in.byDelta, p.delta)
 		return nil, true, nil
 	}
 	b.next, b.refused = b.next+1, 0
 	maps.Copy(b.vector, p.to)
 	for _, c := range p.cells {
-		if b.size += int64(len(c.Ref) + len(c.Cell.Raw) + cellOverhead); b.size > maxBaseSize {
-			delete(in.byDelta, p.delta)
-			return nil, true, fmt.Errorf("the data of a new epoch is %w", ErrTooLarge)
-		}
+		b.size += int64(len(c.Ref) + len(c.Cell.Raw) + cellOverhead)
 		if b.entities[c.Ref] == nil {
 			b.entities[c.Ref] = &Entity{}
 		}
 		if !kinds.Of(c.Ref).rejects(c.Ref, &c.Cell) {
 			b.entities[c.Ref].Merge(c.Cell)
 		}
+	}
+	if b.size > maxBaseSize || len(b.vector) > maxAdvances {
+		delete(in.byDelta, p.delta)
+		return nil, true, fmt.Errorf("the data of a new epoch is %w", ErrTooLarge)
 	}
 	if !p.last {
 		return nil, true, nil

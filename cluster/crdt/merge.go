@@ -196,7 +196,7 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 		return true, nil
 	}
 	if !p.last {
-		return false, nil
+		return false, s.incoming.checkSize()
 	}
 	if enough, err := s.mayAdvance(t, p); err != nil || !enough {
 		return true, err
@@ -219,7 +219,12 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 		h.Seq = p.to[a]
 		t.SetHead(a, h)
 	}
-	p.advancing = len(due) > MaxReplicas
+	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must cause a full sync.
+	if p.advancing = len(due) > MaxReplicas; p.advancing {
+		t.SetKey(MetaRestored, []byte{})
+	} else if len(p.to) > MaxReplicas && !s.fullSync.isRestored() {
+		t.DeleteKey(MetaRestored)
+	}
 	return false, nil
 }
 
@@ -273,7 +278,7 @@ func (s *Store) suspectClone(a ReplicaID) {
 
 const (
 	maxDeltas   = 256     // incoming deltas that are tracked
-	maxAdvances = 1 << 20 // entries of the vector that one delta can advance
+	maxAdvances = 4 << 20 // entries of the vector in all those deltas, or in a base
 )
 
 // incomingDeltas tracks the progress of incoming deltas. If a delta's entry is dropped, the delta is requested again.
@@ -293,7 +298,7 @@ func (in *incomingDeltas) advance(p *part) bool {
 	if d == nil && p.index == 0 {
 		d = in.begin(p.delta)
 	}
-	if d == nil || p.index > d.next || len(d.to) > maxAdvances {
+	if d == nil || p.index > d.next {
 		return false
 	}
 	d.next, p.complete = max(d.next, p.index+1), p.last
@@ -304,6 +309,19 @@ func (in *incomingDeltas) advance(p *part) bool {
 		in.drop(p.delta) // frees the entries
 	}
 	return true
+}
+
+// checkSize gives up all deltas if they hold too many entries. The error wraps ErrTooLarge.
+func (in *incomingDeltas) checkSize() error {
+	n := 0
+	for _, d := range in.byID {
+		n += len(d.to)
+	}
+	if n <= maxAdvances {
+		return nil
+	}
+	*in = incomingDeltas{}
+	return fmt.Errorf("version vectors of %d runs are %w", n, ErrTooLarge)
 }
 
 func (in *incomingDeltas) begin(id uint64) *incomingDelta {

@@ -156,8 +156,8 @@ func (s *Store) newIncarnation() {
 
 // lastIncarnation returns the greatest known incarnation of this gateway, or 0.
 func (s *Store) lastIncarnation() (last uint64) {
-	for a := range s.heads {
-		if a.Node() == s.node {
+	for a, h := range s.heads {
+		if a.Node() == s.node && h.Seq > 0 { // a base resets the heads that a thief has forged
 			last = max(last, a.Incarnation())
 		}
 	}

@@ -226,19 +226,20 @@ func (t *Tx) head(a ReplicaID) (Head, error) {
 
 // vector returns the version vector as t sees it, given the published heads.
 func (t *Tx) vector(published map[ReplicaID]Head) Vector {
-	heads := maps.Clone(published)
+	v := vectorOf(published)
 	committing, _ := t.read.(layered)
 	for _, writes := range []Overlay{committing.over, t.group} {
-		for k, v := range writes {
+		for k, head := range writes {
 			if k[0] == AtHead {
-				heads[ReplicaID([]byte(k[1:]))] = DecodeHead(v)
+				v[ReplicaID([]byte(k[1:]))] = DecodeHead(head).Seq
 			}
 		}
 	}
 	for a, h := range t.heads {
-		heads[a] = h.Head
+		v[a] = h.Seq
 	}
-	return vectorOf(heads)
+	maps.DeleteFunc(v, func(_ ReplicaID, seq uint64) bool { return seq == 0 })
+	return v
 }
 
 func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }

@@ -145,6 +145,19 @@ func DecodeVector(b []byte) (Vector, error) {
 	return w.vector()
 }
 
+// MayOmit reports whether [Vector.Encode] may have omitted a replica from v, which is a result of DecodeVector.
+func (v Vector) MayOmit(a ReplicaID) bool {
+	if len(v) < MaxReplicas {
+		return false
+	}
+	for b := range v {
+		if b.Node() == a.Node() && b.Incarnation() <= a.Incarnation() {
+			return false
+		}
+	}
+	return true
+}
+
 // vectorSummary describes a vector in a size that does not grow with restarts. A run that has ended writes no more, so replicas nearly
 // always agree on a gateway's earlier runs, and a hash suffices to confirm that.
 type vectorSummary struct {

@@ -122,6 +122,42 @@ func TestManyRuns(t *testing.T) {
 	})
 }
 
+// A vector that takes several parts and transactions does not advance after a lost part, and a crash meanwhile causes a full sync.
+func TestLongVectorInterrupted(t *testing.T) {
+	a, want := openReplica(t, 0), vectorOfRuns(1, 2*MaxReplicas+1, 1)
+	check(t, a.Submit(t.Context(), func(t *Tx) error {
+		for run, seq := range want {
+			t.SetHead(run, Head{Seq: seq})
+		}
+		return nil
+	}))
+	schema, heads, fullSyncDue := testSchema(), 0, false
+	schema.Committed = func(writes Overlay, _ []ChangedEntity) {
+		for k, v := range writes {
+			if k[0] == AtHead {
+				heads++
+			} else if k == string(MetaRestored) {
+				fullSyncDue = v != nil
+			}
+		}
+		if partial := heads > 0 && heads < len(want); partial != fullSyncDue {
+			t.Errorf("%d heads are stored; a full sync is due: %t", heads, fullSyncDue)
+		}
+	}
+	b, stop := startWith(t, Config{Node: testNode(1)}, schema)
+	defer stop()
+	ps := parts(t, a, nil)
+	if must(b.Merge(ps[0])); !must(b.Merge(ps[2])) || heads > 0 {
+		t.Error("the vector advances although a part is lost")
+	}
+	for _, i := range []int{1, 1, 0, 2} {
+		must(b.Merge(ps[i]))
+	}
+	if !bytes.Equal(a.Digest(), b.Digest()) {
+		t.Errorf("%d of %d heads have arrived", heads, len(want))
+	}
+}
+
 // A tombstone is purged although many runs have followed that of its writer.
 func TestTombstoneOfEarlyRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
