@@ -1,6 +1,7 @@
 package crdt
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -26,6 +27,17 @@ type fullSync struct {
 type fullDelta struct {
 	next   uint64              // next part expected
 	hashes map[uint64]struct{} // hashes of the cells received
+}
+
+// load reads the reasons for a full sync that outlast a restart. It must precede all other calls.
+func (w *fullSync) load(r Reader) error {
+	restored, err1 := r.Get(MetaRestored)
+	advancing, err2 := r.Get(metaAdvancing)
+	w.restoredFromBackup = restored != nil
+	if advancing != nil {
+		w.request()
+	}
+	return cmp.Or(err1, err2)
 }
 
 func (w *fullSync) isRequested() bool {

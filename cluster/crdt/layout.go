@@ -35,7 +35,8 @@ var (
 	MetaConflicts    = []byte("mconflicts")
 	MetaEpochs       = []byte("mepochs") // see epochs.go
 	MetaEpochSummary = []byte("msummary")
-	MetaRestored     = []byte("mforeign") // a full sync is due, as after restoring a backup; see fullsync.go
+	MetaRestored     = []byte("mforeign")   // the cells came from a backup, see fullsync.go
+	metaAdvancing    = []byte("madvancing") // the vector is partly advanced, see Store.advanceVector
 )
 
 // KeyAt returns the database key that consists of a prefix byte followed by rest. It allocates once.

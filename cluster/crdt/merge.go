@@ -221,9 +221,9 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 	}
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must cause a full sync.
 	if p.advancing = len(due) > MaxReplicas; p.advancing {
-		t.SetKey(MetaRestored, []byte{})
-	} else if len(p.to) > MaxReplicas && !s.fullSync.isRestored() {
-		t.DeleteKey(MetaRestored)
+		t.SetKey(metaAdvancing, []byte{})
+	} else if len(p.to) > MaxReplicas || p.purged {
+		t.DeleteKey(metaAdvancing)
 	}
 	return false, nil
 }
@@ -311,7 +311,7 @@ func (in *incomingDeltas) advance(p *part) bool {
 	return true
 }
 
-// checkSize gives up all deltas if they hold too many entries. The error wraps ErrTooLarge.
+// checkSize gives up all deltas if they hold too many entries.
 func (in *incomingDeltas) checkSize() error {
 	n := 0
 	for _, d := range in.byID {
@@ -321,7 +321,7 @@ func (in *incomingDeltas) checkSize() error {
 		return nil
 	}
 	*in = incomingDeltas{}
-	return fmt.Errorf("version vectors of %d runs are %w", n, ErrTooLarge)
+	return fmt.Errorf("the incoming version vectors have more than %d entries", maxAdvances)
 }
 
 func (in *incomingDeltas) begin(id uint64) *incomingDelta {

@@ -189,11 +189,10 @@ func (s *Store) load(now func() time.Time) error {
 		if found != Format {
 			return nil
 		}
-		restored, err := txn.Get(MetaRestored)
+		err := s.fullSync.load(txn)
 		if err != nil {
 			return err
 		}
-		s.fullSync.restoredFromBackup = restored != nil
 		if s.summary, err = readSummary(txn); err != nil {
 			return err
 		}

@@ -136,7 +136,7 @@ func TestLongVectorInterrupted(t *testing.T) {
 		for k, v := range writes {
 			if k[0] == AtHead {
 				heads++
-			} else if k == string(MetaRestored) {
+			} else if k == string(metaAdvancing) {
 				fullSyncDue = v != nil
 			}
 		}
@@ -155,6 +155,26 @@ func TestLongVectorInterrupted(t *testing.T) {
 	}
 	if !bytes.Equal(a.Digest(), b.Digest()) {
 		t.Errorf("%d of %d heads have arrived", heads, len(want))
+	}
+}
+
+// The marks that call for a full sync outlast restarts, until a full sync has happened.
+func TestFullSyncAfterRestart(t *testing.T) {
+	peer := openReplica(t, 1)
+	restart(t, peer, 1)
+	for _, mark := range [][]byte{metaAdvancing, MetaRestored} {
+		cfg := Config{Dir: t.TempDir(), Node: testNode(0)}
+		s, stop := start(t, cfg)
+		check(t, s.flush(Overlay{string(mark): {}}))
+		stop()
+		for _, want := range []bool{true, false} {
+			s, stop := start(t, cfg)
+			if requested, restored := (TestHooks{s}).WantsFullSync(); (requested || restored) != want {
+				t.Errorf("%s: requested %t, restored %t; a full sync is due: %t", mark, requested, restored, want)
+			}
+			converge(t, s, peer)
+			stop()
+		}
 	}
 }
 
