@@ -54,7 +54,7 @@ func (p prober) run(ctx context.Context) (s sample) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	const controlAnswered = 0
-	answers := make(chan int, attemptsPerRound*(len(p.smaller)+3))
+	answers := make(chan int, 2*attemptsPerRound*(len(p.smaller)+3))
 	start := func(size int, probe func() bool) {
 		probes.Go(func() {
 			if probe() {
@@ -67,7 +67,7 @@ func (p prober) run(ctx context.Context) (s sample) {
 			start(size, func() bool { return p.echo(ctx, size) })
 		}
 	}
-	for attempt := range attemptsPerRound {
+	for attempt, attempts := 0, attemptsPerRound; attempt < attempts; attempt++ {
 		send(p.sizes(attempt, s.size))
 		if attempt > 0 && p.control != nil {
 			start(controlAnswered, func() bool { return p.control(ctx) })
@@ -76,8 +76,9 @@ func (p prober) run(ctx context.Context) (s sample) {
 		for waiting := true; waiting; {
 			select {
 			case size := <-answers:
-				if s.size == 0 && size != controlAnswered {
-					send(p.sizesAbove(size))
+				if search := p.sizesAbove(size); s.size == 0 && size != controlAnswered && len(search) > 0 {
+					send(search)
+					attempts = 2*attempt + 1 // the search may take as long as this reply
 				}
 				if s.size, s.control = max(s.size, size), s.control || size == controlAnswered; size == p.full {
 					return s

@@ -404,7 +404,7 @@ func TestSizesAreSearchedOnlyAfterAReply(t *testing.T) {
 				if size >= minLinkMTU && size < 1420 {
 					searched.Store(true)
 				}
-				time.Sleep(300 * time.Millisecond)
+				time.Sleep(900 * time.Millisecond)
 				return size <= mtu
 			}
 			if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != want || searched.Load() != (mtu > 0) {
