@@ -341,8 +341,8 @@ func (m *Manager) DevicesChanged(devices []cluster.Key) { m.changedDevices.Add(d
 // OnAddrsChanged must be called when the addresses of the host have changed. It does not block.
 func (m *Manager) OnAddrsChanged() { loop.Wake(m.addrsChanged) }
 
-// lostAddresses returns the addresses at which devices have reached this gateway, and that the host no longer has. The invalid
-// address is among them if the socket does not tell where a device sends to.
+// lostAddresses returns the addresses at which devices have reached this gateway, and that the host no longer has. The zero
+// Addr is among them if the socket does not tell where a device sends to.
 func (m *Manager) lostAddresses() []netip.Addr {
 	var used []netip.Addr
 	for row := range m.table.Owned() {

@@ -44,7 +44,7 @@ func (m *Manager) handleMessages() {
 }
 
 // applyToMesh applies an effect, and returns its result if there is one at once. A message is lost if the link's queue is full, as
-// in a router; the device's next message then causes another. m.mu is held.
+// in a router; the device's next message usually causes another. m.mu is held.
 func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	switch e := e.(type) {
 	case core.SendInitiation:

@@ -243,7 +243,7 @@ func (c *Core) recoverDevices() {
 	}
 }
 
-// onAddressesLost makes the devices roam that send to one of the given addresses of this gateway. No gateway takes them over if the
+// onAddressesLost moves devices from the lost addresses of this gateway to its new address. No gateway takes them over if the
 // mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address that it refuses.
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.

@@ -177,14 +177,17 @@ func (c *Core) onHandover(in Handover) {
 	}
 }
 
-// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has roamed since the
-// transfer, it also starts a handshake at the new address.
+// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway, or to an address that its proxy has
+// lost. If the device has roamed since a transfer, it also starts a handshake at the new address.
 func (c *Core) onKeepaliveRequest(in KeepaliveRequest) {
 	d, at := c.peek(in.Device), in.Route
 	if !d.phase.sends() {
 		return
 	}
 	c.emit(Keepalive(d.key))
+	if !at.Addr.IsValid() { // the sender no longer hears the device, and will not ask again
+		c.repeatKeepalive(d)
+	}
 	if own := c.own(d); own.Claimed && !own.Proxy.IsZero() && at.Addr.IsValid() && at.Addr != own.Endpoint {
 		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, cmp.Or(at.Proxy, in.Sender)
 		c.handshake(d, MovedAway, c.routeTo(own, false))
