@@ -4,7 +4,9 @@ package lab_test
 
 import (
 	"net/netip"
+	"regexp"
 	"slices"
+	"strconv"
 	"testing"
 	"time"
 
@@ -77,10 +79,10 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give f
 	}
 
 	handshakes, dropped := w.handshakes(-1), labtest.Dropped()
-	taken := time.Now()
+	taken, rebalanced := time.Now(), r.rebalanced()
 	take(old)
 	moves := r.follow(mine, taken, away, old.Public())
-	first := w.handshakes(-1) - handshakes
+	first, rebalanced := w.handshakes(-1)-handshakes, r.rebalanced()-rebalanced
 	after := heard(mine, r.host.LAN)
 	given := time.Now()
 	give(old)
@@ -106,13 +108,27 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give f
 	table.Row("gateway", "for", "its devices", "moved", "gap p50", "p99", "max", "max gap of the others", "accepted from the old one after the move",
 		"pulled back", "handshake messages", "given back: accepted from it", "moves", "pings lost", "agreed after", "pings lost in all", "frames dropped by the machine")
 	table.Row(what, given.Sub(taken), len(mine), moves.first, gaps.P(.5), gaps.P(.99), gaps.P(1), others.P(1), moves.accepted,
-		moves.back, first, late, back.back, lostAfter, agreed, lost, labtest.Dropped()-dropped)
+		moves.back, first, late, back.further, lostAfter, agreed, lost, labtest.Dropped()-dropped)
 	t.Log(&table)
 	r.lab.Must(moves.first == len(mine), "another gateway takes every device of one %s: %d of %d", what, moves.first, len(mine))
 	r.lab.Must(moves.accepted == 0, "0 packets of a gateway %s accepted by devices that another has: %d", what, moves.accepted)
 	r.lab.Must(moves.back == 0, "0 devices pulled back to it: %d", moves.back)
+	r.lab.Must(moves.further <= rebalanced, "devices move again only to balance the load: %d moves, %d for the load", moves.further, rebalanced)
 	r.lab.Measure(gaps.P(.99) <= 1500*time.Millisecond, "gap of its devices, p99 ≤ 1.5 s: %v", gaps)
 	r.lab.Must(lostAfter == 0, "0 pings lost when it is given back: %d", lostAfter)
+}
+
+var rebalancingLine = regexp.MustCompile(`moving devices to balance the load.* devices=(\d+)`)
+
+// rebalanced returns how many devices the gateways have moved to balance the load.
+func (r *rivals) rebalanced() (sum int) {
+	for _, g := range r.gws {
+		for _, match := range rebalancingLine.FindAllStringSubmatch(g.Process.Log(), -1) {
+			n, _ := strconv.Atoi(match[1]) // only digits
+			sum += n
+		}
+	}
+	return sum
 }
 
 // heard counts the packets that devices received from a host through their tunnels.
@@ -126,7 +142,8 @@ func heard(devices []*labtest.Device, from netip.Addr) (n int) {
 // moves is how devices changed gateways.
 type moves struct {
 	first    int // devices that left a gateway
-	back     int // changes of the endpoint after a device's first
+	back     int // returns to that gateway
+	further  int // other changes of the endpoint after a device's first
 	accepted int // packets by way of the old gateway after a device had left it
 }
 
@@ -156,8 +173,10 @@ func (r *rivals) follow(devices []*labtest.Device, from time.Time, d time.Durati
 			case left[i].IsZero():
 				left[i] = time.Now()
 				m.first++
-			default:
+			case now == old:
 				m.back++
+			default:
+				m.further++
 			}
 			at[i] = now
 			if mark[i] < 0 && !left[i].IsZero() && time.Since(left[i]) > followGrace {
