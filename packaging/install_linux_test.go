@@ -126,6 +126,18 @@ func TestDebianBackupTimer(t *testing.T) {
 	lab.Must(strings.Contains(listed, "device:till"), "the backup has the device: %s", listed)
 	h.root(`systemctl enable --now gatemesh-backup.timer; systemctl list-timers | grep gatemesh-backup.service
 		dpkg --purge gatemesh; test -z "$(systemctl list-timers --all | grep gatemesh)"; ls /var/lib/gatemesh-backup/*.age`)
+
+	// A new host restores the backup, as in docs/backups.md.
+	h.root("cp /var/lib/gatemesh-backup/*.age cluster.age")
+	next := bootDebian(t, lab, "gw2", labtest.Internet|labtest.LAN, 2)
+	next.receive(h.home(), "gatemesh_*.deb", "cluster.age", "backup.key")
+	listed = next.admin(`sudo dpkg --install gatemesh_*.deb
+		chmod 600 cluster.age backup.key; sudo chown gatemesh cluster.age backup.key
+		sudo install -d -m 700 -o gatemesh -g gatemesh /var/lib/gatemesh
+		sudo -u gatemesh gatemesh restore --data /var/lib/gatemesh --identity file:backup.key --as gw1 cluster.age
+		sudo gatemesh service install
+		sudo gatemesh device list`)
+	lab.Must(strings.Contains(listed, "till"), "the restored service has the device: %s", listed)
 }
 
 // Programs that run without a package use the same directories as the packages.

@@ -133,7 +133,7 @@ func (d deployment) checkEndpoint() api.Check {
 	case st.PrivateEndpoint != "":
 		return unmet("endpoint", st.PrivateEndpoint+" is a private address that was chosen automatically",
 			hint+"; if all devices are in that network, start the gateway with --public "+st.PrivateEndpoint+
-				" (under the service, `sudo gatemesh service install` sets the flags)")
+				" (under the service: `sudo gatemesh service install --public "+st.PrivateEndpoint+"`)")
 	case public == "" || at.Addr().IsLoopback():
 		return unmet("endpoint", "this gateway has no address for devices on other machines", hint)
 	}
