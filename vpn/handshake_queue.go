@@ -258,7 +258,7 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 // defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
 // is deferred under load, because a flood is no backlog. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
-	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || (now >= q.deferredUntil && !q.hasBacklog(now)) {
+	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || !q.anyBacklog(now) {
 		return false
 	}
 	if now-q.backlogSeen > RekeyTimeout { // a shorter pause would not let every backup peer retry
@@ -320,6 +320,19 @@ func (g *Gateway) HasBacklog() bool {
 // One device cannot achieve that, because its initiations count as authentic only at a limited rate. Called with mu held.
 func (q *handshakeQueue) hasBacklog(now time.Duration) bool {
 	return q.credit >= minCredit && q.waiting(now) >= backlogThreshold
+}
+
+// AnyBacklog reports whether this gateway has a backlog, or has just heard of another gateway's backlog through DeferBackupPeers.
+func (g *Gateway) AnyBacklog() bool {
+	q, now := g.handshakes, g.now()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.anyBacklog(now)
+}
+
+// anyBacklog implements Gateway.AnyBacklog. Called with mu held.
+func (q *handshakeQueue) anyBacklog(now time.Duration) bool {
+	return now < q.deferredUntil || q.hasBacklog(now)
 }
 
 // DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, unless backlogs have lasted for 10 s.

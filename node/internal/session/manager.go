@@ -306,6 +306,7 @@ func (m *Manager) readers() core.Readers {
 				Unknown:  s.UnknownIndex + s.PassedToOwners, Initiations: s.InitiationsSent,
 			}
 		},
+		Backlog:     func() bool { return m.engine.AnyBacklog() },
 		Flows:       func(k cluster.Key) map[vpn.PartnerID]int { return m.engine.ConnectionsByExit(k) },
 		DirectTrunk: func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },
 	}

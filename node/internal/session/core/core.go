@@ -43,6 +43,7 @@ type Readers struct {
 	Device   func(cluster.Key) (record *cluster.DeviceRecord, allowed bool)
 	Activity func(cluster.Key) vpn.Activity
 	Traffic  func() Traffic
+	Backlog  func() bool // see vpn.Gateway.AnyBacklog
 
 	// Only rebalancing needs the following two.
 	Flows       func(cluster.Key) map[vpn.PartnerID]int // number of a device's open connections, by exit

@@ -206,8 +206,13 @@ func (c *Core) startContact(r *reconnection) {
 	c.contact(r)
 }
 
-// contact sends one initiation to each of the next devices.
+// contact sends one initiation to each of the next devices. It waits while the devices' own initiations are queued, as after a power
+// cut. Those would otherwise get half of the CPU time, and expire.
 func (c *Core) contact(r *reconnection) {
+	if c.read.Backlog() {
+		c.setTimer(timerReconnect, backlogPause)
+		return
+	}
 	if own := &c.world.Own; own.Evacuating || own.Full || !c.ready() {
 		r.rows = nil
 	}

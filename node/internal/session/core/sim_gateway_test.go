@@ -94,6 +94,7 @@ func (s *sim) start(h *host) {
 		},
 		Activity:    func(k cluster.Key) vpn.Activity { return g.activity(s.deviceOf(k)) },
 		Traffic:     func() Traffic { return g.traffic },
+		Backlog:     func() bool { return false },
 		Flows:       func(cluster.Key) map[vpn.PartnerID]int { return nil },
 		DirectTrunk: func(id gateway.ID) bool { return g.core.canProxy(id) },
 	}}, s.now)

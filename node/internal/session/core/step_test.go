@@ -22,6 +22,7 @@ type loneCore struct {
 	clock    time.Time
 	around   World
 	activity vpn.Activity
+	backlog  bool
 	effects  []Effect // of all steps
 }
 
@@ -40,6 +41,7 @@ func newLoneCore() *loneCore {
 		Device:      func(cluster.Key) (*cluster.DeviceRecord, bool) { return nil, true },
 		Activity:    func(cluster.Key) vpn.Activity { return l.activity },
 		Traffic:     func() Traffic { return Traffic{} },
+		Backlog:     func() bool { return l.backlog },
 		DirectTrunk: func(gateway.ID) bool { return false },
 	}}, l.clock)
 	return l
@@ -255,5 +257,18 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 		if got := len(emitted[Keepalive](l)); got != c.want {
 			t.Errorf("a device that sends to %s got %d keepalives, want %d", c.name, got, c.want)
 		}
+	}
+}
+
+func TestReconnectionWaitsForABacklog(t *testing.T) {
+	l := newLoneCore()
+	l.around.Settings.Admissions, l.backlog = []Admission{{ID: l.self}}, true
+	l.input(Started{map[cluster.Key]cluster.LastRoute{loneDevice: {Endpoint: loneEndpoint, Entry: l.self, Handshake: l.clock}}})
+	l.pass(2 * dialRetry)
+	during := len(emitted[Handshake](l))
+	l.backlog = false
+	l.pass(2 * backlogPause)
+	if after := len(emitted[Handshake](l)); during != 0 || after != 1 {
+		t.Errorf("%d initiations during the backlog, and %d after it; want 0 and 1", during, after)
 	}
 }
