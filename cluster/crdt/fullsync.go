@@ -164,10 +164,12 @@ func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
 // endFullSync completes the full sync. t is the transaction that advances the vector.
 func (s *Store) endFullSync(t *Tx) error {
 	s.fullSync.finish()
-	if b, err := t.Get(MetaRestored); err != nil {
-		return err
-	} else if b != nil {
-		t.DeleteKey(MetaRestored)
+	for _, mark := range [][]byte{MetaRestored, metaAdvancing} {
+		if b, err := t.Get(mark); err != nil {
+			return err
+		} else if b != nil {
+			t.DeleteKey(mark)
+		}
 	}
 	return nil
 }

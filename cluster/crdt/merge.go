@@ -222,7 +222,7 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must cause a full sync.
 	if p.advancing = len(due) > MaxReplicas; p.advancing {
 		t.SetKey(metaAdvancing, []byte{})
-	} else if len(p.to) > MaxReplicas || p.purged {
+	} else if len(p.to) > MaxReplicas {
 		t.DeleteKey(metaAdvancing)
 	}
 	return false, nil
