@@ -168,7 +168,6 @@ const (
 	responseWait      = 2 * time.Second                    // before the other address is tried, if a host name has a new address
 	sessionLife       = 3 * vpn.RejectAfterTime            // the engine ends a session this long after its last handshake
 	absenceWait       = 3 * askInterval                    // time for a gateway to link, or to reply to a liveness request
-	backlogPause      = time.Second                        // of a reconnection, after a sign that devices connect by themselves
 	reconnectInterval = 25 * time.Millisecond              // with dialBatch: 2,000 initiations a second
 )
 

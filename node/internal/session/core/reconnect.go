@@ -206,14 +206,10 @@ func (c *Core) startContact(r *reconnection) {
 	c.contact(r)
 }
 
-// contact sends one initiation to each of the next devices. It waits while the devices' own initiations are queued, as after a power
-// cut. Those would otherwise get half of the CPU time, and expire.
+// contact sends one initiation to each of the next devices. It ends the attempt if the devices' own initiations are queued, as after a
+// power cut. Those would otherwise get half of the CPU time, and expire. The attempt still counts, so that the gateways' turns stay in step.
 func (c *Core) contact(r *reconnection) {
-	if c.read.Backlog() {
-		c.setTimer(timerReconnect, backlogPause)
-		return
-	}
-	if own := &c.world.Own; own.Evacuating || own.Full || !c.ready() {
+	if own := &c.world.Own; own.Evacuating || own.Full || !c.ready() || c.read.Backlog() {
 		r.rows = nil
 	}
 	n := min(len(r.rows), dialBatch)

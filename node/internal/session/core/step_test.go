@@ -260,14 +260,14 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 	}
 }
 
-func TestReconnectionWaitsForABacklog(t *testing.T) {
+func TestReconnectionYieldsToABacklog(t *testing.T) {
 	l := newLoneCore()
 	l.around.Settings.Admissions, l.backlog = []Admission{{ID: l.self}}, true
 	l.input(Started{map[cluster.Key]cluster.LastRoute{loneDevice: {Endpoint: loneEndpoint, Entry: l.self, Handshake: l.clock}}})
 	l.pass(2 * dialRetry)
 	during := len(emitted[Handshake](l))
 	l.backlog = false
-	l.pass(2 * backlogPause)
+	l.pass(dialRetry)
 	if after := len(emitted[Handshake](l)); during != 0 || after != 1 {
 		t.Errorf("%d initiations during the backlog, and %d after it; want 0 and 1", during, after)
 	}
