@@ -314,6 +314,18 @@ func (g *Gateway) handleBackupPeerInitiation(d *handshakeMessage) {
 		g.sendFailed(newEndpoint(d.from), err)
 	}
 	g.count.backupPeerResponses.Add(1)
+	g.repeatAtBackupPeer(in.device)
+}
+
+// handshakes returns the source of a backup peer's initiation, which is invalid once the device has confirmed the keys. It also
+// returns when the confirmed keys were created, on the engine's clock, or 0 if there are none.
+func (t *backupPeerTable) handshakes(device Key) (unconfirmed netip.AddrPort, confirmed time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if h := t.byDevice[device]; h != nil {
+		return h.next.from, h.current.created
+	}
+	return netip.AddrPort{}, 0
 }
 
 // respond authenticates an initiation, and creates the next key and the response. It holds no lock during an X25519.

@@ -7,15 +7,15 @@ import (
 	"time"
 )
 
-func TestCopiesOfResponseKeepApart(t *testing.T) {
+func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 	for name, c := range map[string]struct {
 		injected bool
 		to       netip.AddrPort
-		after    time.Duration
+		waits    bool
 	}{
-		"symmetric NAT":     {true, router, repeatGap},
-		"port kept":         {true, intruder.AddrPort, repeatWait},
-		"it initiated here": {false, router, repeatWait},
+		"symmetric NAT":     {true, router, false},
+		"port kept":         {true, intruder.AddrPort, true},
+		"it initiated here": {false, router, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
@@ -27,19 +27,81 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 			}
 			v.handleHandshake(v.takeHandshake())
 			v.RepeatResponse(k, Route{Addr: c.to})
-			var sent [3]uint64
-			for i, d := range []time.Duration{c.after - 1, 1, time.Second} {
+			sent, want := [4]uint64{}, [4]uint64{2, 2, 2, 2}
+			if c.waits {
+				want = [4]uint64{1, 1, 2, 2}
+			}
+			for i, d := range []time.Duration{0, repeatWait - 1, 1, time.Second} {
 				time.Sleep(d)
 				v.fireTimers(v.peer(k), v.now())
 				sent[i] = v.Stats().ResponsesSent
 			}
-			if sent != [...]uint64{1, 2, 2} {
-				t.Errorf("%s: %v responses just before %v, then, and later", name, sent, c.after)
+			if sent != want {
+				t.Errorf("%s: %v responses at once, just before %v, then, and later; want %v", name, sent, repeatWait, want)
 			}
 			v.RepeatResponse(k, Route{Addr: intruder.AddrPort})
 			time.Sleep(repeatWait - 1)
 			if v.fireTimers(v.peer(k), v.now()); v.Stats().ResponsesSent != 2 {
 				t.Errorf("%s: a third copy to the first address did not wait", name)
+			}
+		})
+	}
+}
+
+func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
+	otherPort := netip.AddrPortFrom(intruder.Addr(), intruder.Port()+1)
+	for name, c := range map[string]struct {
+		steered, staleMapping bool
+		backupPeer            netip.AddrPort
+		responses             uint64
+	}{
+		"symmetric NAT":     {true, false, otherPort, 2},
+		"after a reboot":    {true, true, otherPort, 3},
+		"port kept":         {true, false, intruder.AddrPort, 1},
+		"another address":   {true, false, netip.AddrPortFrom(intruder.Addr().Next(), otherPort.Port()), 1},
+		"it initiated here": {false, false, otherPort, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			v := newVictim(t)
+			k := v.scriptedDevice.identity.public
+			if c.steered {
+				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
+			} else {
+				v.enqueue(v.initiation(), intruder)
+			}
+			v.handleHandshake(v.takeHandshake())
+			v.backupPeers.byDevice[k] = &backupPeer{device: k, next: backupPeerKey{from: c.backupPeer}}
+			v.repeatAtBackupPeer(k)
+			if c.staleMapping {
+				v.RepeatResponse(k, Route{Addr: netip.AddrPortFrom(intruder.Addr(), otherPort.Port()+1)})
+			}
+			for range maxCopies {
+				v.fireTimers(v.peer(k), v.now())
+				time.Sleep(repeatWait)
+			}
+			if sent := v.Stats().ResponsesSent; sent != c.responses {
+				t.Errorf("%s: %d responses, want %d", name, sent, c.responses)
+			}
+		})
+	}
+}
+
+// A device has confirmed its backup peer's handshake, but not the direct response that was sent earlier. That response is probably lost.
+func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
+	for later, want := range map[time.Duration]uint64{-time.Millisecond: 1, time.Millisecond: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			v := newVictim(t)
+			k, to := v.scriptedDevice.identity.public, Route{Addr: intruder.AddrPort}
+			v.Inject(k, v.OpenInitiation(t, v.initiation()), to)
+			v.handleHandshake(v.takeHandshake())
+			v.backupPeers.byDevice[k] = &backupPeer{device: k, current: backupPeerKey{created: v.now() + later}}
+			time.Sleep(2 * time.Millisecond)
+			for range 2 { // the second request must wait in any case
+				v.RepeatResponse(k, to)
+				v.fireTimers(v.peer(k), v.now())
+			}
+			if sent := v.Stats().ResponsesSent; sent != want {
+				t.Errorf("the backup peer was answered %v later: %d responses, want %d", later, sent, want)
 			}
 		})
 	}

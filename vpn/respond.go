@@ -1,6 +1,7 @@
 package vpn
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -65,11 +66,12 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	}
 	p.rxBytes.Add(uint64(len(m)))
 	g.sendResponse(p, response, from)
-	var port uint16
 	if injected && (from.via == nil || from.direct != nil) {
-		port = from.addr.Port()
+		g.responded(p, cmp.Or(from.direct, from))
+		g.repeatAtBackupPeer(in.device)
+	} else {
+		g.responded(p, nil)
 	}
-	g.responded(p, port)
 }
 
 func (g *Gateway) beforeHandshake(device Key) {
@@ -418,12 +420,9 @@ func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 
 // A NAT may drop a response, so the gateway repeats it on other routes until the device confirms. Each copy has its own
 // ephemeral key, and therefore its own alternate keypair. If the copies were identical, a client that accepts two of them
-// would restart its counter under the same key. Copies are spaced out, because each costs three X25519 operations.
+// would restart its counter under the same key.
 const (
-	// repeatGap is the short delay between two copies. It applies if the device sent its initiation to another gateway and no copy
-	// has gone to this port yet. The device may then still be waiting: behind a symmetric NAT, no earlier copy can have arrived.
-	repeatGap = 5 * time.Millisecond
-	// repeatWait is the delay in all other cases, when an earlier copy has probably arrived.
+	// repeatWait delays a copy if an earlier copy has probably arrived, because each copy costs three X25519 operations.
 	repeatWait = 40 * time.Millisecond
 	maxCopies  = 4
 )
@@ -431,10 +430,16 @@ const (
 // unconfirmedResponse is the response that created a peer's next keypair.
 type unconfirmedResponse struct {
 	initiation incoming      // state of the authenticated initiation before the first response was created
-	sent       time.Duration // when the last copy was sent, on the engine's clock; 0: none yet
-	ports      []uint16      // destination ports of the copies so far
-	arrived    bool          // a copy was sent on the initiation's route, so it probably arrived
+	sent       time.Duration // when the last copy was sent, on the engine's clock
+	overtaken  bool          // the device has confirmed a later response, to its backup peer
+	sentTo     []*endpoint   // where the copies so far went; nil stands for the initiation's route, on which a copy probably arrives
 	repeat     *endpoint     // where the next copy goes; nil: there is none
+}
+
+// mayHaveArrived reports whether a copy has probably reached the device, if the device receives at the given port. A symmetric NAT
+// drops a copy to any other port. And any NAT drops a direct copy that arrives before the backup peer's initiation has left.
+func (r *unconfirmedResponse) mayHaveArrived(port uint16) bool {
+	return slices.ContainsFunc(r.sentTo, func(to *endpoint) bool { return to == nil || (to.addr.Port() == port && !r.overtaken) })
 }
 
 // RepeatResponse resends the response to the device's last initiation on a direct route, because a NAT may have dropped the
@@ -445,20 +450,40 @@ func (g *Gateway) RepeatResponse(k Key, to Route) {
 	if err != nil || p == nil {
 		return
 	}
+	_, confirmed := g.backupPeers.handshakes(k)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.response != nil && len(p.response.ports) < maxCopies {
-		p.response.repeat = ep
+	if r := p.response; r != nil && len(r.sentTo) < maxCopies {
+		r.repeat, r.overtaken = ep, confirmed > r.sent
 		g.scheduleRepeat(p)
 	}
 }
 
-// responded records that a copy of the response to p was sent to a port; 0 means the route on which the initiation arrived.
-func (g *Gateway) responded(p *peer, port uint16) {
+// repeatAtBackupPeer repeats a direct response at the source port of an unconfirmed initiation from the device's backup peer. A
+// symmetric NAT admits this gateway only at that port. Waiting for the backup peer's keepalive would cost the device a round trip.
+func (g *Gateway) repeatAtBackupPeer(k Key) {
+	from, _ := g.backupPeers.handshakes(k)
+	p := g.peer(k)
+	if p == nil || !from.IsValid() {
+		return
+	}
+	var first *endpoint
+	p.mu.Lock()
+	if r := p.response; r != nil && len(r.sentTo) > 0 && !r.mayHaveArrived(from.Port()) {
+		first = r.sentTo[0]
+	}
+	p.mu.Unlock()
+	if first != nil && first.addr.Addr() == from.Addr() {
+		g.RepeatResponse(k, Route{Addr: from, Local: first.src})
+	}
+}
+
+// responded records that a copy of the response to p was sent to an endpoint; nil means the route on which the initiation arrived.
+func (g *Gateway) responded(p *peer, to *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if r := p.response; r != nil {
-		r.sent, r.ports, r.arrived = g.now(), append(r.ports, port), r.arrived || port == 0
+		r.sent, r.sentTo, r.overtaken = g.now(), append(r.sentTo, to), false
 		g.scheduleRepeat(p)
 	}
 }
@@ -466,12 +491,12 @@ func (g *Gateway) responded(p *peer, port uint16) {
 // scheduleRepeat sets the timer for the next copy of p's response. Called with p.mu held.
 func (g *Gateway) scheduleRepeat(p *peer) {
 	r := p.response
-	if r.sent == 0 || r.repeat == nil || p.dead.Load() {
+	if len(r.sentTo) == 0 || r.repeat == nil || p.dead.Load() {
 		return
 	}
-	at := g.now() + repeatWait
-	if !r.arrived && !slices.Contains(r.ports, r.repeat.addr.Port()) {
-		at = r.sent + repeatGap
+	at := g.now()
+	if r.mayHaveArrived(r.repeat.addr.Port()) {
+		at += repeatWait
 	}
 	p.timers.repeat.Store(int64(at))
 	g.schedule.at(p, at)
@@ -481,18 +506,19 @@ func (g *Gateway) scheduleRepeat(p *peer) {
 func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 	p.mu.Lock()
 	r := p.response
-	if r == nil || r.repeat == nil || r.sent == 0 || p.next == nil || now-p.next.created >= RekeyTimeout {
+	if r == nil || r.repeat == nil || len(r.sentTo) == 0 || p.next == nil || now-p.next.created >= RekeyTimeout {
 		p.mu.Unlock()
 		return
 	}
 	to := r.repeat
 	r.repeat = nil
-	if held := p.timers.held.Load(); held != 0 { // also delay the copy through the proxy, so that the copies stay spaced out
+	if held := p.timers.held.Load(); held != 0 { // also delay the copy through the proxy, because this copy may arrive
 		p.timers.held.Store(max(held, int64(now+repeatWait)))
 	}
 	p.mu.Unlock()
 	g.respondAgain(p, to)
-	g.responded(p, to.addr.Port())
+	g.responded(p, to)
+	g.repeatAtBackupPeer(p.key) // this copy may have displaced the copy to the backup peer
 }
 
 // respondAgain sends a copy of the response that p has not confirmed.

@@ -215,7 +215,7 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 	if due(&p.timers.held, now) {
 		g.sendHeld(p)
-		g.responded(p, 0)
+		g.responded(p, nil)
 	}
 	if due(&p.timers.renew, now) {
 		g.renew(p, now)

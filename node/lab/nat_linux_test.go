@@ -49,6 +49,8 @@ func TestLabNAT(t *testing.T) {
 	}
 	if labtest.Full() {
 		t.Run("drain, any address", func(t *testing.T) { startNATRun(t, filesByBuild()[0], results).drain(true) })
+	} else {
+		t.Run("connect", func(t *testing.T) { newNATRun(t, []fileKind{fileNew}, results).connect(8) }) // for medians of ten
 	}
 	for _, delay := range natDelays {
 		t.Logf("round trip %v; %s:%v", delay, outagesLegend, results.table(delay))
@@ -68,21 +70,34 @@ type natRun struct {
 	served  []*resident // by gateway 2
 }
 
-func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
+func newNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 	lab := labtest.New(t)
 	n := &natRun{t: t, lab: lab, gws: lopsidedGateways(t, lab, files[0]), files: files, results: results}
 	for i, kind := range labtest.Routers {
 		n.homes = append(n.homes, lab.Home(fmt.Sprintf("home%d", i), kind))
 	}
-	all := slices.Concat(n.enrol("steered", n.gws[0]), n.enrol("direct", n.gws[1]))
-	n.gws[2].CLI("drain")
-	lab.Observe(300 * time.Millisecond) // the others learn of it
-	n.boot(all)
-	for _, r := range all {
-		r.waitReply(lab, r.Started)
+	return n
+}
+
+// connect only times connections: one device after the other, for each row and for the given number of rounds.
+func (n *natRun) connect(rounds int) {
+	var all []*resident
+	for i := range rounds {
+		all = slices.Concat(all, n.enrol(fmt.Sprintf("steered%d-", i), n.gws[0]), n.enrol(fmt.Sprintf("direct%d-", i), n.gws[1]))
 	}
-	n.gws[2].CLI("drain", "--undo")
-	lab.Observe(2 * time.Second) // successors get the keys
+	n.gws[2].CLI("drain")
+	n.lab.Observe(300 * time.Millisecond) // the others learn of it
+	for _, r := range all {
+		r.boot(n.t)
+		r.waitReply(n.lab, r.Started)
+		r.ping.Stop()
+		r.Down()
+	}
+	n.noteConnects(all)
+}
+
+// noteConnects enters the times in which the devices have connected.
+func (n *natRun) noteConnects(all []*resident) {
 	owner := ownerNames(n.gws[1])
 	for _, r := range all {
 		if owner[r.name] == n.gws[1].Name {
@@ -92,6 +107,22 @@ func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 			n.note(r, r.Started, natKept, natKept)
 		}
 	}
+}
+
+// startNATRun returns a run whose devices are connected.
+func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
+	n := newNATRun(t, files, results)
+	lab := n.lab
+	all := slices.Concat(n.enrol("steered", n.gws[0]), n.enrol("direct", n.gws[1]))
+	n.gws[2].CLI("drain")
+	lab.Observe(300 * time.Millisecond) // the others learn of it
+	n.boot(all)
+	for _, r := range all {
+		r.waitReply(lab, r.Started)
+	}
+	n.gws[2].CLI("drain", "--undo")
+	lab.Observe(2 * time.Second) // successors get the keys
+	n.noteConnects(all)
 	for _, f := range files {
 		steered := func(r *resident) bool {
 			return r.file == f && r.entry == n.gws[0] && ((f == fileNew && r.home.Router == labtest.Symmetric) || r.dependsOn(r.entry))
