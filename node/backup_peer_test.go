@@ -86,6 +86,18 @@ func TestBackupPeerSteering(t *testing.T) {
 		}
 		atRest(f.t, f.devices, f.gateways...)
 	})
+	for _, mesh := range []time.Duration{0, 2 * time.Millisecond} { // either initiation may reach the target first
+		withFleet(t, fmt.Sprint("a symmetric NAT costs no round trip, mesh latency ", mesh), 2, 0, func(f *fleet) {
+			const roundTrip = 40 * time.Millisecond
+			f.homes(1, f.gateways...)
+			boot := f.atHome(2, vpntest.Symmetric, f.gateways...)
+			f.Net.Latency(mesh, 0)
+			f.Internet.SetFaults(vpntest.Faults{Latency: roundTrip / 2})
+			if d := f.repliesWithin(2*roundTrip+roundTrip/4, boot()); d.At(f.t, f.last()) == nil {
+				f.t.Error("the second device was not steered")
+			}
+		})
+	}
 	withFleet(t, "the NAT mapping opens before the initiation is passed on", 2, 0, func(f *fleet) {
 		boots := []func() *nodetest.Device{f.atHome(1, vpntest.Symmetric, f.gateways...), f.atHome(2, vpntest.Symmetric, f.gateways...)}
 		f.Net.Latency(20*time.Millisecond, 0)
@@ -265,4 +277,33 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 			f.t.Errorf("want a dependent device with a NAT mapping: %+v, %v", got.Reach, err)
 		}
 	}, asStandby)
+}
+
+// A gateway restarts just after a device has got a file that lacks this gateway. The NAT mapping returns only if the device still
+// runs its old file.
+func TestRestartDoesNotRestoreStaleMapping(t *testing.T) {
+	t.Parallel()
+	for _, loaded := range []bool{true, false} {
+		withFleet(t, fmt.Sprint("new file loaded: ", loaded), 2, 0, func(f *fleet) {
+			a, b := f.gateways[0], f.gateways[1]
+			private, file := f.Enrol(a, "anna")
+			time.Sleep(time.Second)
+			d := f.repliesWithin(time.Second, f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
+			time.Sleep(2 * time.Second)
+			succeeds(a.RenewDeviceFile(f.t.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+			time.Sleep(time.Second)
+			b.Kill()
+			if loaded {
+				d.Close()
+				f.repliesWithin(time.Second, f.Connect(2, private, file, a, nodetest.Behind(vpntest.Symmetric)))
+			}
+			time.Sleep(time.Second)
+			b.Start()
+			f.WaitReady(15*time.Second, f.gateways...)
+			time.Sleep(3 * time.Second)
+			if got, err := a.ShowDevice(f.t.Context(), "anna"); err != nil || slices.Contains(got.Reach.NATMappings, b.Name) == loaded {
+				f.t.Errorf("after the restart of %s: %+v, %v", b.Name, got.Reach, err)
+			}
+		})
+	}
 }

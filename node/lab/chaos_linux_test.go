@@ -365,6 +365,9 @@ func TestLabChaos(t *testing.T) {
 	if len(found) > 0 {
 		g := c.gws[0]
 		t.Errorf("doctor in the end:\n%s\n%s\n%s", strings.Join(found, "\n"), g.CLI("status"), g.CLI("device", "list"))
+		for _, client := range c.remote {
+			t.Log(g.CLI("device", "show", client.name))
+		}
 	}
 	var table labtest.Table
 	table.Row("fault", "times", "longest silence p50", "max")

@@ -215,7 +215,8 @@ func (c *Core) reportPaths(p *peer) {
 func compareKeys(a, b cluster.Key) int { return bytes.Compare(a[:], b[:]) }
 
 // onPathsReported ends a report. It restores the NAT mappings of this gateway's previous process, except where the engine already
-// has a newer mapping.
+// has a newer mapping. A mapping that a renewed file lacks counts only if the device responds there. The device has probably loaded
+// the file, and each restart would otherwise extend the life of a dead mapping.
 func (c *Core) onPathsReported(in PathsReported) {
 	p, pause := c.peer(in.To), reportPause
 	p.reports.inFlight = false
@@ -224,9 +225,12 @@ func (c *Core) onPathsReported(in PathsReported) {
 	}
 	c.setPeerTimer(p, timerReport, pause)
 	for _, former := range in.Former {
-		if !c.read.Activity(former.Device).HasBackupPeer {
+		if c.read.Activity(former.Device).HasBackupPeer {
+			continue
+		}
+		c.emit(ResumeBackupPeer(former))
+		if !c.fileOf(former.Device).Renewed || c.fileNames(former.Device, c.self) {
 			c.setPath(former.Device, c.self, former.Endpoint)
-			c.emit(ResumeBackupPeer(former))
 			c.setTimerOnce(timerRestoredPaths, max(c.partition.started.Add(formerPathLife).Sub(c.now), 0))
 		}
 	}
