@@ -8,7 +8,7 @@
 // A missing program is a failure. On Debian:
 //
 //	apt-get install wireguard-tools wireguard-go iperf3 nftables iproute2 iputils-ping procps util-linux
-//	apt-get install iptables ethtool bind9-dnsutils prometheus tinyproxy-bin # for the long run
+//	apt-get install iptables ethtool bind9-dnsutils prometheus squid tinyproxy-bin # for the long run
 //	apt-get install openssh-server postgresql samba smbclient curl xrdp freerdp2-x11 xvfb xdotool # for TestLabPrograms
 //
 // There are two kinds of check. Must and Eventually can fail the test: they assert safety properties, counts, and that a

@@ -4,7 +4,6 @@ package lab_test
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/netip"
 	"os"
@@ -243,32 +242,11 @@ func TestLabThinClientSecondUplink(t *testing.T) {
 	l.await("not connected", 3*time.Second, func(s agent.Status) bool { return s.State == agent.NotConnected })
 }
 
-// startSquid starts a proxy at port 3128 for the user "kiosk" with the password "lab-only". It returns a function that counts the
-// refused passwords.
-func (l *uplinkLab) startSquid(n *labtest.Node) (squid *labtest.Process, refusals func() int) {
-	dir := l.path("squid") // Squid gives up root
-	if err := errors.Join(os.Mkdir(dir, 0o777), os.Chmod(dir, 0o777), os.Chmod(l.dir, 0o755), os.Chmod(filepath.Dir(l.dir), 0o755)); err != nil {
-		l.t.Fatal(err)
-	}
-	config := l.write("squid.conf", strings.Join([]string{
-		"http_port 3128", "visible_hostname proxy", "pid_filename none", "pinger_enable off", "netdb_filename none", "cache deny all",
-		"cache_log /dev/null", "access_log stdio:" + dir + "/access.log", "dns_nameservers " + l.provider.Addr.String(),
-		"auth_param basic program /usr/lib/squid/basic_ncsa_auth " + l.write("squid.users", "kiosk:$apr1$labonly0$AlAlZw0FLDSn5AK6u7XyC/\n"),
-		"acl users proxy_auth REQUIRED", "http_access allow users", "http_access deny all", "",
-	}, "\n"))
-	squid = n.Start("squid", nil, "unshare", "--mount", "sh", "-ec", `mount -n -t tmpfs none /dev/shm; exec squid -N -d1 -f "$0"`, config)
-	l.Eventually(recoverLimit, "Squid listens", func() bool { return strings.Contains(squid.Log(), "Accepting HTTP") })
-	return squid, func() int {
-		log, _ := os.ReadFile(dir + "/access.log")
-		return strings.Count(string(log), "/407 ")
-	}
-}
-
 // TestLabThinClientProxy runs a client with HTTPS_PROXY in an office with Squid, and in a home where that proxy does not exist.
 func TestLabThinClientProxy(t *testing.T) {
 	l := newUplinkLab(t, true, "squid")
 	router, proxy := l.addHome("lan0"), l.Node("proxy", labtest.Internet, 70)
-	squid, refusals := l.startSquid(proxy)
+	squid, refusals := startSquid(t, l.Lab, proxy, l.provider.Addr)
 	withPassword := func(password string) string {
 		return fmt.Sprintf("HTTPS_PROXY=http://kiosk:%s@%v:3128", password, proxy.Addr)
 	}
