@@ -94,6 +94,7 @@ func withRing(t *testing.T, name string, test func(*fleet), change ...func(*node
 func TestUnwatchedGateways(t *testing.T) {
 	t.Parallel()
 	withRing(t, "devices are steered to them", func(f *fleet) {
+		f.steerToAnyAddress() // a file may name only drained gateways
 		for _, g := range f.gateways[:4] {
 			if _, err := g.Drain(f.t.Context(), api.Drain{}); err != nil {
 				f.t.Fatal(err)
