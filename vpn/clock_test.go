@@ -71,12 +71,14 @@ type sourceBind struct {
 	recorder
 	err  error
 	lost bool
+	last netip.Addr // source of the last message that left
 }
 
 func (b *sourceBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 	if b.lost && ep.SrcIP().IsValid() {
 		return b.err
 	}
+	b.last = ep.SrcIP()
 	return b.recorder.Send(bufs, ep)
 }
 
@@ -107,8 +109,11 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 			t.Fatalf("%v: %d messages left, %d errors", refusal, len(bind.sent), g.count.sendErrors.Load())
 		}
 		bind.lost = false
+		if g.send(batch(), p.endpoint.Load()); bind.last != from.SrcIP() {
+			t.Errorf("%v: our address is back, but messages leave from %v", refusal, bind.last)
+		}
 		hear() // it talks to that address again
-		if ep := p.endpoint.Load(); ep.form().SrcIP() != from.SrcIP() {
+		if ep := p.endpoint.Load(); ep.bare.Load() != nil || ep.SrcIP() != from.SrcIP() {
 			t.Errorf("%v: our address is forgotten", refusal)
 		}
 	}

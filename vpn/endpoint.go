@@ -88,7 +88,8 @@ func (e *endpoint) leadsTo(addr netip.AddrPort) bool {
 	return e.addr == addr || (e.direct != nil && e.direct.addr == addr)
 }
 
-// answers reports whether e is still the right endpoint for replying to a message from the given source.
+// answers reports whether e is still the right endpoint for replying to a message from the given source. An endpoint whose
+// source was refused is not, because its interface may have been replaced.
 func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
 	return e.addr == addrPort(from) && e.src == from.SrcIP() && e.via == channelOf(from) &&
 		e.bare.Load() == nil && (e.direct == nil || now < e.trialEnd)
@@ -214,28 +215,22 @@ func newEndpoint(ep conn.Endpoint) *endpoint {
 	return &endpoint{Endpoint: ep, addr: addrPort(ep), src: ep.SrcIP()}
 }
 
-// form returns the conn.Endpoint to pass to the bind.
-func (e *endpoint) form() conn.Endpoint {
+// withoutSource returns e in a form that lets the kernel choose the source address, or nil if e has no source. It is called after
+// sending from e.src has failed, since the host may have lost that address or its interface. Each send tries e.src first. The
+// address may return, and a device whose firewall admits no other address cannot send until it has heard from e.src again.
+func (g *Gateway) withoutSource(e *endpoint) conn.Endpoint {
 	if bare := e.bare.Load(); bare != nil {
 		return *bare
 	}
-	return e.Endpoint
-}
-
-// unbindSource lets the kernel choose the source address. It is called after sending from e.src has failed, since the host may
-// have lost that address or its interface. It reports whether anything changed, in which case a retry is worthwhile. The
-// device's next message sets the source address again.
-func (g *Gateway) unbindSource(e *endpoint) bool {
-	if !e.src.IsValid() || e.bare.Load() != nil {
-		return false
+	if !e.src.IsValid() {
+		return nil
 	}
 	bare, err := g.parseEndpoint(e.addr)
 	if err != nil {
-		return false
+		return nil
 	}
 	e.bare.Store(&bare)
-	e.single.Store(false) // the source may have been the reason why a batch was refused
-	return true
+	return bare
 }
 
 // sourceRefused reports whether the kernel may have refused a message because of its source address.

@@ -1,6 +1,7 @@
 package vpn
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -338,18 +339,22 @@ func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
 
 // sendUnfenced sends sealed messages straight to an address, in batches.
 func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
+	var bare conn.Endpoint // nil until the source is refused
 	for len(messages) > 0 {
 		n := min(len(messages), g.batch)
 		if to.single.Load() {
 			n = 1
 		}
-		err := g.write(messages[:n], to.form())
+		err := g.write(messages[:n], cmp.Or(bare, to.Endpoint))
 		if n > 1 && tooLarge(err) {
 			to.single.Store(true)
 			continue // resend all: the device drops duplicates as replays
 		}
-		if sourceRefused(err) && g.unbindSource(to) {
-			continue
+		if bare == nil && sourceRefused(err) {
+			if bare = g.withoutSource(to); bare != nil {
+				to.single.Store(false) // the source may have been the reason why a batch was refused
+				continue
+			}
 		}
 		if err != nil {
 			g.sendFailed(to, err)

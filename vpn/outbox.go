@@ -30,12 +30,12 @@ func (e outboxEntry) outdated() bool {
 // sendOrCollect sends t.out, a run of sealed messages to a device, or adds it to the outbox.
 func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Duration) {
 	o, to := &t.outbox, p.endpoint.Load()
-	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || p.dead.Load() {
+	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || to.bare.Load() != nil || p.dead.Load() {
 		t.flushOutbox(now) // a device's messages stay in order
 		t.g.sendData(t.stripe, p, kp, t.out, bytes, true, now)
 		return
 	}
-	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.form()}), append(o.entries, outboxEntry{p, kp, to})
+	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.Endpoint}), append(o.entries, outboxEntry{p, kp, to})
 	if len(o.entries) == udp.MaxDatagrams {
 		t.flushOutbox(now)
 	}

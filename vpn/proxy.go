@@ -479,8 +479,10 @@ func (g *Gateway) Flush(proxy PartnerID) {
 // sendProbe sends a probe or its answer. It ignores the fence, which applies only to messages for devices.
 func (g *Gateway) sendProbe(p *partner, kind uint32, body []byte) {
 	m, to := [][]byte{append(le.AppendUint32(nil, kind), body...)}, p.endpoint.Load()
-	if err := g.cfg.Bind.Send(m, to.form()); sourceRefused(err) && g.unbindSource(to) {
-		_ = g.cfg.Bind.Send(m, to.form()) // a failure shows in Reaches
+	if err := g.cfg.Bind.Send(m, to.Endpoint); sourceRefused(err) {
+		if bare := g.withoutSource(to); bare != nil {
+			_ = g.cfg.Bind.Send(m, bare) // a failure shows in Reaches
+		}
 	}
 }
 

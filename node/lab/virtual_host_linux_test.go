@@ -97,6 +97,31 @@ func TestLabVirtualBeforeLease(t *testing.T) {
 	soleHolder(lab, []*labtest.Gateway{g}, virtual4)
 }
 
+// TestLabVirtualAddressLapses removes the address until its holder has sent to a client from another address. The client's firewall
+// then drops all that the client sends, so only a message from the virtual address can bring the client back.
+func TestLabVirtualAddressLapses(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	g := soleHolder(lab, virtualGateways(lab, 1, "--virtual-address", virtual4.String()), virtual4)
+	d := lab.Device("device", g.AddDevice("device"))
+	d.Run("sh", "-ec", nftRule("output", "ip daddr "+g.Addr.String()+" meta l4proto udp counter drop"))
+	if err := d.Up(); err != nil {
+		t.Fatal(err)
+	}
+	ping := d.Ping(inner, 10*time.Millisecond)
+	lab.Eventually(recoverLimit, "the device is served", func() bool { return ping.Answered(d.Started) > 0 })
+	host := lab.Host("host")
+	g.CLI("rule", "allow", "--from", host.LAN.String(), "--to", "devices:icmp")
+	defer host.PingAll(g.LAN, []netip.Addr{d.Inner()}, 10*time.Millisecond)()
+	lab.Eventually(recoverLimit, "the device sends to the gateway's own address", func() bool {
+		_, _ = g.Try("", "ip", "address", "del", virtual4.Addr().String()+"/32", "dev", "eth0") // fails until the gateway has renewed the address
+		return !strings.Contains(d.Run("nft", "list", "ruleset"), "packets 0 ")
+	})
+	lapsed := time.Now()
+	took := lab.Eventually(recoverLimit, "the device is served again", func() bool { return ping.Answered(lapsed) > 0 })
+	t.Logf("served again after %v", labtest.Round(took))
+}
+
 // TestLabVirtualHost: what the addresses mean to the host of their holder, and to the LAN.
 func TestLabVirtualHost(t *testing.T) {
 	patient(t)
