@@ -125,9 +125,11 @@ func TestBrowserEditing(t *testing.T) {
 	p.seeNo("Least loaded")
 
 	p.open(read[string](p, `probe.find("Documentation").href`))
-	p.inspect("The web page and the API")
+	p.see("prints, for every command") // this page is too long for inspect
+	p.open(pageOf(g) + "/docs/web-page.md")
+	p.inspect("Open the web page and the API", "Get a trusted certificate")
 	p.click("All documentation")
-	p.seeNo("First start")
+	p.seeNo("Get a trusted certificate")
 
 	p.open(pageOf(g))
 	p.click("Gateways", "Actions for berlin", "Reset")

@@ -162,6 +162,12 @@ func (p *person) click(names ...string) {
 func (p *person) fill(label, text string) {
 	p.t.Helper()
 	p.click(label)
+	p.replace(text)
+}
+
+// replace replaces the text of the field that has the focus.
+func (p *person) replace(text string) {
+	p.t.Helper()
 	p.must(eval[chromedp.Void](p, "document.activeElement.select()"))
 	p.must(chromedp.Call(p.tab, input.InsertText, input.InsertTextParams{Text: text}))
 }

@@ -80,12 +80,16 @@ func TestBrowserJoin(t *testing.T) {
 	p := s.person("pierre", paris)
 	p.open(setupLink(t, paris))
 	p.click("Join an existing cluster")
-	p.fill("Join token", "gmt1-nonsense")
-	p.click("Join cluster")
+	joinWith := func(token string) {
+		p.click("Join token") // the radio button; the field after it has the same label
+		p.press("\t")
+		p.replace(token)
+		p.click("Join cluster")
+	}
+	joinWith("gmt1-nonsense")
 	p.until(`/token/i.test(probe.text("[role=alert]"))`)
 	p.inspect("Welcome to gatemesh")
-	p.fill("Join token", command)
-	p.click("Join cluster")
+	joinWith(command)
 	p.inspect("This gateway is joining")
 
 	anna.see("paris joined.")

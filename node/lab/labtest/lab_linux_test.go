@@ -101,6 +101,7 @@ func testHandshake(t *testing.T, clients []*Client, host *Host, capture *Capture
 			t.Fatalf("client %d: %v", i, err)
 		}
 		t.Logf("%s: first ping %v", c.Name, first)
+		c.lab.Eventually(5*time.Second, "the capture has read the reply", func() bool { return capture.Flow(c.Addr, true)[Data] > 0 })
 		in, out := capture.Flow(c.Addr, false), capture.Flow(c.Addr, true)
 		if want := (Counts{Initiation: 1, Data: in[Data]}); in != want || in[Data] == 0 {
 			t.Errorf("%s sent %v, want one initiation and data", c.Name, in)
