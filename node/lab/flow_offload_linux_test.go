@@ -106,6 +106,7 @@ func TestLabFlowOffloadChanges(t *testing.T) {
 		undone := time.Now()
 		lab.Eventually(recoverLimit, "the flow is back", func() bool { return pings.Answered(undone) > 0 })
 		lab.Eventually(recoverLimit, "flow offload is on", func() bool { return g.Status().FlowOffload.On }) // IPsec switches it off
+		t.Logf("duplicate replies so far: %d", pings.Log().Duplicates)
 	}
 	waitPrints(t, lab, g, "status", "short leases because of iptables-legacy")
 	lab.Must(pings.Stop().Duplicates == 0, "no packet took both ways")
