@@ -125,11 +125,9 @@ func TestBrowserEditing(t *testing.T) {
 	p.seeNo("Least loaded")
 
 	p.open(read[string](p, `probe.find("Documentation").href`))
-	p.see("prints, for every command") // this page is too long for inspect
-	p.open(pageOf(g) + "/docs/web-page.md")
-	p.inspect("Open the web page and the API", "Get a trusted certificate")
+	p.inspect("prints, for every command", "cluster set")
 	p.click("All documentation")
-	p.seeNo("Get a trusted certificate")
+	p.seeNo("prints, for every command")
 
 	p.open(pageOf(g))
 	p.click("Gateways", "Actions for berlin", "Reset")
