@@ -372,3 +372,27 @@ func TestViewsAreJoined(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
+
+// After a gateway has started, all its peers ask for its day files at the same moment.
+func TestOverlappingListsIncludeTheHead(t *testing.T) {
+	g := gateways(t, 1)[0]
+	g.open() // writes the first row to the head
+	defer g.Close()
+	g.OnMeshEvent(mesh.Event{Kind: mesh.Up})
+	list := func(call string) {
+		if page, err := g.onList(t.Context(), gateway.ID{2}, dayFileID{Day: dayOf(time.Now()) + 2}); len(page) != 1 || err != nil {
+			t.Errorf("the %s call lists %d day files, want 1; %v", call, len(page), err)
+		}
+	}
+	limits, overlapped := g.cfg.Limits, false
+	g.cfg.Limits = func() Limits { // the first call is about to compact
+		if !overlapped {
+			overlapped = true
+			list("second")
+		}
+		return limits()
+	}
+	if list("first"); !overlapped {
+		t.Error("the calls did not overlap")
+	}
+}

@@ -53,9 +53,10 @@ func (q *readRequest) Valid() bool { return q.Offset >= 0 && q.Offset < q.DayFil
 
 // copies tracks what remains to be exchanged with other gateways.
 type copies struct {
-	missed  atomic.Bool   // a gateway has connected since the last compaction, and may lack the head's rows
-	damaged atomic.Bool   // a query could not read a day file
-	wakeup  chan struct{} // capacity 1
+	connects  atomic.Uint64 // how often a gateway has connected; that gateway may lack the head's rows
+	compacted atomic.Uint64 // the value of connects before the last compaction that onList has completed
+	damaged   atomic.Bool   // a query could not read a day file
+	wakeup    chan struct{} // capacity 1
 
 	mu  sync.Mutex         // guards due
 	due map[gateway.ID]int // gateways to fetch from, with the remaining attempts
@@ -72,9 +73,9 @@ func (h *History) Handle(m mesh.Mux) {
 func (h *History) OnMeshEvent(e mesh.Event) {
 	switch e.Kind {
 	case mesh.Up:
-		h.copies.missed.Store(true)
+		h.copies.connects.Add(1)
 	case mesh.Synced:
-		h.copies.missed.Store(true) // a link can be replaced without a Down event, and lose messages
+		h.copies.connects.Add(1) // a link can be replaced without a Down event, and lose messages
 		h.fetchLater(e.Member.ID, fetchTries)
 	case mesh.Down, mesh.Left: // the peer's last records may exist only in this gateway's memory, so compact soon
 		h.fetchLater(e.Member.ID, 0)
@@ -124,8 +125,9 @@ func (h *History) onRecords(from gateway.ID, payload []byte) error {
 }
 
 func (h *History) onList(_ context.Context, _ gateway.ID, before dayFileID) ([]listed, error) {
-	if h.copies.missed.Swap(false) {
+	if connects := h.copies.connects.Load(); connects != h.copies.compacted.Load() {
 		h.compact()
+		h.copies.compacted.Store(connects) // only now, or a concurrent call would list day files that lack the head's rows
 	}
 	return h.archive.list(before), nil
 }
