@@ -339,7 +339,7 @@ func waiting[T any](c <-chan T) func(yield func(T) bool) {
 // the busiest devices, so that its cost does not grow with the number of devices or with the traffic. The remaining devices are
 // recorded at the end of each interval.
 const (
-	busyPeriod      = 250 * time.Millisecond // after a pass that recorded devices
+	busyPeriod      = 250 * time.Millisecond // until no pass has recorded a device for idlePeriod
 	idlePeriod      = 2 * time.Second
 	leastUsage      = 4 << 10 // minimum bytes worth recording; exceeds an interval's keepalives and handshakes
 	usagesPerPass   = 64      // average limit of devices recorded per busyPeriod
@@ -374,12 +374,13 @@ type recorder struct {
 	totals           map[series]total
 	carried          uint64        // the engine's byte total at the last pass
 	passed           time.Time     // the last pass, by the monotonic clock
+	lastUsage        time.Time     // the last pass that recorded a device, by the monotonic clock
 	connected        time.Duration // connected time summed over devices, not yet in totals
 	noted            time.Time     // when the "connected" field was last added to totals, by the monotonic clock
 }
 
 // pass returns the records that are due at the given time. If the "all" flag is set, it returns every record that has changed.
-// The busy result reports whether any of the records belongs to a device.
+// The busy result reports whether a device was recorded within idlePeriod.
 func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	interval := now.Truncate(FineInterval)
 	if r.totals == nil {
@@ -405,10 +406,10 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 		}
 		records, sum = append(records, rec), sum.plus(total{rx: u.RxBytes, tx: u.TxBytes})
 	}
-	if busy = len(records) > 0; busy {
-		records = append(records, r.add(gatewaySeries, sum))
+	if len(records) > 0 {
+		records, r.lastUsage = append(records, r.add(gatewaySeries, sum)), time.Now()
 	}
-	if r.connected >= time.Second && (all || busy || time.Since(r.noted) >= connectedPeriod) {
+	if r.connected >= time.Second && (all || len(records) > 0 || time.Since(r.noted) >= connectedPeriod) {
 		records = append(records, r.add(connectedSeries, total{rx: uint64(r.connected / time.Second)}))
 		r.connected, r.noted = r.connected%time.Second, time.Now()
 	}
@@ -418,7 +419,7 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	if r.totals[connectedSeries].tx == 0 { // once per interval, so that an idle gateway differs from a gateway that is down
 		records = append(records, r.add(connectedSeries, total{tx: 1}))
 	}
-	return records, busy
+	return records, time.Since(r.lastUsage) < idlePeriod
 }
 
 // begin starts an interval. After a restart or a backward clock step, it continues from the interval's stored totals.

@@ -396,3 +396,29 @@ func TestOverlappingListsIncludeTheHead(t *testing.T) {
 		t.Error("the calls did not overlap")
 	}
 }
+
+func TestKillAfterPauseInTrafficLosesOnePass(t *testing.T) {
+	inBubble(t, 1, func(_ *testing.T, all []*testGateway) {
+		g := all[0]
+		send := func() {
+			g.mu.Lock()
+			defer g.mu.Unlock()
+			g.pending = append(g.pending, vpn.Usage{Device: deviceKey(0), RxBytes: 100, TxBytes: 200})
+		}
+		recorded := func() bool {
+			synctest.Wait()
+			g.mu.Lock()
+			defer g.mu.Unlock()
+			return len(g.pending) == 0
+		}
+		for send(); !recorded(); {
+			time.Sleep(busyPeriod)
+		}
+		time.Sleep(2 * busyPeriod) // passes that find nothing
+		send()
+		time.Sleep(busyPeriod)
+		g.kill()
+		g.start()
+		g.has(2, "after the kill")
+	})
+}
