@@ -73,9 +73,9 @@ type mdnsConn struct {
 
 	mu         sync.Mutex // guards the fields below
 	closed     bool
-	browsing   bool // Receive was called
-	offline    bool // the host had no routable address when mdns was started
-	beacon     []byte
+	browsing   bool       // Receive was called
+	offline    bool       // the host had no routable address when mdns was started
+	beacon     []byte     // nil until Announce is called; until then no service is advertised
 	mdns       *mdns.Conn // nil if no interface is usable
 	sockets    sockets    // of mdns
 	interfaces []string   // interfaces and addresses when mdns was started
@@ -165,7 +165,9 @@ func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Con
 		mdns.WithQueryInterval(queryInterval),
 		mdns.WithResponseTTL(10),
 		mdns.WithCacheRefresh(false),
-		mdns.WithService(c.service()),
+	}
+	if c.beacon != nil {
+		options = append(options, mdns.WithService(c.service(c.beacon)))
 	}
 	if bound.IsValid() && !bound.IsLinkLocalUnicast() {
 		options = append(options, mdns.WithLocalAddress(bound.AsSlice()))
@@ -187,10 +189,10 @@ func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Con
 	return conn, nil
 }
 
-func (c *mdnsConn) service() mdns.ServiceInstance {
+func (c *mdnsConn) service(beacon []byte) mdns.ServiceInstance {
 	return mdns.ServiceInstance{
 		Instance: c.name, Service: mdnsService, Domain: "local",
-		Host: c.name + ".local.", Port: c.port, Text: encodeTXT(c.beacon),
+		Host: c.name + ".local.", Port: c.port, Text: encodeTXT(beacon),
 	}
 }
 
@@ -228,6 +230,12 @@ func (c *mdnsConn) Announce(beacon []byte) error {
 	defer c.mu.Unlock()
 	if c.closed {
 		return net.ErrClosed
+	}
+	if c.beacon == nil && c.mdns != nil {
+		// Register sends nothing, and UpdateTXT sends only a changed record. So register without the beacon.
+		if err := c.mdns.Register(c.service(nil)); err != nil {
+			return fmt.Errorf("register the service: %w", err)
+		}
 	}
 	c.beacon = slices.Clone(beacon)
 	if c.mdns == nil {

@@ -27,6 +27,13 @@ func init() {
 	case "announce":
 		fmt.Println("announced", discovery.Announce(context.Background(), lanConfig()))
 		os.Exit(0)
+	case "announce once":
+		keepOpen(func(c discovery.Conn) { fmt.Println("announced", c.Announce([]byte("beacon"))) })
+	case "scan":
+		keepOpen(func(c discovery.Conn) {
+			_, _, err := c.Receive(context.Background())
+			fmt.Println("heard", err)
+		})
 	case "ask":
 		fmt.Println(ask(strings.Fields(os.Getenv("MESH_ASK"))))
 		os.Exit(0)
@@ -39,6 +46,18 @@ func init() {
 	if mode == "start" {
 		fmt.Println("announced", discovery.Announce(context.Background(), lanConfig()))
 	}
+	os.Exit(0)
+}
+
+// keepOpen opens the LAN for the function use, and keeps the LAN open until the test kills the process.
+func keepOpen(use func(discovery.Conn)) {
+	cfg := lanConfig()
+	conn, err := cfg.LAN.Open(fmt.Sprint("host-", cfg.Port), cfg.Port, cfg.Log)
+	if err != nil {
+		panic(err)
+	}
+	use(conn)
+	time.Sleep(time.Minute)
 	os.Exit(0)
 }
 
@@ -243,6 +262,32 @@ func TestMDNS(t *testing.T) {
 					t.Error("the queries from other interfaces were read, and not dropped by the kernel")
 				}
 			})
+		}
+	})
+	t.Run("a scan advertises nothing", func(t *testing.T) {
+		t.Parallel()
+		l := newLANLab(t, 3, true)
+		l.run(t, 1, "announce", "s1")
+		if got := line(t, l.run(t, 2, "scan", "")); got != "heard <nil>" {
+			t.Fatal(got)
+		}
+		if got := line(t, l.run(t, 3, "ask", "", "MESH_ASK=192.0.2.1! 192.0.2.2")); got != "[192.0.2.1]" {
+			t.Errorf("answers from %s, want only the member", got)
+		}
+	})
+	t.Run("a new interface gets the last beacon", func(t *testing.T) {
+		t.Parallel()
+		l := newLANLab(t, 2, true)
+		if got := line(t, l.run(t, 1, "announce once", "")); got != "announced <nil>" {
+			t.Fatal(got)
+		}
+		l.ip(t, "-n", l.name+"-1", "link", "add", "new", "index", "11", "type", "veth", "peer", "name", "new", "index", "21", "netns", l.name+"-2")
+		for _, host := range []string{"2", "1"} {
+			l.ip(t, "-n", l.name+"-"+host, "addr", "add", "10.1.0."+host+"/24", "dev", "new")
+			l.ip(t, "-n", l.name+"-"+host, "link", "set", "new", "up")
+		}
+		if got := line(t, l.run(t, 2, "scan", "", "MESH_HOST=10.1.0.2")); got != "heard <nil>" {
+			t.Error(got)
 		}
 	})
 	t.Run("ipv6 link-local", func(t *testing.T) {
