@@ -31,6 +31,7 @@ type testGateway struct {
 	dir          string
 	skew, volume atomic.Int64 // of its clock; the bytes that the history may take
 	stop         func()
+	loses        func(kind string) bool // reports whether an outgoing call fails; nil: none does
 
 	mu      sync.Mutex // guards the fields below
 	pending []vpn.Usage
@@ -107,7 +108,7 @@ func (g *testGateway) Send(to gateway.ID, kind string, payload []byte) error {
 
 func (g *testGateway) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
 	peer, ok := g.all.Load(to)
-	if !ok {
+	if !ok || (g.loses != nil && g.loses(kind)) {
 		return nil, mesh.ErrNotLinked
 	}
 	if len(payload) > mesh.MaxMessage {
@@ -232,6 +233,27 @@ func TestHistoryOutlivesItsGateway(t *testing.T) {
 				t.Errorf("blocks differ: %v, %v", got, want)
 			}
 		}
+	})
+}
+
+func TestReconnectionDuringTheLastRetry(t *testing.T) {
+	inBubble(t, 2, func(t *testing.T, all []*testGateway) {
+		a, b := all[0], all[1]
+		a.stop()
+		b.carry(1)
+		calls := 0
+		a.loses = func(kind string) bool {
+			if kind != string(kindList) {
+				return false
+			}
+			if calls++; calls == fetchTries {
+				a.OnMeshEvent(mesh.Event{Kind: mesh.Synced, Member: mesh.Member{ID: b.id}})
+			}
+			return calls <= fetchTries
+		}
+		a.start()
+		time.Sleep(time.Minute)
+		a.has(1, "after the reconnection")
 	})
 }
 

@@ -90,6 +90,16 @@ func (h *History) fetchLater(from gateway.ID, tries int) {
 	loop.Wake(h.copies.wakeup)
 }
 
+// retryLater schedules another attempt after a failed fetch, unless the gateway has been scheduled again meanwhile.
+func (h *History) retryLater(from gateway.ID, tries int) {
+	h.copies.mu.Lock()
+	defer h.copies.mu.Unlock()
+	if _, newer := h.copies.due[from]; !newer {
+		h.copies.due[from] = tries
+		loop.Wake(h.copies.wakeup)
+	}
+}
+
 func (h *History) fetchFromAll() {
 	for _, m := range h.cfg.View().Linked() {
 		h.fetchLater(m.ID, fetchTries)
@@ -185,7 +195,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 				loop.Wake(h.tidyDue)
 			} else if err := h.fetch(ctx, from); err != nil {
 				h.cfg.Log.Debug("history not fetched", "from", from, "err", err)
-				h.fetchLater(from, tries-1)
+				h.retryLater(from, tries-1)
 			}
 		}
 	}
