@@ -203,6 +203,7 @@ func (a *arena) run(t *testing.T, table *labtest.Table, keys string, from int) {
 		took.P(.5), took.P(.99), len(a.here.devices), answered+lost, lost, gateway, attackers, our, a.failed()-failed, labtest.Dropped()-dropped)
 	if a.kind == "gatemesh" {
 		a.lab.Must(from == 0 || stats.Sent > 0, "the attacker sends from %d addresses: %d initiations", from, stats.Sent)
+		a.lab.Must(stats.Responses == 0, "no forged initiation gets a response: %d", stats.Responses)
 		a.lab.Measure(len(took) == len(a.fresh), "new devices served within 10 s under a flood of %s keys from %d addresses: %d of %d", keys, from, len(took), len(a.fresh))
 		a.lab.Must(lost == 0, "0 pings of connected devices lost under it: %d of %d", lost, answered+lost)
 	}

@@ -120,10 +120,11 @@ func TestLabEvict(t *testing.T) {
 	lab.Eventually(recoverLimit, "new keys", func() bool { return settled(rest) })
 
 	for _, forget := range []string{"--forget-eviction=false", "--forget-eviction"} {
+		earlier := len(victim.Process.Log())
 		victim.Start("--key", old, "--join", gws[0].Addr.String(), forget)
 		victim.Process.MayEnd()
 		lab.Eventually(recoverLimit, "it has ended again", victim.Process.Ended)
-		if log := victim.Process.Log(); !strings.Contains(log, "this gateway was evicted from its cluster") {
+		if log := victim.Process.Log()[earlier:]; !strings.Contains(log, "this gateway was evicted from its cluster") {
 			t.Errorf("it ended saying %s", log)
 		}
 		if !oneCluster(rest) {

@@ -13,6 +13,7 @@ import (
 	"net/netip"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -30,6 +31,7 @@ const meshFloodEnv = "GATEMESH_LAB_MESH_FLOOD"
 type meshFlood struct {
 	Target  netip.AddrPort
 	Sources []netip.Addr
+	Label   []byte   // the header of the cluster's gossip, which is not secret
 	Kinds   []string // of meshKinds; a connection takes the next
 	Conns   int      // tried at most
 	Workers int      // connections at a time
@@ -43,13 +45,13 @@ type meshFloodStats struct {
 }
 
 // meshKinds are what the attacker does on a connection, until it is closed.
-var meshKinds = map[string]func(c net.Conn){
-	"silent": func(c net.Conn) { _, _ = io.Copy(io.Discard, c) },
-	"garbage": func(c net.Conn) {
+var meshKinds = map[string]func(c net.Conn, label []byte){
+	"silent": func(c net.Conn, _ []byte) { _, _ = io.Copy(io.Discard, c) },
+	"garbage": func(c net.Conn, _ []byte) {
 		_, _ = c.Write(noise(4096))
 		_, _ = io.Copy(io.Discard, c)
 	},
-	"slow": func(c net.Conn) { // a record of TLS, a byte each second
+	"slow": func(c net.Conn, _ []byte) { // a record of TLS, a byte each second
 		for _, b := range append([]byte{0x16, 3, 1, 0x40, 0}, noise(600)...) {
 			if _, err := c.Write([]byte{b}); err != nil {
 				return
@@ -57,32 +59,24 @@ var meshKinds = map[string]func(c net.Conn){
 			time.Sleep(time.Second)
 		}
 	},
-	"hello": func(c net.Conn) { // a handshake message that never ends
-		if _, err := c.Write([]byte{0x16, 3, 1, 0x40, 0, 1, 0xff, 0xff, 0xff}); err != nil {
-			return
+	"hello": func(c net.Conn, _ []byte) { // TLS records with more bytes than a gateway reads from a stranger
+		for record := range slices.Chunk(append([]byte{1, 0, 0xff, 0xfc}, noise(0xfffc)...), 0x4000) {
+			_, _ = c.Write(append([]byte{0x16, 3, 1, 0x40, 0}, record...))
 		}
-		for {
-			if _, err := c.Write(append(noise(0x4000-4), 0x16, 3, 3, 0x40, 0)); err != nil {
-				return
-			}
-		}
+		_, _ = io.Copy(io.Discard, c)
 	},
-	"tls": func(c net.Conn) { // a handshake as clients make it
+	"tls": func(c net.Conn, _ []byte) { // a handshake as clients make it
 		_ = tls.Client(c, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"gatemesh-link/1"}}).Handshake()
 		_, _ = io.Copy(io.Discard, c)
 	},
-	"gossip": func(c net.Conn) { // memberlist's label, and a state without end
-		head := append([]byte{244, 11}, "gm-00000000"...)
-		if _, err := c.Write(append(head, 10, 0, 0xff, 0xff, 0xff)); err != nil {
-			return
-		}
-		for {
-			if _, err := c.Write(noise(64 << 10)); err != nil {
-				return
-			}
-		}
+	"gossip": func(c net.Conn, label []byte) { // an encrypted message of 2 MiB, twice a gateway's limit
+		_, _ = c.Write(slices.Concat(label, []byte{10, 0, 0x20, 0, 0}))
+		_, _ = c.Write(largeNoise())
+		_, _ = io.Copy(io.Discard, c)
 	},
 }
+
+var largeNoise = sync.OnceValue(func() []byte { return noise(2 << 20) })
 
 func noise(n int) []byte {
 	b := make([]byte, n)
@@ -111,7 +105,7 @@ func (f meshFlood) run(ctx context.Context) (s meshFloodStats) {
 					continue
 				}
 				stop := context.AfterFunc(ctx, func() { c.Close() })
-				meshKinds[f.Kinds[i%len(f.Kinds)]](c)
+				meshKinds[f.Kinds[i%len(f.Kinds)]](c, f.Label)
 				stop()
 				c.Close()
 			}
@@ -123,7 +117,7 @@ func (f meshFlood) run(ctx context.Context) (s meshFloodStats) {
 	return s
 }
 
-// spray sends datagrams that may look like gossip, until ctx ends.
+// spray sends datagrams that begin like gossip, until ctx ends.
 func (f meshFlood) spray(ctx context.Context) (sent int64) {
 	if f.Rate == 0 {
 		return 0
@@ -137,7 +131,7 @@ func (f meshFlood) spray(ctx context.Context) (sent int64) {
 	defer tick.Stop()
 	for {
 		for range f.Rate / 100 {
-			if _, err := conn.WriteToUDPAddrPort(noise(rand.N(1400)), f.Target); err == nil {
+			if _, err := conn.WriteToUDPAddrPort(slices.Concat(f.Label, noise(rand.N(1400))), f.Target); err == nil {
 				sent++
 			}
 		}
@@ -200,6 +194,7 @@ func TestLabMeshFlood(t *testing.T) {
 			meshFlooded(t, lab, &table, gws, c, attacker, kinds, from)
 		}
 	}
+	lab.Must(strings.Contains(gws[0].Process.Log(), "encrypted with an unknown key"), "the gateway has tried to decrypt the flood")
 	c.waitAnswers(time.Now())
 	c.stop()
 	t.Log(&table)
@@ -213,6 +208,7 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	f := meshFlood{
 		Target: netip.AddrPortFrom(target.Addr, 7946), Kinds: kinds, Conns: 10000,
 		Workers: size(1000, 10000), Rate: size(5000, 20000),
+		Label: append([]byte{244, 11}, "gm-"+target.Status().Cluster[:8]...),
 	}
 	addr := sources.Addr()
 	for range from {

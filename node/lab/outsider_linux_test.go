@@ -26,7 +26,7 @@ func TestLabOutsider(t *testing.T) {
 	ours := []*labtest.Gateway{lab.Gateway("gw1"), lab.Gateway("gw2")}
 	theirs, third, late := lab.Gateway("other"), lab.Gateway("gw3"), lab.Gateway("gw4")
 	outsider := lab.Node("outsider", labtest.Internet|labtest.LAN, 200)
-	hints := outsider.RecordAll(labtest.LAN, mdnsGroup.Port())
+	hints := ours[0].RecordAll(labtest.LAN, mdnsGroup.Port()) // there, because most answers are sent by unicast
 	streams := []*labtest.Recording{ours[0].RecordAll(labtest.LAN, meshPort), ours[0].RecordAll(labtest.Internet, meshPort)}
 
 	key := drawKey(lab)
@@ -67,16 +67,21 @@ func TestLabOutsider(t *testing.T) {
 		t.Error("a stream that was said again was answered")
 	}
 
-	// A gateway that starts now gets announcements of members at a host that never answers.
+	// A gateway that starts now gets announcements of members at a host that never answers. At first it gets no others.
 	outsider.ListenSilently(meshPort)
+	dials := outsider.RecordAll(labtest.LAN, meshPort)
+	for _, g := range ours {
+		g.BlockPorts(mdnsGroup.Port())
+	}
 	lies := pointing(t, heard, outsider.LAN)
-	stop, lied := make(chan struct{}), make(chan struct{})
+	lied := make(chan struct{})
+	t.Cleanup(func() { <-lied })
 	go func() {
 		defer close(lied)
 		for {
 			outsider.Multicast(mdnsGroup, lies)
 			select {
-			case <-stop:
+			case <-t.Context().Done():
 				return
 			case <-time.After(100 * time.Millisecond):
 			}
@@ -84,12 +89,16 @@ func TestLabOutsider(t *testing.T) {
 	}()
 	started := time.Now()
 	late.Start("--name", late.Name, "--key", key)
+	lab.Eventually(recoverLimit, "the new gateway dials the outsider", func() bool {
+		return slices.ContainsFunc(dials.Packets(), func(p []byte) bool { return netip.AddrFrom4([4]byte(p[12:])) == late.LAN })
+	})
+	for _, g := range ours {
+		g.BlockPorts()
+	}
 	late.WaitReady()
 	ours = append(ours, late)
 	waitOneCluster(lab, ours)
 	took := time.Since(started)
-	close(stop)
-	<-lied
 	t.Logf("a gateway that starts beside %d false hints is in its cluster after %v", len(lies), took.Round(time.Millisecond))
 
 	if n := theirs.Status().Gateways; n != 1 {
@@ -113,7 +122,7 @@ func TestLabOutsider(t *testing.T) {
 func responses(r *labtest.Recording) (all [][]byte) {
 	for _, p := range r.Packets() {
 		var m dnsmessage.Message
-		if b := labtest.Payload(p); m.Unpack(b) == nil && m.Response && slices.ContainsFunc(m.Answers, isHint) {
+		if b := labtest.Payload(p); m.Unpack(b) == nil && m.Response && slices.ContainsFunc(slices.Concat(m.Answers, m.Additionals), isHint) {
 			all = append(all, b)
 		}
 	}
