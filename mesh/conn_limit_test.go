@@ -199,8 +199,8 @@ func TestUnauthenticatedGossipIsBounded(t *testing.T) {
 		s.Close()
 		s.Close()
 	}
-	if g.bytes != 0 {
-		t.Errorf("%d bytes are held for ever", g.bytes)
+	if n := g.strangerBytes.Load(); n != 0 {
+		t.Errorf("%d bytes are held for ever", n)
 	}
 	s := &unauthenticatedConn{Conn: zeros{}, limiter: &g}
 	s.limit(helloBytes)
@@ -211,6 +211,30 @@ func TestUnauthenticatedGossipIsBounded(t *testing.T) {
 		}
 		if n > helloBytes+len(buf) {
 			t.Fatalf("%d bytes without a hello", n)
+		}
+	}
+}
+
+// Strangers that have used up gossipBytes do not keep a member's stream from being read.
+func TestGossipOfMembersIsCountedSeparately(t *testing.T) {
+	peer, stranger := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+	g := connLimiter{isPeer: func(a netip.Addr) bool { return a == peer }}
+	buf := make([]byte, gossipStreamLimit)
+	read := func(from netip.Addr) error {
+		s, _ := g.acquires(from)
+		s.Conn = zeros{}
+		s.limitGossip()
+		_, err := s.Read(buf)
+		return err
+	}
+	for _, from := range []netip.Addr{stranger, peer} {
+		for i := range gossipBytes / gossipStreamLimit {
+			if err := read(from); err != nil {
+				t.Fatalf("stream %d from %v: %v", i, from, err)
+			}
+		}
+		if read(from) == nil {
+			t.Errorf("more than gossipBytes were read from %v", from)
 		}
 	}
 }

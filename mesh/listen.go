@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -263,9 +264,12 @@ const (
 	maxUnauthenticated      = 256 // maximum connections in total, not counting those from member addresses
 	maxUnauthenticatedPerIP = 32  // maximum connections from one source, see sourcePrefix
 	peekTimeout             = 5 * time.Second
-	helloBytes              = 64 << 10 // maximum bytes until the hello has been read; a certificate takes 300
-	gossipStreamLimit       = 1 << 20  // maximum bytes of one memberlist stream; enough for 3,000 members
-	gossipBytes             = 16 << 20 // maximum bytes of all open streams together; memberlist holds two copies
+	helloBytes              = 64 << 10  // maximum bytes until the hello has been read; a certificate takes 300
+	gossipStreamLimit       = 512 << 10 // maximum bytes of one memberlist stream; enough for 1,500 members
+
+	// gossipBytes limits the bytes of all open memberlist streams from member addresses, and separately those from other addresses.
+	// A flood takes over ten times as much memory, because memberlist's buffers grow by doubling and are freed late.
+	gossipBytes = 2 << 20
 
 	// A TLS handshake costs about half a millisecond of CPU. Beyond this rate connections wait, and
 	// are closed after handshakeWait.
@@ -339,8 +343,7 @@ func (s *unauthenticatedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// countGossip counts n bytes if this is a memberlist stream, and reports whether all such streams together are within
-// gossipBytes.
+// countGossip counts n bytes if this is a memberlist stream, and reports whether the total is within gossipBytes.
 func (s *unauthenticatedConn) countGossip(n int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -348,7 +351,7 @@ func (s *unauthenticatedConn) countGossip(n int) bool {
 		return true
 	}
 	s.used += int64(n)
-	return s.limiter.addGossipBytes(int64(n)) <= gossipBytes
+	return s.limiter.gossipTotal(s).Add(int64(n)) <= gossipBytes
 }
 
 // authenticated removes the limits from the connection. Only the reading goroutine may call it.
@@ -364,7 +367,7 @@ func (s *unauthenticatedConn) Close() error {
 	s.mu.Lock()
 	if !s.closed {
 		s.closed = true
-		s.limiter.addGossipBytes(-s.used)
+		s.limiter.gossipTotal(s).Add(-s.used)
 	}
 	s.mu.Unlock()
 	s.release()
@@ -380,14 +383,15 @@ func (s *unauthenticatedConn) CloseWrite() error {
 }
 
 // connLimiter limits unauthenticated connections: their number, the rate of their TLS handshakes and the gossip bytes read from
-// them. Connections from member addresses have separate slots, so a flood from elsewhere cannot displace them.
+// them. Connections from member addresses have separate limits, so a flood from elsewhere cannot displace them.
 type connLimiter struct {
 	isPeer func(netip.Addr) bool // reports whether a member is at the address; called without a lock; may be nil
+
+	peerBytes, strangerBytes atomic.Int64 // see gossipTotal
 
 	mu         sync.Mutex // guards the fields below
 	conns      map[*unauthenticatedConn]bool
 	perSource  map[netip.Prefix]int
-	bytes      int64         // bytes of gossip read from open connections
 	handshakes *rate.Limiter // nil before the first handshake
 }
 
@@ -441,12 +445,12 @@ func (l *connLimiter) release(s *unauthenticatedConn) {
 	}
 }
 
-// addGossipBytes adds n to the bytes of gossip read and returns the sum.
-func (l *connLimiter) addGossipBytes(n int64) int64 {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.bytes += n
-	return l.bytes
+// gossipTotal returns the counter to which s adds: the bytes of gossip read from the open connections of members, or of strangers.
+func (l *connLimiter) gossipTotal(s *unauthenticatedConn) *atomic.Int64 {
+	if s.fromPeer {
+		return &l.peerBytes
+	}
+	return &l.strangerBytes
 }
 
 // waitForHandshake waits until s may begin its TLS handshake. It returns false if that takes too

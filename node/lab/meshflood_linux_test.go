@@ -69,7 +69,7 @@ var meshKinds = map[string]func(c net.Conn, label []byte){
 		_ = tls.Client(c, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"gatemesh-link/1"}}).Handshake()
 		_, _ = io.Copy(io.Discard, c)
 	},
-	"gossip": func(c net.Conn, label []byte) { // an encrypted message of 2 MiB, twice a gateway's limit
+	"gossip": func(c net.Conn, label []byte) { // an encrypted message of 2 MiB, four times a gateway's limit
 		_, _ = c.Write(slices.Concat(label, []byte{10, 0, 0x20, 0, 0}))
 		_, _ = c.Write(largeNoise())
 		_, _ = io.Copy(io.Discard, c)
@@ -177,7 +177,7 @@ func TestLabMeshFlood(t *testing.T) {
 	table.Row("strangers", "sources", "connections", "in", "refused", "datagrams", "gateway CPU s/s", "RSS before MB",
 		"max MB", "files max",
 		"peers given up", "a member that restarts is back after", "devices' pings", "lost", "attacker CPU s/s")
-	floods := [][]string{{"silent"}, {"tls"}, {"silent", "garbage", "slow", "hello", "tls", "gossip"}}
+	floods := [][]string{{"silent"}, {"tls"}, {"gossip"}, {"silent", "garbage", "slow", "hello", "tls", "gossip"}}
 	if labtest.Full() {
 		floods = [][]string{
 			{"silent"},
