@@ -178,10 +178,11 @@ func TestUnauthenticatedGossipIsBounded(t *testing.T) {
 		s, _ := g.acquires(from)
 		from = from.Next()
 		s.Conn = zeros{}
+		s.first = streamHeader(encryptedMessage, gossipStreamLimit, encryptionVersion)
 		s.limitGossip()
-		n := 0
+		stream, n := &gossipStream{Conn: s}, 0
 		for {
-			k, err := s.Read(buf)
+			k, err := stream.Read(buf)
 			if n += k; err != nil {
 				break
 			}
@@ -220,8 +221,14 @@ func TestGossipOfMembersIsCountedSeparately(t *testing.T) {
 	peer, stranger := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 	g := connLimiter{isPeer: func(a netip.Addr) bool { return a == peer }}
 	buf := make([]byte, gossipStreamLimit)
+	t.Cleanup(func() {
+		if n := g.peerBytes.Load(); n != 0 {
+			t.Errorf("%d bytes of closed streams still count", n)
+		}
+	})
 	read := func(from netip.Addr) error {
 		s, _ := g.acquires(from)
+		t.Cleanup(func() { s.Close() })
 		s.Conn = zeros{}
 		s.limitGossip()
 		_, err := s.Read(buf)

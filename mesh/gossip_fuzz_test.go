@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/netip"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 
@@ -32,7 +33,7 @@ func newGossiper(tb testing.TB) *gossiper {
 		self: identity{id: gateway.ID{1}}, gossipBoot: 2, addr: netip.MustParseAddrPort("192.0.2.1:7946"), keyring: keyring,
 		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{}, idAt: map[netip.AddrPort]gateway.ID{},
 	}
-	g := &gossiper{t: newTransport(&port{network: System, udp: noPackets{}}, m.addr, label(m.cfg.Cluster), m.onDatagram)}
+	g := &gossiper{t: newTransport(&port{network: System, udp: noPackets{}}, m.addr, label(m.cfg.Cluster), func(netip.AddrPort) {})}
 	m.transport = g.t
 	cfg := m.gossipConfig(nil).MemberlistConfig
 	cfg.Name = nodeName(m.self.id, m.gossipBoot)
@@ -82,6 +83,8 @@ func FuzzUnauthenticatedGossip(f *testing.F) {
 	f.Add(append(append([]byte(nil), head...), 9, 0x82))                           // compressed, unencrypted
 	f.Add(append(append([]byte(nil), head...), 6, 0x83, 0xa5, 'N', 'o', 'd', 'e')) // a push of nodes, unencrypted
 	f.Add(append(append([]byte(nil), head...), append(head, 10, 0, 0, 0, 0)...))   // a label in a label
+	f.Add(slices.Concat(head, streamHeader(encryptedMessage, 100, encryptionVersion), make([]byte, 99)))
+	f.Add(slices.Concat(head, []byte{encryptionVersion}, make([]byte, 99)))
 	f.Add([]byte{hasLabel, 0})
 	f.Add([]byte{hasLabel, 255, 1, 2, 3})
 	f.Add([]byte{0x16, 3, 1})
@@ -93,12 +96,7 @@ func FuzzUnauthenticatedGossip(f *testing.F) {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		g.give(b)
-		if len(b) > 0 && len(b) < maxPacket {
-			g.t.packets <- &memberlist.Packet{
-				Buf: append([]byte(nil), b...), From: &net.UDPAddr{IP: net.IPv4(198, 51, 100, 1)},
-				Timestamp: time.Now(),
-			}
-		}
+		g.t.takeDatagram(b, &net.UDPAddr{IP: net.IPv4(198, 51, 100, 1)})
 		runtime.ReadMemStats(&after)
 		if n := after.TotalAlloc - before.TotalAlloc; n > 1<<20+16*uint64(len(b)) {
 			t.Errorf("%d bytes for %d", n, len(b))

@@ -264,10 +264,9 @@ const (
 	maxUnauthenticated      = 256 // maximum connections in total, not counting those from member addresses
 	maxUnauthenticatedPerIP = 32  // maximum connections from one source, see sourcePrefix
 	peekTimeout             = 5 * time.Second
-	helloBytes              = 64 << 10  // maximum bytes until the hello has been read; a certificate takes 300
-	gossipStreamLimit       = 512 << 10 // maximum bytes of one memberlist stream; enough for 1,500 members
+	helloBytes              = 64 << 10 // maximum bytes until the hello has been read; a certificate takes 300
 
-	// gossipBytes limits the bytes of all open memberlist streams from member addresses, and separately those from other addresses.
+	// gossipBytes limits the bytes of all incoming memberlist streams from member addresses, and separately those from other addresses.
 	// A flood takes over ten times as much memory, because memberlist's buffers grow by doubling and are freed late.
 	gossipBytes = 2 << 20
 
@@ -313,9 +312,8 @@ func (s *unauthenticatedConn) peek() (byte, error) {
 // may call it.
 func (s *unauthenticatedConn) limit(n int64) { s.quota = n }
 
-// limitGossip applies the limits for a memberlist stream.
+// limitGossip makes reads count against gossipBytes.
 func (s *unauthenticatedConn) limitGossip() {
-	s.limit(gossipStreamLimit)
 	s.mu.Lock()
 	s.gossip = true
 	s.mu.Unlock()

@@ -59,7 +59,7 @@ var meshKinds = map[string]func(c net.Conn, label []byte){
 			time.Sleep(time.Second)
 		}
 	},
-	"hello": func(c net.Conn, _ []byte) { // TLS records with more bytes than a gateway reads from a stranger
+	"hello": func(c net.Conn, _ []byte) { // TLS records with 64 KiB of noise for a hello
 		for record := range slices.Chunk(append([]byte{1, 0, 0xff, 0xfc}, noise(0xfffc)...), 0x4000) {
 			_, _ = c.Write(append([]byte{0x16, 3, 1, 0x40, 0}, record...))
 		}
@@ -69,14 +69,14 @@ var meshKinds = map[string]func(c net.Conn, label []byte){
 		_ = tls.Client(c, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"gatemesh-link/1"}}).Handshake()
 		_, _ = io.Copy(io.Discard, c)
 	},
-	"gossip": func(c net.Conn, label []byte) { // an encrypted message of 2 MiB, four times a gateway's limit
-		_, _ = c.Write(slices.Concat(label, []byte{10, 0, 0x20, 0, 0}))
+	"gossip": func(c net.Conn, label []byte) { // a message of 512 KiB, the largest that a gateway accepts
+		_, _ = c.Write(slices.Concat(label, []byte{10, 0, 8, 0, 0, 1}))
 		_, _ = c.Write(largeNoise())
 		_, _ = io.Copy(io.Discard, c)
 	},
 }
 
-var largeNoise = sync.OnceValue(func() []byte { return noise(2 << 20) })
+var largeNoise = sync.OnceValue(func() []byte { return noise(512<<10 - 1) })
 
 func noise(n int) []byte {
 	b := make([]byte, n)
@@ -131,7 +131,7 @@ func (f meshFlood) spray(ctx context.Context) (sent int64) {
 	defer tick.Stop()
 	for {
 		for range f.Rate / 100 {
-			if _, err := conn.WriteToUDPAddrPort(slices.Concat(f.Label, noise(rand.N(1400))), f.Target); err == nil {
+			if _, err := conn.WriteToUDPAddrPort(slices.Concat(f.Label, []byte{1}, noise(rand.N(1400))), f.Target); err == nil {
 				sent++
 			}
 		}
@@ -240,7 +240,7 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	restarted := time.Now()
 	gws[2].Start()
 	gws[2].WaitReady()
-	back := lab.Eventually(recoverLimit, "the member is back", func() bool { watch(0); return target.Status().Gateways == 3 })
+	back := lab.Eventually(recoverLimit, "the member is back", func() bool { watch(time.Millisecond); return target.Status().Gateways == 3 })
 	back = max(back, time.Since(restarted))
 	watch(size(time.Second, 10*time.Second))
 	cpu := (target.Process.Usage().CPU - before.CPU).Seconds() / time.Since(begin).Seconds()
