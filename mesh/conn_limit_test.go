@@ -193,7 +193,7 @@ func TestUnauthenticatedGossipIsBounded(t *testing.T) {
 		total += n
 		all = append(all, s)
 	}
-	if total > gossipBytes+gossipStreamLimit {
+	if total < gossipBytes || total > gossipBytes+gossipStreamLimit {
 		t.Errorf("%d bytes of all streams", total)
 	}
 	for _, s := range all {

@@ -40,8 +40,8 @@ func TestUnauthenticatedConnsAreBounded(t *testing.T) {
 					_, _ = c.Write(b)
 				case 2: // an incomplete TLS handshake
 					_, _ = c.Write([]byte{0x16, 3, 1})
-				case 3: // a label of memberlist and the header of a state of 16 MiB
-					_, _ = c.Write(append([]byte{244, 11}, "gm-01000000\x0a\x00\xff\xff\xff"...))
+				case 3: // a label of memberlist and the header of a state of 512 KiB
+					_, _ = c.Write(append([]byte{244, 11}, "gm-01000000\x0a\x00\x08\x00\x00\x01"...))
 				}
 				_, _ = udp.WriteTo(b, net.UDPAddrFromAddrPort(a.addr()))
 			}

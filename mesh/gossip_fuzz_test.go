@@ -78,7 +78,7 @@ func (g *gossiper) give(b []byte) {
 func FuzzUnauthenticatedGossip(f *testing.F) {
 	head := append([]byte{hasLabel, 11}, label([16]byte{})...)
 	f.Add(head)
-	f.Add(append(append([]byte(nil), head...), 10, 0, 0xff, 0xff, 0xff))           // a state of 16 MiB
+	f.Add(append(append([]byte(nil), head...), 10, 0, 0xff, 0xff, 0xff, 1))        // a state of 16 MiB
 	f.Add(append(append([]byte(nil), head...), 10, 0, 0, 0, 16, 1, 0, 0, 0, 0))    // encrypted, too short
 	f.Add(append(append([]byte(nil), head...), 9, 0x82))                           // compressed, unencrypted
 	f.Add(append(append([]byte(nil), head...), 6, 0x83, 0xa5, 'N', 'o', 'd', 'e')) // a push of nodes, unencrypted

@@ -48,6 +48,7 @@ const (
 )
 
 // validGossipPayload reports whether a gateway could have sent a payload with this first byte and this size in bytes.
+// It is a security check, and must stay exact even where memberlist seems to repeat it.
 func validGossipPayload(first byte, size int64) bool {
 	return first == encryptionVersion && size > encryptionOverhead && size <= gossipStreamLimit
 }
