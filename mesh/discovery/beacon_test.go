@@ -5,8 +5,6 @@ import (
 	"testing"
 
 	"gatemesh/internal/gateway"
-
-	"github.com/pion/mdns/v2"
 )
 
 func FuzzOpenBeacon(f *testing.F) {
@@ -24,17 +22,5 @@ func FuzzOpenBeacon(f *testing.F) {
 		if _, err := openBeacon(key, b, 7947); err == nil {
 			t.Fatal("opened for another port")
 		}
-		text, ok := parseTXT([]mdns.TXTEntry{mdns.NewTXTString("x", ""), mdns.NewTXTBinary(txtKey, b)})
-		if ok && (len(text) == 0 || len(text) > 64) {
-			t.Fatalf("%d bytes", len(text))
-		}
 	})
-}
-
-func TestTXTRoundTrip(t *testing.T) {
-	b := beacon{roleMember, gateway.ID{1}, 2, 3, [8]byte{4}, 5}.seal(beaconKey([32]byte{3}), 7946)
-	got, ok := parseTXT(encodeTXT(b))
-	if !ok || !bytes.Equal(got, b) || len(b) > 64 {
-		t.Errorf("%x, %v", got, ok)
-	}
 }

@@ -60,8 +60,8 @@ type Conn interface {
 	// Announce replaces the beacon of this gateway, at most 64 bytes. The beacon is sent now, and later in response to queries.
 	// Announce does not block.
 	Announce(beacon []byte) error
-	// Receive returns the next beacon of another gateway and that gateway's listen address. It returns an error when ctx ends or
-	// the Conn is closed. The first call starts querying for beacons. Beacons may be duplicated, lost or forged.
+	// Receive returns the next beacon, possibly this gateway's own, and its sender's listen address. It returns an error when ctx
+	// ends or the Conn is closed. The first call starts querying for beacons. Beacons may be duplicated, lost or forged.
 	Receive(ctx context.Context) (beacon []byte, from netip.AddrPort, err error)
 	// Query asks all gateways once to send their beacons by multicast. The queries of Receive are answered by unicast.
 	Query()

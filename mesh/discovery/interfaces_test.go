@@ -55,3 +55,39 @@ func TestNeedsJoin(t *testing.T) {
 		}
 	}
 }
+
+func TestLinkOf(t *testing.T) {
+	s := scope{links: []link{{
+		Interface: net.Interface{Index: 2, Name: "eth0"},
+		subnets:   []netip.Prefix{netip.MustParsePrefix("10.0.0.2/24"), netip.MustParsePrefix("fe80::2/64")},
+	}}}
+	for _, test := range []struct {
+		index int
+		from  string
+		want  bool
+	}{
+		{2, "169.254.0.1", true},
+		{3, "10.0.0.9", false},
+		{0, "10.0.0.9", true},
+		{0, "11.0.0.9", false},
+		{0, "fe80::9%eth0", true},
+		{0, "fe80::9%eth1", false},
+	} {
+		if _, got := s.linkOf(test.index, netip.MustParseAddr(test.from)); got != test.want {
+			t.Errorf("%+v: got %v", test, got)
+		}
+	}
+}
+
+func TestAddrOn(t *testing.T) {
+	var l link
+	for _, text := range []string{"fe80::2", "fd00::2", "169.254.0.2", "10.0.0.2"} { // each is better than those before
+		l.addrs = append(l.addrs, netip.MustParseAddr(text))
+		if got := (scope{}).addrOn(l); got.String() != text {
+			t.Errorf("of %v: %v", l.addrs, got)
+		}
+	}
+	if got := (scope{bound: l.addrs[1]}).addrOn(l); got != l.addrs[1] {
+		t.Errorf("the mesh listens at %v, but %v is announced", l.addrs[1], got)
+	}
+}

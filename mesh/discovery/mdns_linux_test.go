@@ -71,7 +71,9 @@ func ask(addresses []string) (answered []string) {
 		if plain, wait := strings.CutSuffix(a, "!"); wait {
 			a, tries = plain, 400
 		}
-		c, err := net.Dial("udp", net.JoinHostPort(a, "5353"))
+		port, _ := strconv.Atoi(os.Getenv("MESH_ASK_FROM"))
+		dialer := net.Dialer{LocalAddr: &net.UDPAddr{Port: port}}
+		c, err := dialer.Dial("udp", net.JoinHostPort(a, "5353"))
 		if err != nil {
 			return []string{err.Error()}
 		}
@@ -166,20 +168,23 @@ func (l lanLab) run(t *testing.T, i int, mode, key string, env ...string) <-chan
 	return lines
 }
 
-// dropped returns how many datagrams the kernel of host i has dropped at the IPv4 sockets of port 5353.
-func (l lanLab) dropped(t *testing.T, i int) (n int) {
+// dropped returns the open IPv4 UDP ports of host i, and for each port how many datagrams the kernel has dropped.
+func (l lanLab) dropped(t *testing.T, i int) map[int]int {
 	t.Helper()
 	out, err := exec.Command("ip", "netns", "exec", fmt.Sprint(l.name, "-", i), "cat", "/proc/net/udp").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
+	ports := map[int]int{}
 	for row := range strings.Lines(string(out)) {
-		if f := strings.Fields(row); len(f) > 1 && strings.HasSuffix(f[1], ":14E9") {
+		f := strings.Fields(row)
+		if _, hex, ok := strings.Cut(f[1], ":"); ok {
+			port, _ := strconv.ParseUint(hex, 16, 16)
 			drops, _ := strconv.Atoi(f[len(f)-1])
-			n += drops
+			ports[int(port)] += drops
 		}
 	}
-	return n
+	return ports
 }
 
 func line(t *testing.T, c <-chan string) string {
@@ -255,10 +260,16 @@ func TestMDNS(t *testing.T) {
 		} {
 			t.Run("mesh at "+test.host, func(t *testing.T) {
 				l.run(t, 1, "announce", "s1", "MESH_HOST="+test.host)
-				if got := line(t, l.run(t, 2, "ask", "", "MESH_ASK="+test.ask)); got != test.want {
-					t.Errorf("answers from %s, want %s", got, test.want)
+				for _, port := range []string{"0", "5353"} {
+					if got := line(t, l.run(t, 2, "ask", "", "MESH_ASK="+test.ask, "MESH_ASK_FROM="+port)); got != test.want {
+						t.Errorf("to port %s: answers from %s, want %s", port, got, test.want)
+					}
 				}
-				if l.dropped(t, 1) == 0 {
+				ports := l.dropped(t, 1)
+				if len(ports) != 1 {
+					t.Errorf("open ports: %v, want only 5353", ports)
+				}
+				if ports[5353] == 0 {
 					t.Error("the queries from other interfaces were read, and not dropped by the kernel")
 				}
 			})
@@ -288,6 +299,17 @@ func TestMDNS(t *testing.T) {
 		}
 		if got := line(t, l.run(t, 2, "scan", "", "MESH_HOST=10.1.0.2")); got != "heard <nil>" {
 			t.Error(got)
+		}
+	})
+	t.Run("loopback", func(t *testing.T) {
+		t.Parallel()
+		l := newLANLab(t, 2, true)
+		l.ip(t, "-n", l.name+"-2", "link", "del", "eth0")
+		for host := 1; host <= 2; host++ {
+			line(t, l.run(t, host, "announce once", "", "MESH_HOST=127.0.0.1"))
+			if got := line(t, l.run(t, host, "scan", "", "MESH_HOST=127.0.0.1")); got != "heard <nil>" {
+				t.Errorf("host %d: %s", host, got)
+			}
 		}
 	})
 	t.Run("ipv6 link-local", func(t *testing.T) {

@@ -2,11 +2,7 @@
 
 package discovery
 
-import (
-	"net"
+import "golang.org/x/net/bpf"
 
-	"golang.org/x/net/bpf"
-)
-
-// restrictTo does nothing: only Linux has socket filters. pion/mdns still answers only on the interfaces.
-func restrictTo(bpf.Setter, []net.Interface) error { return nil }
+// restrictTo does nothing: only Linux has socket filters. Datagrams from other interfaces are dropped after they are read.
+func restrictTo(bpf.Setter, []link) error { return nil }

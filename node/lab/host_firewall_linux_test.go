@@ -76,7 +76,7 @@ func TestLabHostFirewall(t *testing.T) {
 			first.WaitReady()
 			clients := addClients(t, lab, first, 4)
 			connect(t, lab, clients)
-			lab.Observe(5 * time.Second) // a new member announces itself unasked for 4 s
+			lab.Observe(5 * time.Second) // a new member announces itself unasked for 3 s
 
 			second.Start("--name", second.Name, "--public", second.Public().String(), "--key", first.Key())
 			took := second.WaitReady()
