@@ -352,3 +352,18 @@ func FuzzResolversAnswer(f *testing.F) {
 		}
 	})
 }
+
+func TestQueryMayCarryOnlyEDNS(t *testing.T) {
+	query := func() *dns.Msg { return new(dns.Msg).SetQuestion("example.org.", dns.TypeA) }
+	other := query()
+	other.Extra = []dns.RR{&dns.A{Hdr: headerOf(".", dns.TypeA), A: net.IPv4(192, 0, 2, 1)}}
+	for m, want := range map[*dns.Msg]int{query(): 0, query().SetEdns0(1232, true): 0, other: dns.RcodeFormatError} {
+		b, err := m.Pack()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r := parse(b); r.fault != want || (want != 0 && len(r.Extra) > 0) {
+			t.Errorf("additional records %v: rcode %d, want %d; parsed %v", m.Extra, r.fault, want, r.Extra)
+		}
+	}
+}

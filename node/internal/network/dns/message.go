@@ -1,6 +1,7 @@
 package dns
 
 import (
+	"bytes"
 	"net/netip"
 	"slices"
 	"strings"
@@ -37,10 +38,10 @@ func parse(b []byte) *request {
 	}
 	r := new(request)
 	_ = r.Unpack(b[:headerSize]) // a header alone always unpacks
-	switch counts := [8]byte(b[4:]); {
+	switch {
 	case r.Opcode != dns.OpcodeQuery:
 		r.fault = dns.RcodeNotImplemented
-	case len(b) > maxDatagram, counts != [8]byte{1: 1} && counts != [8]byte{1: 1, 7: 1}, r.Unpack(b) != nil, !r.hasQuestion():
+	case len(b) > maxDatagram, !isPlainQuery(b), r.Unpack(b) != nil, !r.hasQuestion():
 		r.Question, r.fault = nil, dns.RcodeFormatError
 	default:
 		r.name, r.kind, r.edns = strings.ToLower(r.Question[0].Name), r.Question[0].Qtype, r.IsEdns0()
@@ -51,6 +52,17 @@ func parse(b []byte) *request {
 		}
 	}
 	return r
+}
+
+// isPlainQuery reports whether the message b, which has at least a header, declares one question and no record except that of
+// EDNS (RFC 6891, section 6.1.2). No other record of a query is ever parsed.
+func isPlainQuery(b []byte) bool {
+	if counts := [8]byte(b[4:]); counts != [8]byte{1: 1, 7: 1} {
+		return counts == [8]byte{1: 1}
+	}
+	_, end, err := dns.UnpackDomainName(b, headerSize)
+	end += 4 // type and class
+	return err == nil && end <= len(b) && bytes.HasPrefix(b[end:], []byte{0, 0, byte(dns.TypeOPT)})
 }
 
 // hasQuestion reports whether the request has one complete question. The check is needed because Unpack accepts a message that
