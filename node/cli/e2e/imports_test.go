@@ -50,7 +50,7 @@ var mayImport = map[string][]string{
 	"node/api":                             {},
 	"node/internal/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/web":              {"node/internal/clientkind", "node/api", "+cluster"},
-	"node/internal/admin/certificate":      {"node/internal/problem", "node/api", "cluster"},
+	"node/internal/admin/certificate":      {"node/internal/problem", "node/api", "node/internal/network/outbound", "cluster"},
 	"node/cli/importer":                    {"node/api", "node/cli/importer/sqlite"},
 	"node/cli/importer/sqlite":             {},
 	"node/internal/monitor/health":         {},

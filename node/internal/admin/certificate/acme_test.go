@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -114,5 +115,17 @@ func TestACME(t *testing.T) {
 	g.ahead.Store(int64(91 * day))
 	if wantProblem(t, k, "no ACME certificate could be obtained"); k.Describe(url).Issuer != api.IssuerCluster {
 		t.Error("an expired certificate is served")
+	}
+}
+
+func TestACMEResponseIsBounded(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, strings.Repeat(" ", 1<<20)+`{"newOrder": "/order"}`)
+	}))
+	defer server.Close()
+	g := newGateway(t)
+	g.Domain, g.Directory = domain, server.URL
+	if _, err := g.start().acme.client.Discover(t.Context()); err == nil || !strings.Contains(err.Error(), "too large") {
+		t.Errorf("got %v", err)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -27,6 +28,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/problem"
 )
 
@@ -178,14 +180,17 @@ type fromACME struct {
 	proof atomic.Pointer[tls.Certificate] // nil unless a challenge is pending
 }
 
+const maxACMEResponse = 1 << 20 // bytes
+
 func newACME(cfg Config) (*fromACME, error) {
 	account, err := deriveKey(cfg.Identity.Seed(), "gatemesh acme account v1")
 	if err != nil {
 		return nil, err
 	}
 	directory := cmp.Or(cfg.Directory, acme.LetsEncryptURL)
+	client := &http.Client{Transport: outbound.LimitResponses(http.DefaultTransport, maxACMEResponse)}
 	a := &fromACME{
-		domain: cfg.Domain, client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh"},
+		domain: cfg.Domain, client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh", HTTPClient: client},
 		file: filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
 		now:  cfg.Now, log: cfg.Log,
 	}

@@ -247,7 +247,7 @@ func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
 		return nil, err
 	}
 	context.AfterFunc(ctx, func() { raw.Close() })
-	limited := limitedConn{raw, io.LimitReader(raw, maxAnswer)}
+	limited := outbound.LimitConn(raw, maxAnswer)
 	if u.Scheme == "ldap" {
 		if err := startTLS(limited); err != nil {
 			return nil, err
@@ -264,12 +264,8 @@ func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
 	return c, nil
 }
 
-type limitedConn struct {
-	net.Conn
-	r io.Reader
-}
-
-func (c limitedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
+// The answers of RFC 4511 have at most six levels. The parser takes its limit only from this variable.
+func init() { ber.MaxNestingDepth = 16 }
 
 // startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
 const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"

@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"crypto/rand"
@@ -397,4 +398,15 @@ func FuzzName(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestLDAPAnswerDepthIsBounded(t *testing.T) {
+	var answer []byte
+	for range 17 {
+		answer = append([]byte{0x30, byte(len(answer))}, answer...)
+	}
+	server := bufio.NewReadWriter(bufio.NewReader(bytes.NewReader(answer)), bufio.NewWriter(io.Discard))
+	if err := startTLS(server); err == nil || !strings.Contains(err.Error(), "depth") {
+		t.Errorf("got %v", err)
+	}
 }

@@ -284,11 +284,7 @@ type limitedTransport struct {
 }
 
 func (t limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	resp, err := t.next.RoundTrip(r.WithContext(t.ctx))
-	if err == nil {
-		resp.Body = http.MaxBytesReader(nil, resp.Body, maxAnswer)
-	}
-	return resp, err
+	return outbound.LimitResponses(t.next, maxAnswer).RoundTrip(r.WithContext(t.ctx))
 }
 
 // discover fetches the provider's discovery document. The error is a [Fault].

@@ -399,3 +399,16 @@ func TestLocalReceiversAreRefused(t *testing.T) {
 		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, firing, "loopback and link-local addresses are not allowed")
 	}
 }
+
+func TestMailServerSaysTooMuch(t *testing.T) {
+	talkative := Sender{Dial: func(context.Context, string, string) (net.Conn, error) {
+		c, server := net.Pipe()
+		go func() {
+			defer server.Close()
+			_, _ = io.WriteString(server, strings.Repeat("220-"+strings.Repeat("welcome ", 60)+"\r\n", 200)+"220 ready\r\n")
+		}()
+		return c, nil
+	}}
+	firing, _ := messages()
+	send(t, talkative, api.NewReceiver{Kind: api.ToEmail, URL: "smtp://mail", From: "a@b", To: []string{"c@d"}}, firing, "more than 65536 bytes")
+}

@@ -21,7 +21,11 @@ import (
 
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/network/outbound"
 )
+
+// maxMailReplies limits the bytes that are read from a mail server for one message, the TLS handshake included.
+const maxMailReplies = 64 << 10
 
 func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
 	msg, err := newMail(r, m)
@@ -30,10 +34,14 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	}
 	dial := func(context.Context, string, string) (net.Conn, error) { // go-mail's context ends after the greeting
 		c, err := s.dial(ctx, "tcp", u.Host)
-		if err == nil && u.Scheme == "smtps" {
+		if err != nil {
+			return nil, err
+		}
+		c = outbound.LimitConn(c, maxMailReplies)
+		if u.Scheme == "smtps" {
 			c = tls.Client(c, tlsConfig(r, u))
 		}
-		return c, err
+		return c, nil
 	}
 	options := []mail.Option{mail.WithDialContextFunc(dial), mail.WithTLSConfig(tlsConfig(r, u)), mail.WithoutRset(), mail.WithoutNoop()}
 	if u.Scheme != "smtp" {
