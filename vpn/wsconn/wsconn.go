@@ -26,6 +26,9 @@ const (
 	prefixSize = 2
 	maxMessage = 1<<16 - 1 // bytes; a buffer has one spare byte, to detect longer messages
 	maxHeader  = 16 << 10  // limit of the server's response header, in bytes
+
+	// maxDatagrams bounds the memory that the datagrams of one message take. No more fit, because those of WireGuard have at least 32 bytes.
+	maxDatagrams = 2048
 )
 
 var errMalformed = errors.New("malformed WebSocket message")
@@ -41,7 +44,7 @@ func release(m []byte) { buffers.Put((*buffer)(m[:cap(m)])) }
 // split appends the datagrams in message m to datagrams. They alias m, with their capacity limited to their length.
 func split(datagrams [][]byte, m []byte) ([][]byte, error) {
 	for len(m) > 0 {
-		if len(m) < prefixSize {
+		if len(m) < prefixSize || len(datagrams) == maxDatagrams {
 			return nil, errMalformed
 		}
 		end := prefixSize + int(binary.BigEndian.Uint16(m))

@@ -73,7 +73,8 @@ func TestMalformedMessageEndsTheConnection(t *testing.T) {
 		"half a length":  {websocket.MessageBinary, []byte{0, 1, 'a', 0}},
 		"short datagram": {websocket.MessageBinary, []byte{0, 2, 'a'}},
 		"empty datagram": {websocket.MessageBinary, []byte{0, 0}},
-		"too many bytes": {websocket.MessageBinary, bytes.Repeat([]byte{0, 2, 'a', 'b'}, 1<<14)},
+		"too many bytes": {websocket.MessageBinary, bytes.Repeat(append([]byte{0, 62}, make([]byte, 62)...), 1<<10)},
+		"too many parts": {websocket.MessageBinary, bytes.Repeat([]byte{0, 1, 'a'}, 2049)},
 	} {
 		socket, _, err := websocket.Dial(t.Context(), "ws://"+address+Path, nil) //nolint:bodyclose // Dial closes it
 		if err != nil {
