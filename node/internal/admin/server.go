@@ -61,8 +61,9 @@ const (
 func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	stopping, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
+	conns := limitConnections(l)
 	srv := &http.Server{
-		Handler: endReads(ctx, Handler(cfg)), TLSConfig: cfg.TLS,
+		Handler: endReads(ctx, Handler(cfg)), TLSConfig: conns.limitHTTP2(cfg.TLS),
 		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: 32, MaxReadFrameSize: maxFrame, MaxReceiveBufferPerConnection: maxUnread,
@@ -73,7 +74,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	}
 	defer srv.Close() // closes the remaining connections, even if the listener has failed
 	served := make(chan error, 1)
-	go func() { served <- srv.ServeTLS(redirectingListener{limitConnections(l)}, "", "") }()
+	go func() { served <- srv.ServeTLS(redirectingListener{conns}, "", "") }()
 	select {
 	case err := <-served:
 		return fmt.Errorf("admin port: %w", err)
@@ -178,7 +179,7 @@ type fairConn struct {
 	host netip.Prefix
 }
 
-func limitConnections(l net.Listener) net.Listener {
+func limitConnections(l net.Listener) *fairListener {
 	return &fairListener{Listener: l, byHost: map[netip.Prefix][]*fairConn{}}
 }
 
@@ -212,6 +213,25 @@ func (l *fairListener) add(c *fairConn) (victim *fairConn) {
 	l.byHost[c.host] = append(l.byHost[c.host], c)
 	l.open++
 	return victim
+}
+
+// maxHTTP2 limits the connections that speak HTTP/2. Each may hold many requests in memory, and an HTTP/1 connection only one.
+const maxHTTP2 = 32
+
+// limitHTTP2 returns a copy of config that offers HTTP/2 only while at most maxHTTP2 connections are open. It replaces
+// GetConfigForClient.
+func (l *fairListener) limitHTTP2(config *tls.Config) *tls.Config {
+	both, http1 := config.Clone(), config.Clone()
+	http1.NextProtos = slices.DeleteFunc(slices.Clone(config.NextProtos), func(p string) bool { return p == "h2" })
+	both.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if l.open > maxHTTP2 {
+			return http1, nil
+		}
+		return nil, nil // keeps the configuration
+	}
+	return both
 }
 
 func (c *fairConn) Close() error {

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/http/httptest"
 	"testing"
 
@@ -93,5 +94,34 @@ func TestFailedServeLeavesNoConnection(t *testing.T) {
 	}
 	if ask() == nil {
 		t.Error("a connection is served after Serve has returned")
+	}
+}
+
+func TestFurtherConnectionsGetHTTP1(t *testing.T) {
+	lender := httptest.NewTLSServer(nil) // of a certificate
+	lender.Close()
+	for _, protocols := range [][]string{nil, {"h2", "http/1.1"}} {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		config := &tls.Config{Certificates: lender.TLS.Certificates, NextProtos: protocols}
+		served := make(chan error)
+		t.Cleanup(func() { <-served })
+		go func() {
+			served <- Serve(t.Context(), l, Config{Service: proxiedService{}, TLS: config, Log: slog.New(slog.DiscardHandler)})
+		}()
+		for i := 1; i <= maxHTTP2+1; i++ {
+			client := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, ForceAttemptHTTP2: true}}
+			defer client.CloseIdleConnections()
+			resp, err := client.Head("https://" + l.Addr().String())
+			if err != nil {
+				t.Fatal(err)
+			}
+			resp.Body.Close()
+			if resp.StatusCode != http.StatusOK || (resp.ProtoMajor == 2) != (i <= maxHTTP2) {
+				t.Errorf("protocols %q, connection %d: %s %s", protocols, i, resp.Proto, resp.Status)
+			}
+		}
 	}
 }
