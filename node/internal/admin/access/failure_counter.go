@@ -28,8 +28,7 @@ type FailureCounter struct {
 	bySource map[string]failureCount
 }
 
-// maxSources limits the size of bySource; the oldest entry is dropped. An attacker cannot fill the map within one lockout,
-// because each password check takes a tenth of a second.
+// maxSources limits the size of bySource; the oldest entry is dropped, which ends its lockout early.
 const maxSources = 8192
 
 // failureCount is a number of failures in a row.

@@ -1,6 +1,8 @@
 // Package outbound guards connections to servers that administrators configure through the API: alert receivers, LDAP servers,
 // OpenID providers, resolvers and probe targets. A cluster administrator need not be an administrator of the host, so the host's
 // loopback services and the cloud metadata service are refused (server-side request forgery, CWE-918).
+//
+// [LimitConn] and [LimitResponses] bound what is read from a server.
 package outbound
 
 import (
