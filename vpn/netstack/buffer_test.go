@@ -27,9 +27,12 @@ func testPool(size int) (p *bufferPool, reclaim func()) {
 	return p, manualReclaim(p)
 }
 
+// manualReclaim makes p reclaim only when the test calls the returned function. Until then, open buffers keep their size.
 func manualReclaim(p *bufferPool) func() {
 	now := time.Now().Add(time.Hour)
-	p.reclaim(now)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.reclaimed = now
 	return func() {
 		now = now.Add(reclaimInterval)
 		p.reclaim(now)
