@@ -220,7 +220,7 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	o := outage{gateway: target.Name, stopped: d.fleet.now()}
+	o := outage{gateway: target.Name, gone: gone, stopped: d.fleet.now()}
 	o.sortDevices(d.devices, before, settling)
 	d.printEvent(outageLines(o, before, d.owners(ctx, d.devices))...)
 	return d.checkRecovery(o)

@@ -28,6 +28,7 @@ type outage struct {
 	silent       int          // number of devices, on any gateway, that got no replies at the end
 	gaps, others Distribution // longest gaps of the gateway's devices and of the others, excluding silent devices
 	pings        *pings
+	gone         time.Duration // when the gateway went down
 	stopped      time.Duration // when the pings stopped
 }
 
@@ -211,11 +212,11 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	if o.gateway, err = cause(ctx, target); err != nil {
 		return o, err
 	}
-	gone := f.now()
+	o.gone = f.now()
 	r.Progress.show(func() string {
-		return fmt.Sprintf("pinging: %s without answers", count(len(silent(devices, gone)), "device"))
+		return fmt.Sprintf("pinging: %s without answers", count(len(silent(devices, o.gone)), "device"))
 	})
-	settling, err := r.awaitRecovery(ctx, devices, gone, settleTime(interval))
+	settling, err := r.awaitRecovery(ctx, devices, o.gone, settleTime(interval))
 	if err != nil {
 		return o, err
 	}
@@ -260,7 +261,8 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 }
 
 // sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other devices. A
-// device counts as silent if it got no reply to any ping sent at or after the given time.
+// device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the given time. That reply may
+// belong to an earlier ping, because an overloaded gateway replies late.
 func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {
@@ -269,7 +271,7 @@ func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, s
 			h = &gaps
 			o.moved++
 		}
-		if seen := d.read(); seen.answered < since {
+		if seen := d.read(); seen.answered < o.gone || seen.heard < since {
 			o.silent++
 		} else {
 			h.add(max(seen.gap, o.stopped-seen.heard))
@@ -292,7 +294,8 @@ func (r *run) reportOutage(o outage, interval time.Duration) {
 // checkRecovery returns an error if any device was without service at the end.
 func (r *run) checkRecovery(o outage) error {
 	if o.silent > 0 {
-		return r.shortfall("%s still without answers %s after gateway %s went down", share(o.silent, r.Devices, "device"), span(r.Timeout), o.gateway)
+		return r.shortfall("%s still without answers %s after gateway %s went down", share(o.silent, r.Devices, "device"),
+			span(o.stopped-o.gone), o.gateway)
 	}
 	return r.unserved()
 }

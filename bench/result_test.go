@@ -204,6 +204,29 @@ func TestTrailingGapCounts(t *testing.T) {
 	}
 }
 
+// The gateway goes down at 10 s, and the devices are observed from 14 s to 15 s.
+func TestSilenceAfterOutage(t *testing.T) {
+	const s = time.Second
+	for _, c := range []struct {
+		name   string
+		seen   record
+		silent bool
+	}{
+		{"prompt replies", record{answered: 15 * s, heard: 15 * s}, false},
+		{"late replies", record{answered: 11 * s, heard: 15 * s}, false},
+		{"replies only to pings from before the outage", record{answered: 9 * s, heard: 15 * s}, true},
+		{"second outage", record{answered: 13 * s, heard: 13 * s}, true},
+	} {
+		r := &run{Config: Config{Devices: 1, Timeout: 30 * s}, cluster: &Cluster{}}
+		r.fleet.served.Store(1)
+		o := outage{gone: 10 * s, stopped: 15 * s}
+		o.sortDevices([]*fleetDevice{{record: c.seen}}, nil, 14*s)
+		if err := r.checkRecovery(o); (err != nil) != c.silent || (c.silent && !strings.Contains(err.Error(), "answers 5 s after")) {
+			t.Errorf("%s: error %v, want silent = %v", c.name, err, c.silent)
+		}
+	}
+}
+
 func TestProgress(t *testing.T) {
 	for width, want := range map[int]string{0: "note\nworking\nworking\n", 5: "\rwork\r    \rnote\n" + strings.Repeat("\rwork", 15) + "\r    \r"} {
 		synctest.Test(t, func(t *testing.T) {

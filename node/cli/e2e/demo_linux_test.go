@@ -115,8 +115,9 @@ func (d *terminalDemo) checkCleanExit() {
 	}
 }
 
+// The test is not parallel: with the race detector, gateways that share two cores with the script tests cannot answer the demo's
+// 3,000 pings per second.
 func TestDemoInTerminal(t *testing.T) {
-	t.Parallel()
 	d := startDemo(t)
 	link := d.expect(`(https://127\.0\.0\.1:\d+)/#/login/(\S+)\r`)
 	d.press("k")
