@@ -28,7 +28,7 @@ type outage struct {
 	silent       int          // number of devices, on any gateway, that got no replies at the end
 	gaps, others Distribution // longest gaps of the gateway's devices and of the others, excluding silent devices
 	pings        *pings
-	gone         time.Duration // when the gateway went down
+	gone         time.Duration // when the gateway was known to have stopped serving
 	stopped      time.Duration // when the pings stopped
 }
 
@@ -261,8 +261,8 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 }
 
 // sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other devices. A
-// device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the given time. That reply may
-// belong to an earlier ping, because an overloaded gateway replies late.
+// device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the given time. The second
+// condition uses the time of arrival, because an overloaded gateway replies late.
 func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {

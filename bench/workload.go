@@ -310,7 +310,7 @@ func (p *pings) report(res *Result) {
 	res.figure("pings_lost", "pings lost", float64(lost), text)
 }
 
-// settleTime returns the longest expected time between two replies to a served device when it pings at the given interval.
+// settleTime returns the longest expected time between two replies to a served device that pings at the given interval.
 func settleTime(interval time.Duration) time.Duration { return max(2*time.Second, 3*interval) }
 
 // silent returns the devices that got no reply to any ping sent at or after the given time.

@@ -27,7 +27,7 @@ func testPool(size int) (p *bufferPool, reclaim func()) {
 	return p, manualReclaim(p)
 }
 
-// manualReclaim makes p reclaim only when the test calls the returned function. Until then, open buffers keep their size.
+// manualReclaim makes p reclaim only when the test calls the returned function.
 func manualReclaim(p *bufferPool) func() {
 	now := time.Now().Add(time.Hour)
 	p.mu.Lock()
