@@ -43,7 +43,8 @@ func slotsFor(shards int) int {
 type fanout struct {
 	protocol uint16
 	size     int
-	id       int // with the mode, as PACKET_FANOUT wants it; 0 until a ring has joined
+	exists   bool   // a ring has joined
+	id       uint16 // chosen by the kernel; 0 is a valid ID
 }
 
 // join makes a socket receive. A socket for one protocol gets a packet after the ingress hooks, whereas a socket for ETH_P_ALL would
@@ -52,12 +53,15 @@ func (g *fanout) join(fd int) error {
 	if err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: bits.ReverseBytes16(g.protocol)}); err != nil || g.size == 1 {
 		return err
 	}
-	const mode = unix.PACKET_FANOUT_HASH << 16
-	if err := unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_FANOUT, cmp.Or(g.id, mode|unix.PACKET_FANOUT_FLAG_UNIQUEID<<16)); err != nil {
+	mode := unix.PACKET_FANOUT_HASH
+	if !g.exists {
+		mode |= unix.PACKET_FANOUT_FLAG_UNIQUEID
+	}
+	if err := unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_FANOUT, mode<<16|int(g.id)); err != nil {
 		return err
 	}
 	id, err := unix.GetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_FANOUT)
-	g.id = mode | id&0xffff
+	g.exists, g.id = true, uint16(id)
 	return err
 }
 
