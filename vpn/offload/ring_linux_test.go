@@ -15,7 +15,6 @@ func TestRingsShareFanoutGroupZero(t *testing.T) {
 	testenv.NeedKernel(t)
 	runtime.LockOSThread() // never unlocked, as in newRig
 	r := &rig{T: t}
-	r.check(unix.Unshare(unix.CLONE_NEWNET))
 	socket := func() int {
 		fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC, 0)
 		r.check(err)
@@ -30,10 +29,11 @@ func TestRingsShareFanoutGroupZero(t *testing.T) {
 		return id & math.MaxUint16
 	}
 	for range 3 {
+		r.check(unix.Unshare(unix.CLONE_NEWNET)) // the kernel skips the IDs that are in use in the namespace
 		g := &fanout{protocol: unix.ETH_P_IP, size: 2}
 		first, second := join(g), join(g)
 		if first != second {
-			t.Fatalf("the rings are in the groups %d and %d", first, second)
+			t.Fatalf("the rings are in groups %d and %d", first, second)
 		}
 		if first == 0 {
 			return
@@ -44,5 +44,5 @@ func TestRingsShareFanoutGroupZero(t *testing.T) {
 			_ = unix.SetsockoptInt(unbound, unix.SOL_PACKET, unix.PACKET_FANOUT, unix.PACKET_FANOUT_FLAG_UNIQUEID<<16)
 		}
 	}
-	t.Skip("the kernel has not assigned the ID 0")
+	t.Skip("the kernel did not assign ID 0")
 }
