@@ -28,7 +28,7 @@ type outage struct {
 	silent       int          // number of devices, on any gateway, that got no replies at the end
 	gaps, others Distribution // longest gaps of the gateway's devices and of the others, excluding silent devices
 	pings        *pings
-	gone         time.Duration // when the gateway was known to have stopped serving
+	gone         time.Duration // time by which the gateway had stopped serving
 	stopped      time.Duration // when the pings stopped
 }
 
