@@ -239,7 +239,9 @@ func TestAnsible(t *testing.T) {
 	connections = slices.DeleteFunc(connections, func(c *labtest.Connection) bool { return c.Source == s.hosts[0].LAN })
 	mustHalt := func(what, want, reason, deb string, flags ...string) {
 		output := s.play(what, want, deb, append(flags, impatient...)...)
-		lab.Must(regexp.MustCompile(reason).MatchString(output), "%s: the playbook says %s", what, reason)
+		if !regexp.MustCompile(reason).MatchString(output) {
+			t.Errorf("%s: the playbook does not say %s:\n%s", what, reason, output)
+		}
 		lab.Must(slices.Equal(processes(s.hosts[1:]), before[1:]), "%s: the other gateways are untouched", what)
 		for _, client := range clients {
 			awaitTCP(lab, client.Node, server)

@@ -99,10 +99,10 @@
       ansible.builtin.shell: |
         fail() { echo "$1" >&2; exit 1; }
         pid=$(systemctl show --value --property=MainPID gatemesh)
-        [ "$pid" != 0 ] || fail 'the gateway does not run; see journalctl -u gatemesh'
+        [ "$pid" != 0 ] && age=$(ps -o etimes= -p $pid) || fail 'the gateway does not run; see journalctl -u gatemesh'
         [ -z "$(dpkg --audit gatemesh)" ] || fail 'the package is not configured; see dpkg --audit'
+        [ $age -ge {{ settle }} ] || fail 'the gateway has run for less than {{ settle }} s; see journalctl -u gatemesh'
         [ /proc/$pid/exe -ef /usr/bin/gatemesh ] || fail 'the gateway has not restarted with the installed program'
-        [ $(ps -o etimes= -p $pid) -ge {{ settle }} ] || fail 'the gateway has run for less than {{ settle }} s; see journalctl -u gatemesh'
         gatemesh gateway healthcheck >/dev/null && gatemesh status --json
       register: health
       until: health.rc == 0 and not (health.stdout | from_json).failed
