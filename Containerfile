@@ -1,5 +1,5 @@
 # See docs/containers.md. packaging/release.sh puts a directory with the same files in the place of the first stage.
-ARG GO_IMAGE=docker.io/library/golang:1.26
+ARG GO_IMAGE=docker.io/library/golang:1.27
 
 FROM ${GO_IMAGE} AS build
 WORKDIR /src

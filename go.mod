@@ -1,6 +1,6 @@
 module gatemesh
 
-go 1.26.3
+go 1.27.3
 
 require (
 	filippo.io/age v1.4.0
@@ -13,7 +13,7 @@ require (
 	github.com/coder/websocket v1.8.17
 	github.com/coreos/go-oidc/v3 v3.22.0
 	github.com/coreos/go-systemd/v22 v22.8.0
-	github.com/danielgtaylor/huma/v2 v2.40.0 // v2.41 needs Go 1.26.10
+	github.com/danielgtaylor/huma/v2 v2.41.0
 	github.com/dgraph-io/badger/v4 v4.9.6
 	github.com/dgraph-io/ristretto/v2 v2.4.2
 	github.com/emersion/go-sasl v0.0.0-20241020182733-b788ff22d5a6
@@ -46,7 +46,7 @@ require (
 	github.com/urfave/cli/v2 v2.27.7
 	github.com/vishvananda/netlink v1.3.1
 	github.com/vishvananda/netns v0.0.5
-	github.com/wneessen/go-mail v0.8.1 // v0.8.2 needs Go 1.26.10
+	github.com/wneessen/go-mail v0.8.2
 	github.com/xrash/smetrics v0.0.0-20261013231157-39c47d93efba
 	github.com/yuin/goldmark v1.8.8
 	go.uber.org/goleak v1.3.0
@@ -63,7 +63,7 @@ require (
 	golang.org/x/time v0.16.0
 	golang.zx2c4.com/wireguard v0.0.0-20261024220952-b3bc704ef0ee
 	golang.zx2c4.com/wireguard/windows v1.1.1
-	gvisor.dev/gvisor v0.0.0-20260915211658-a6f909f08a72 // the version of 2026-12 needs Go 1.27
+	gvisor.dev/gvisor v0.0.0-20261203234649-79e94b173005
 	mvdan.cc/sh/v3 v3.15.0
 	pgregory.net/rapid v1.3.0
 )

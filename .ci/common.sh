@@ -1,5 +1,9 @@
 # Functions for .ci/run and .ci/full, which source this file at the top of the repository.
 
+# The go command downloads the version that go.mod names, if another version is installed.
+export GOTOOLCHAIN
+GOTOOLCHAIN=go$(sed -n 's/^go //p' go.mod)
+
 # step prints a heading with the time since the script began.
 step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }
 
@@ -59,7 +63,7 @@ labs() (
 	done
 )
 
-# race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
+# race tests packages with the race detector. With several threads, the race detector can crash in the large
 # synctest bubbles of mesh, node and node/agenttest (go.dev/issue/78156), so those packages get one thread.
 race() {
 	local p list several=() one=()

@@ -119,7 +119,8 @@ checksums() (
 	sha256sum -- *.{tar.gz,zip,deb,rpm,apk,sbom.json,tgz,yml} compose*.yaml >checksums.txt
 )
 
-export GOROOT
+export GOTOOLCHAIN GOROOT
+GOTOOLCHAIN=go$(sed -n 's/^go //p' go.mod) # another version builds other bytes
 GOROOT=$(go env GOROOT)
 if [ "${1:-}" = --tools ]; then
 	use_tools "${release_tools[@]}"

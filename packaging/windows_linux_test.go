@@ -32,16 +32,23 @@ func writeFile(t *testing.T, path, content string) string {
 // SIO_UDP_NETRESET, without which Go opens no UDP socket, so these builds set another option twice. It also lacks the call by
 // which os.RemoveAll deletes, so they use Go's fallback for old file systems.
 func buildForWine(t *testing.T, dir string) {
+	env := append(os.Environ(), "GOOS=windows", "GOARCH=amd64", "CGO_ENABLED=0")
 	goTool := func(args ...string) string {
 		cmd := exec.CommandContext(t.Context(), "go", args...)
-		cmd.Dir, cmd.Env = "..", append(os.Environ(), "GOOS=windows", "GOARCH=amd64", "CGO_ENABLED=0")
+		cmd.Dir, cmd.Env = "..", env
 		out, err := cmd.CombinedOutput()
 		if err != nil {
 			t.Fatalf("go %s: %v\n%s", args, err, out)
 		}
 		return strings.TrimSpace(string(out))
 	}
-	original := filepath.Join(goTool("env", "GOROOT"), "src/net/fd_windows.go")
+	// A downloaded toolchain lies in the module cache, and an overlay cannot name a path there.
+	goroot := filepath.Join(t.TempDir(), "go")
+	if err := os.Symlink(goTool("env", "GOROOT"), goroot); err != nil {
+		t.Fatal(err)
+	}
+	env = append(env, "GOROOT="+goroot)
+	original := filepath.Join(goroot, "src/net/fd_windows.go")
 	source, err := os.ReadFile(original)
 	if err != nil {
 		t.Fatal(err)

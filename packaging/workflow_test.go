@@ -1,7 +1,6 @@
 package packaging_test
 
 import (
-	"go/version"
 	"os"
 	"regexp"
 	"testing"
@@ -24,7 +23,7 @@ func TestReleaseWorkflowPinsTools(t *testing.T) {
 	const workflow = "../.github/workflows/release.yml"
 	find(workflow, `micromamba-version: "(\d+\.\d+\.\d+-\d+)"`)
 	pinned, needed := find(workflow, `go-version: "(\d+\.\d+\.\d+)"`), find("../go.mod", `(?m)^go (\S+)`)
-	if version.Compare("go"+pinned, "go"+needed) < 0 { // the go command would download another version
+	if pinned != needed { // release.sh would download another version
 		t.Errorf("the workflow has Go %s, but go.mod needs %s", pinned, needed)
 	}
 }

@@ -30,7 +30,7 @@ jobs:
 
   govulncheck:
     runs-on: ubuntu-latest
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     env:
       GOFLAGS: -buildvcs=false
     steps:

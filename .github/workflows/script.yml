@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 130 # for the part "cross" of .ci/full
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init
     env:
       GOFLAGS: -buildvcs=false # the checkout belongs to another user than root

@@ -1,6 +1,6 @@
 module gatemesh/bench/peers
 
-go 1.26.3
+go 1.27.3
 
 require (
 	gatemesh v0.0.0

@@ -15,3 +15,19 @@ func TestNeedlessBodyIsRead(t *testing.T) {
 		t.Errorf("%d bytes are unread; error: %v", body.Len(), err)
 	}
 }
+
+// The path of a value in a decoding error includes the keys of maps, which the caller chooses.
+func TestMapKeyInErrorIsBounded(t *testing.T) {
+	body := strings.NewReader(`{"` + strings.Repeat("k", 1000) + `":1}`)
+	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), maxBody, new(map[string]string))
+	if err == nil || len(err.Error()) > 200 {
+		t.Errorf("got %v, want a short error", err)
+	}
+}
+
+func TestMalformedBase64IsNamed(t *testing.T) {
+	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`"!"`)), maxBody, new([]byte))
+	if err == nil || !strings.Contains(err.Error(), "base64") {
+		t.Errorf("got %v, want an error about base64", err)
+	}
+}

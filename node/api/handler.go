@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -139,8 +140,8 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 		return Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
 		return Errorf(Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
-	case errors.As(err, &mismatch):
-		return Errorf(Invalid, "", "request: the value of %q has the wrong type", mismatch.Field)
+	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)):
+		return Errorf(Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 		return Errorf(Invalid, "", "request: its JSON is missing or incomplete")
 	case errors.Is(err, errSecondValue) || strings.HasPrefix(err.Error(), "json: unknown field"):

@@ -245,13 +245,15 @@ func finAcknowledged(e tcpip.Endpoint) bool {
 type receiveQueue struct {
 	endpoint tcpip.Endpoint
 	host     net.Conn
-	used     *atomicbitops.Int32 // the bytes that the endpoint holds, including segments that are out of order
+	used     *atomicbitops.Int64 // the bytes that the endpoint holds, including segments that are out of order
 }
 
 // newReceiveQueue reads a private field, because the stack has no option that counts the segments that are out of order.
+// If an update of gVisor changes the name or the type of the field, every test with a TCP connection panics.
 func newReceiveQueue(e tcpip.Endpoint, host net.Conn) *receiveQueue {
-	used := reflect.ValueOf(e).Elem().FieldByName("rcvMemUsed").Addr().UnsafePointer()
-	return &receiveQueue{endpoint: e, host: host, used: (*atomicbitops.Int32)(used)}
+	field := reflect.ValueOf(e).Elem().FieldByName("rcvMemUsed")
+	used := reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Interface()
+	return &receiveQueue{endpoint: e, host: host, used: used.(*atomicbitops.Int64)}
 }
 
 // resize keeps the old size if the content nearly fills the new size. The stack would otherwise drop the retransmission that the

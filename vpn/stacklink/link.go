@@ -53,10 +53,13 @@ type Link struct {
 func Attach(s *stack.Stack, mtu int) (*Link, error) {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
-	// RACK is off. It sends tail loss probes too early when ACKs are few, and shrinks the congestion window after each probe. It also
-	// overlooks a loss inside the last super-packet in flight. reorderFilter does its work for late packets.
+	// RACK is off. After reordering, it overlooks a loss inside the last super-packet in flight.
+	// reorderFilter does its work for late packets.
 	recovery := tcpip.TCPRecovery(0)
-	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery} {
+	// The stack only relays data, so it cannot know whether a response will follow. A sender that uses Nagle's algorithm would wait
+	// 40 ms for a delayed ACK.
+	delayedACK := tcpip.TCPDelayedACKEnabled(false)
+	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery, &delayedACK} {
 		if err := s.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return nil, fmt.Errorf("set TCP option %T: %s", option, err)
 		}

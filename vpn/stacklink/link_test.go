@@ -1,6 +1,7 @@
 package stacklink
 
 import (
+	"bytes"
 	"slices"
 	"testing"
 
@@ -8,6 +9,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv6"
+	"gvisor.dev/gvisor/pkg/tcpip/seqnum"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 
@@ -93,5 +95,36 @@ func TestReadKeepsSegmentsTogether(t *testing.T) {
 		if n, err := l.Read(bufs, make([]int, c.room), 0); n != c.want || err != nil {
 			t.Fatalf("read %d packets into %d buffers, want %d; error: %v", n, c.room, c.want, err)
 		}
+	}
+}
+
+// The right edge of the receive window never moves back (RFC 9293 section 3.8.6).
+func TestWindowDoesNotShrink(t *testing.T) {
+	x, scale := newTransfer(t, 2), tcp.FindWndScale(tcp.MaxBufferSize)
+	var edges []seqnum.Value
+	for range 10 {
+		_, _ = x.sender.Write(bytes.NewReader(make([]byte, 100)), tcpip.WriteOptions{}) // the buffer has room
+		x.step()
+		for _, p := range x.underway[0][x.tick] {
+			_, ack := parseTCP(p)
+			edges = append(edges, seqnum.Value(ack.AckNumber()).Add(seqnum.Size(ack.WindowSize())<<scale))
+		}
+	}
+	if len(edges) < 5 || !slices.IsSortedFunc(edges, func(a, b seqnum.Value) int { return int(int32(a - b)) }) {
+		t.Errorf("the right edges of the window are %v", edges)
+	}
+}
+
+// With Nagle's algorithm, the second part of a request waits for the ACK of the first part.
+func TestACKsAreNotDelayed(t *testing.T) {
+	const roundTrip, part = 2, 10
+	x := newTransfer(t, roundTrip)
+	x.sender.SocketOptions().SetDelayOption(true)
+	for request := range 20 {
+		if received := x.run(2, part) + x.run(2*roundTrip, 0); received != 2*part {
+			t.Fatalf("request %d: %d of %d bytes have arrived", request, received, 2*part)
+		}
+		_, _ = x.receiver.Write(bytes.NewReader([]byte{1}), tcpip.WriteOptions{}) // the buffer has room
+		x.run(roundTrip, 0)
 	}
 }

@@ -133,8 +133,8 @@ func (s *reorderShard) forget(id stack.TransportEndpointID, g *gap) {
 	delete(s.gaps, id)
 }
 
-// reorderWindow returns how long the ACKs of a TCP connection may be held, or 0 if there is no such connection. A fast retransmission
-// does not restart the stack's timer, so the window must leave a round trip for the repair before the timeout.
+// reorderWindow returns how long the ACKs of a TCP connection may be held, or 0 if there is no such connection. The window ends
+// before the retransmission timeout, which on a steady line is little more than a round trip.
 func reorderWindow(s *stack.Stack, id stack.TransportEndpointID) time.Duration {
 	network := header.IPv6ProtocolNumber
 	if id.LocalAddress.Len() == header.IPv4AddressSize {

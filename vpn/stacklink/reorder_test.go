@@ -158,26 +158,28 @@ func TestLossIsRepairedWithoutTimeout(t *testing.T) {
 	}
 }
 
-// On a steady line with a long round trip, the timeout follows soon after the ACK of a fast retransmission.
+// On a steady line with a long round trip, the timeout follows soon after the duplicate ACKs.
 func TestLossOnALongLineIsNoTimeout(t *testing.T) {
 	const roundTrip = 180
-	x, packets := newTransfer(t, roundTrip), 0
-	for range 25 { // the variance of the round trip settles
-		x.run(1, 3000)
-		x.run(roundTrip+10, 0)
-	}
-	x.arrival = func(to, now int) int {
-		if to == 1 {
-			if packets++; packets == 3 {
-				return 0
-			}
+	for _, lost := range []int{1, 3} {
+		x, packets := newTransfer(t, roundTrip), 0
+		for range 25 { // the variance of the round trip settles
+			x.run(1, 3000)
+			x.run(roundTrip+10, 0)
 		}
-		return now + roundTrip/2
-	}
-	x.run(1, 13_000)
-	x.run(3*roundTrip, 0)
-	if stats := x.stacks[0].Stats().TCP; stats.Timeouts.Value() > 0 || stats.Retransmits.Value() == 0 {
-		t.Errorf("%d timeouts, %d retransmissions", stats.Timeouts.Value(), stats.Retransmits.Value())
+		x.arrival = func(to, now int) int {
+			if to == 1 {
+				if packets++; packets == lost {
+					return 0
+				}
+			}
+			return now + roundTrip/2
+		}
+		x.run(1, 13_000)
+		x.run(3*roundTrip, 0)
+		if stats := x.stacks[0].Stats().TCP; stats.Timeouts.Value() > 0 || stats.Retransmits.Value() == 0 {
+			t.Errorf("packet %d lost: %d timeouts, %d retransmissions", lost, stats.Timeouts.Value(), stats.Retransmits.Value())
+		}
 	}
 }
 

@@ -192,7 +192,7 @@ func (b *builder) readJSON(path string, v any) error {
 	}
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		r.where = line(wrong.Offset)
-		r.refusef("%s has the wrong type", cmp.Or(wrong.Field, "the content"))
+		r.refusef("%s has the wrong type", cmp.Or(shorten(sanitize(wrong.Field), 100), "the content")) // the path includes the keys of maps
 	} else if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
 		r.where = line(syntax.Offset)
 	}
