@@ -2,7 +2,7 @@
 
 # The go command downloads the version that go.mod names, if another version is installed.
 export GOTOOLCHAIN
-GOTOOLCHAIN=go$(sed -n 's/^go //p' go.mod)
+GOTOOLCHAIN=go$(sed -n 's/^go //p' "$(dirname "${BASH_SOURCE[0]}")/../go.mod")
 
 # step prints a heading with the time since the script began.
 step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }

@@ -42,7 +42,7 @@ func buildForWine(t *testing.T, dir string) {
 		}
 		return strings.TrimSpace(string(out))
 	}
-	// A downloaded toolchain lies in the module cache, and an overlay cannot name a path there.
+	// A downloaded toolchain is in the module cache, and an overlay cannot name a path there.
 	goroot := filepath.Join(t.TempDir(), "go")
 	if err := os.Symlink(goTool("env", "GOROOT"), goroot); err != nil {
 		t.Fatal(err)

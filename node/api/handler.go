@@ -140,7 +140,7 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 		return Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
 		return Errorf(Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
-	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)):
+	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)): // malformed base64 comes as a type error
 		return Errorf(Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 		return Errorf(Invalid, "", "request: its JSON is missing or incomplete")

@@ -177,7 +177,7 @@ func (m *manager) crossCheck() error {
 	return nil
 }
 
-// readJSON decodes a file into v. Errors of package json may quote a key, so only their position is reported.
+// readJSON decodes a file into v. Errors of package json may quote a key, so only the line and the field are reported.
 func (b *builder) readJSON(path string, v any) error {
 	text, err := b.readText(path)
 	if err != nil {
