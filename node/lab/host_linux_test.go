@@ -5,11 +5,14 @@ package lab_test
 import (
 	"errors"
 	"net/netip"
+	"regexp"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -132,6 +135,7 @@ func TestLabSetupLost(t *testing.T) {
 
 // TestLabFirewall starts a gateway behind firewalld's rules, without and with leave to open them.
 func TestLabFirewall(t *testing.T) {
+	testenv.NeedPrograms(t, "conntrack")
 	lab := newLab(t)
 	g, host := lab.Gateway("gw1"), lab.Host("host")
 	const rules = "../../vpn/kernel/testdata/"
@@ -157,6 +161,11 @@ func TestLabFirewall(t *testing.T) {
 		t.Logf("%s: open after %v", command, labtest.Round(took))
 		lab.Measure(took <= time.Second, "firewall is open again within 1 s: %v", took)
 	}
+	// While a connection is open, a gateway that stops leaves a table behind on purpose.
+	open := regexp.MustCompile(`ESTABLISHED|FIN_WAIT|CLOSE_WAIT`)
+	lab.Eventually(hostLimit, "the client's connections have closed", func() bool {
+		return !open.MatchString(g.Run("conntrack", "-L", "-p", "tcp", "--dport", strconv.Itoa(labtest.EchoPort)))
+	})
 	g.Stop()
 	if left := g.Run("nft", "list", "ruleset"); strings.Contains(left, "gatemesh") {
 		t.Errorf("left behind:\n%s", left)

@@ -23,9 +23,9 @@ var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVer
 // killRecovery is how long devices get to recover from a kill that may harm them. It covers a client's new handshake after 15 s.
 const killRecovery = 22 * time.Second
 
-// safeBySeed names gateways whose loss must get a "yes", so that a run cannot pass with "no" alone. With seed 2, g1 is the only
-// exit and has room for all devices, whose files name backup gateways.
-var safeBySeed = map[uint64]string{2: "g2"}
+// safeBySeed names gateways whose loss must get a "yes", so that a run cannot pass with "no" alone. With both seeds, g1 is the only
+// exit and has room for all devices, whose files all name g1.
+var safeBySeed = map[uint64]string{1: "g2", 2: "g2"}
 
 // TestLabVerdict builds random clusters, kills each gateway in turn, and compares what stock clients reach before and after
 // with what the gateways had predicted. A "yes" is never wrong.
