@@ -185,6 +185,10 @@ func (c *balancedCluster) startDNAT(masquerade bool) {
 	// Gateways reach out through a NAT, as in a cloud's private subnet. So a direct answer would lead a device away.
 	c.host.Run("nft", `table ip lb { chain pre { type nat hook prerouting priority -100; };
 		chain post { type nat hook postrouting priority 100; oifname eth0 masquerade fully-random; }; }`)
+	// So would a reply that is in flight when its flow is deleted. The rule of docs/load-balancer.md drops such replies. Here it applies
+	// for only a second after the deletion, so that it hides no direct answer at other times.
+	c.host.Run("nft", `table ip lb { set removed { type ipv4_addr; timeout 1s; };
+		chain forward { type filter hook forward priority 0; ip saddr @removed udp sport 51820 ct state new drop; }; }`)
 	if masquerade {
 		c.host.Run("nft", "add rule ip lb post ct status dnat masquerade fully-random")
 	}
@@ -233,14 +237,16 @@ func (c *balancedCluster) setBackends(used, healthy []*labtest.Gateway) {
 	}
 	rule := fmt.Sprintf("flush chain ip lb pre; add rule ip lb pre ip daddr %s udp dport 51820 dnat to numgen inc mod %d map { %s }",
 		c.host.Addr, len(targets), strings.Join(targets, ", "))
+	removed := slices.DeleteFunc(slices.Clone(used), func(g *labtest.Gateway) bool { return slices.Contains(healthy, g) })
+	for _, g := range removed {
+		rule += fmt.Sprintf("; add element ip lb removed { %s }", g.LAN)
+	}
 	if _, err := c.host.Try("", "nft", rule); err != nil && c.t.Context().Err() == nil {
 		c.t.Error(err)
 	}
-	for _, g := range used {
-		if !slices.Contains(healthy, g) {
-			_, _ = c.host.Try("", "conntrack", "-D", "-p", "udp", "--reply-src", g.LAN.String()) // it fails if there is no flow
-			c.moved.Store(new(time.Now()))
-		}
+	for _, g := range removed {
+		_, _ = c.host.Try("", "conntrack", "-D", "-p", "udp", "--reply-src", g.LAN.String()) // it fails if there is no flow
+		c.moved.Store(new(time.Now()))
 	}
 	c.backends.Store(int32(len(healthy)))
 }
