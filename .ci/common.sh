@@ -1,4 +1,4 @@
-# Functions for .ci/run and .ci/full, which source this file at the top of the repository.
+# Settings and functions for the scripts in .ci.
 
 # The go command downloads the version that go.mod names, if another version is installed.
 export GOTOOLCHAIN

@@ -157,7 +157,7 @@ func newTCPStack() (*tcpStack, error) {
 		set(&tcpip.TCPReceiveBufferSizeRangeOption{Min: tcp.MinBufferSize, Default: stackBuffer, Max: stackBuffer}),
 		set(new(tcpip.TCPLingerTimeoutOption(stackLinger))), set(new(tcpip.TCPTimeWaitTimeoutOption(stackLinger))),
 		set(new(tcpip.TCPAlwaysUseSynCookies(true))), // half-open connections use no memory
-		set(new(tcpip.TCPDelayedACKEnabled(false))),  // a client may send the query only after the ACK of its length
+		set(new(tcpip.TCPDelayedACKEnabled(false))),  // a client may hold back a query until its length is acknowledged
 		t.stack.CreateNIC(nic, t.link), t.stack.SetPromiscuousMode(nic, true), t.stack.SetSpoofing(nic, true),
 	} {
 		if err != nil {
