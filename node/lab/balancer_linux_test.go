@@ -186,7 +186,7 @@ func (c *balancedCluster) startDNAT(masquerade bool) {
 	c.host.Run("nft", `table ip lb { chain pre { type nat hook prerouting priority -100; };
 		chain post { type nat hook postrouting priority 100; oifname eth0 masquerade fully-random; }; }`)
 	// So would a reply that is in flight when its flow is deleted. The rule of docs/load-balancer.md drops such replies. Here it applies
-	// for only a second after the deletion, so that it hides no direct answer at other times.
+	// for only a second around the deletion, so that it hides no direct answer at other times.
 	c.host.Run("nft", `table ip lb { set removed { type ipv4_addr; timeout 1s; };
 		chain forward { type filter hook forward priority 0; ip saddr @removed udp sport 51820 ct state new drop; }; }`)
 	if masquerade {
