@@ -221,7 +221,7 @@ func FuzzPacket(f *testing.F) {
 	header.IPv6(syn).SetNextHeader(uint8(header.TCPProtocolNumber))
 	f.Add(syn)
 	s := testServer("")
-	stack, err := newTCPStack()
+	stack, err := newTCPStack(nil)
 	if err != nil {
 		f.Fatal(err)
 	}

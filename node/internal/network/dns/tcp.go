@@ -116,7 +116,7 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 		return nil
 	case packet = <-s.segments:
 	}
-	t, err := newTCPStack()
+	t, err := newTCPStack(nil)
 	if err != nil {
 		return fmt.Errorf("build stack for DNS over TCP: %w", err)
 	}
@@ -142,11 +142,13 @@ type tcpStack struct {
 	listener net.Listener
 }
 
-func newTCPStack() (*tcpStack, error) {
+// newTCPStack returns a listening stack. A nil clock is the real clock.
+func newTCPStack(clock tcpip.Clock) (*tcpStack, error) {
 	const nic = 1
 	t := &tcpStack{link: channel.New(segmentQueue, header.IPv6MinimumMTU, ""), stack: stack.New(stack.Options{
 		NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol},
+		Clock:              clock,
 	})}
 	t.stack.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: nic}, {Destination: header.IPv6EmptySubnet, NIC: nic}})
 	set := func(o tcpip.SettableTransportProtocolOption) tcpip.Error {
