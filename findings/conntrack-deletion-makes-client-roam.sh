@@ -2,7 +2,7 @@
 # A load balancer that uses DNAT moves a UDP flow by changing its rule and deleting the flow's conntrack entry. If the balancer also
 # masquerades its backends' traffic with random ports, the removed backend's next packet opens a new flow. A WireGuard client (here
 # wireguard-go of 2026-05-22) roams to that flow's port, and so returns to the removed backend.
-# Linux, as root, with go, ip, wg, nft, conntrack and ping; all traffic stays in network namespaces of its own.
+# Needs Linux, root, go, ip, wg, nft, conntrack and ping. The test's traffic stays in network namespaces of its own.
 #
 # Seen:
 #   after the deletion: endpoint has the balancer's port, the removed backend is silent

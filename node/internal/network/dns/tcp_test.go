@@ -54,7 +54,7 @@ func TestACKsAreNotDelayed(t *testing.T) {
 	context.AfterFunc(ctx, func() { accepted.Close() })
 
 	const query = "query"
-	for i := range 50 { // gVisor sends the first ACKs of a connection at once
+	for i := range 50 { // gVisor never delays a connection's first ACKs, so one round is not enough
 		// A failed write makes the next read fail.
 		_ = binary.Write(dialed, binary.BigEndian, uint16(len(query)))
 		_, _ = io.WriteString(dialed, query)
