@@ -202,12 +202,16 @@ func (c *chaos) faults() []faultKind {
 		c.note(disconnected, minority...)
 		return c.sides(minority...)
 	}
+	second := func(g gw) gw {
+		o := c.another(g)
+		c.t.Logf("%s   and %s", clock(), o.Name)
+		return o
+	}
 	var filler *filling
 	return []faultKind{
 		{"kill", c.killAlone},
 		{"kill two", func(g gw) {
-			o := c.another(g)
-			c.t.Logf("%s   and %s", clock(), o.Name)
+			o := second(g)
 			c.killedPair = []string{g.Name, o.Name}
 			c.kill(g)
 			c.kill(o)
@@ -218,8 +222,8 @@ func (c *chaos) faults() []faultKind {
 		{"stop", func(g gw) { c.stop(g); c.pause(); g.Start() }},
 		{"freeze", func(g gw) { c.note(frozen, g); g.Freeze(); c.pause(); g.Resume() }},
 		{"cut", cut(func(g gw) { c.lab.Cut(sides(g)) })},
-		{"split", cut(func(g gw) { c.lab.Cut(sides(g, c.another(g))) })},
-		{"one link", cut(func(g gw) { c.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{c.another(g).Node}) })},
+		{"split", cut(func(g gw) { c.lab.Cut(sides(g, second(g))) })},
+		{"one link", cut(func(g gw) { c.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{second(g).Node}) })},
 		{"one-way out", cut(func(g gw) { c.lab.CutOneWay(sides(g)) })},
 		{"one-way in", cut(func(g gw) { it, others := sides(g); c.lab.CutOneWay(others, it) })},
 		{"deaf", loss(100, 0)},
