@@ -263,4 +263,11 @@ func TestAnsible(t *testing.T) {
 	awaitServing(lab, s.hosts)
 	s.awaitEvenLoad()
 	mustWork(lab, "after the repair", connections)
+
+	s.hosts[0].root("rm /var/lib/gatemesh/gatemesh.sock")
+	later := repack(t, next, "1.0.4", "")
+	mustHalt("a gateway that does not answer", "gw1 failed", `may not stop: gatemesh: `, later)
+	s.play("that gateway, by force", "gw1 changed", later, "--limit", "gw1", "-e", "gatemesh_force=true", "-e", "gatemesh_settle=0")
+	awaitServing(lab, s.hosts)
+	mustWork(lab, "after the forced update", connections)
 }

@@ -40,7 +40,8 @@
     - name: Wait until the cluster can lose this gateway
       when: comparison is changed and 'ActiveState=active' in service.stdout_lines
       vars:
-        status: "{{ answer.stdout | from_json }}"
+        # Ansible evaluates every variable that an expression names, even in a branch that is not taken.
+        status: "{{ (answer.stdout | from_json) if answer.rc == 0 else {} }}"
       block:
         - name: Ask the cluster
           ansible.builtin.command: gatemesh status --json
