@@ -46,9 +46,11 @@
         - name: Ask the cluster
           ansible.builtin.command: gatemesh status --json
           register: answer
-          until: >-
-            (answer.rc == 0 and (status.failover.can_lose_one or force | bool) and not status.failed and not status.stopped)
-            or (answer.rc != 0 and force | bool)
+          # The whole condition is here, because failed_when also decides the result after the last retry.
+          failed_when: >-
+            not ((answer.rc == 0 and (status.failover.can_lose_one or force | bool) and not status.failed and not status.stopped)
+            or (answer.rc != 0 and force | bool))
+          until: answer is not failed
           retries: "{{ attempts }}"
           delay: 5
           changed_when: false
