@@ -3,7 +3,10 @@
 package lab_test
 
 import (
+	"fmt"
 	"net/netip"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -23,11 +26,14 @@ func TestLabReplay(t *testing.T) {
 	for _, g := range gws {
 		r.initiations = append(r.initiations, g.RecordMessages(labtest.WireGuardPort, labtest.Initiation))
 		r.data = append(r.data, g.RecordMessages(labtest.WireGuardPort, labtest.Data))
+		r.responses = append(r.responses, recordResponses(g))
 	}
 	echoes := host.RecordEchoes()
 	c.target = host.LAN
 	c.up(t, size(time.Second, 3*time.Second), pingEvery)
-	lab.Observe(size(2*time.Second, 5*time.Second))
+	// On a busy machine wireguard-go may initiate again 5 s after a successful handshake. The kill must not coincide with that:
+	// an initiation that reached only the dead gateway is new to the cluster, so the attacker's copy would be answered.
+	lab.Observe(6 * time.Second)
 
 	var table labtest.Table
 	table.Row("when", "initiations sent again", "data sent again", "answered", "cookies", "initiations to the attacker", "data diverted", "sessions moved", "packets let through twice")
@@ -64,6 +70,7 @@ func TestLabReplay(t *testing.T) {
 	c.waitAnswers(time.Now())
 	c.stop()
 	t.Log(&table)
+	r.logAnswered(t)
 	for i, g := range gws {
 		initiations, data := r.fromAttacker(r.initiations[i]), r.fromAttacker(r.data[i])
 		lab.Must(initiations > 0 && data > 0, "the replay reaches %s: %d initiations, %d data messages", g.Name, initiations, data)
@@ -81,6 +88,7 @@ type replay struct {
 	dead              *labtest.Gateway // nil: none
 	attacker          *labtest.Attacker
 	initiations, data []*labtest.Recording
+	responses         []*labtest.Recording // sent by the gateways
 }
 
 // replayed is the result.
@@ -147,6 +155,36 @@ func (r *replay) fromAttacker(recording *labtest.Recording) (n int) {
 		}
 	}
 	return n
+}
+
+// recordResponses records the handshake responses that a gateway sends.
+func recordResponses(g *labtest.Gateway) *labtest.Recording {
+	const responseSize = 92
+	return g.Record(labtest.Internet, func(p []byte) bool {
+		m := labtest.Payload(p)
+		return len(m) == responseSize && m[0] == labtest.Response && netip.AddrFrom4([4]byte(p[12:])) == g.Addr
+	})
+}
+
+// logAnswered logs, for each response to the attacker, who sent the original initiation and who else got a response.
+func (r *replay) logAnswered(t *testing.T) {
+	const senderIndex, receiverIndex = 4, 8 // offsets in a message
+	routes := func(recordings []*labtest.Recording, offset int) map[[4]byte][]string {
+		byIndex := map[[4]byte][]string{}
+		for _, rec := range recordings {
+			for _, p := range rec.Packets() {
+				index := [4]byte(labtest.Payload(p)[offset:])
+				byIndex[index] = append(byIndex[index], fmt.Sprint(netip.AddrFrom4([4]byte(p[12:])), ">", netip.AddrFrom4([4]byte(p[16:]))))
+			}
+		}
+		return byIndex
+	}
+	initiations := routes(r.initiations, senderIndex)
+	for index, responses := range routes(r.responses, receiverIndex) {
+		if slices.ContainsFunc(responses, func(route string) bool { return strings.HasSuffix(route, ">"+r.attacker.Addr.String()) }) {
+			t.Logf("answered replay: initiations %v, responses %v", initiations[index], responses)
+		}
+	}
 }
 
 // twice counts echo requests that a masquerading gateway forwarded more than once.
