@@ -19,7 +19,7 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 		withFleet(t, name, 2, 0, func(f *fleet) {
 			const initiation = 1
 			other, g := f.gateways[0], f.last()
-			f.allowLAN()
+			allowLAN(f.t, f.last())
 			boot := f.oldFile(1)
 			succeeds(other.Drain(f.t.Context(), api.Drain{}))
 			time.Sleep(time.Second)

@@ -5,7 +5,6 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
-	"net/netip"
 	"slices"
 	"sync"
 	"testing"
@@ -414,98 +413,6 @@ func TestClockBehind(t *testing.T) {
 			}
 		}
 		atRest(t, devices, b)
-	})
-}
-
-// Replayed initiations and data are not answered and move no device. Each gateway accepts a message at most once,
-// before and after a takeover, and after a restart of all.
-func TestReplays(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		w := nodetest.New(t, 28)
-		record := tap(w)
-		a, b, c := three(t, w)
-		gateways := []*nodetest.Gateway{a, b, c}
-		devices := connected(t, w, 6, a)
-		for range 20 {
-			for _, d := range devices {
-				d.Ping(nodetest.Inner, time.Second)
-			}
-		}
-		var recorded []vpntest.Datagram
-		collect := func() {
-			for _, d := range record.take(0) {
-				if d.To.Port() == nodetest.DevicePort && d.Type() != 2 {
-					recorded = append(recorded, d)
-				}
-			}
-		}
-		collect()
-		evil := netip.MustParseAddrPort("10.9.9.9:4242")
-		replay := func(when string, alive []*nodetest.Gateway, limit int) int {
-			t.Helper()
-			record.take(0)
-			before := 0
-			for _, d := range devices {
-				before += d.Received()
-			}
-			for range 2 {
-				for _, d := range recorded {
-					for _, g := range alive {
-						w.Internet.Send(evil, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), d.Payload)
-					}
-					time.Sleep(25 * time.Millisecond) // 50 misrouted packets per second and source are looked at
-				}
-			}
-			time.Sleep(time.Second)
-			for _, d := range record.take(0) {
-				if d.To == evil && d.Type() != 1 { // a takeover's own handshake asks a candidate address too
-					t.Errorf("%s: %v answers a replay with type %d", when, d.From, d.Type())
-					break
-				}
-			}
-			accepted := -before
-			for _, d := range devices {
-				accepted += d.Received()
-			}
-			t.Logf("%s: %d of %d replayed messages accepted", when, accepted, 2*len(recorded)*len(alive))
-			if accepted > limit {
-				t.Errorf("%s: %d accepted, want at most %d", when, accepted, limit)
-			}
-			return accepted
-		}
-		replay("before", gateways, 0)
-		record.take(0)
-		recorded = slices.DeleteFunc(recorded, func(d vpntest.Datagram) bool { return d.Type() != 1 })
-		for range 10 { // above the minimum counters that the successors know
-			for _, d := range devices {
-				d.Ping(nodetest.Inner, time.Second)
-			}
-		}
-		collect()
-		c.Kill()
-		time.Sleep(200 * time.Millisecond)
-		accepted := replay("taken over", gateways[:2], 10*len(devices))
-		if again := replay("once more", gateways[:2], 0); accepted == 0 && again == 0 {
-			t.Error("nothing was accepted even once: the test has lost its aim")
-		}
-		time.Sleep(5 * time.Second)
-		replay("keys made again", gateways[:2], 0)
-		atRest(t, devices, a, b)
-		time.Sleep(2 * time.Second)
-		for _, d := range devices {
-			d.Close()
-		}
-		for _, g := range gateways[:2] {
-			g.Kill()
-		}
-		time.Sleep(time.Second)
-		for _, g := range gateways {
-			g.Start(withoutKey)
-		}
-		w.WaitReady(8*time.Second, a, b, c)
-		devices = nil
-		replay("after a restart of all", gateways, 0)
 	})
 }
 

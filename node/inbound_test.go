@@ -12,19 +12,26 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// datagramTo returns an empty UDP datagram for a device.
+func datagramTo(d *nodetest.Device, from netip.Addr) []byte {
+	return vpntest.Packet(from, d.Inner, filter.UDP, []byte{0, 7, 0, 7, 0, 8, 0, 0})
+}
+
 // reaches reports whether a datagram from an address behind the gateway arrives at a device.
 func (h *lanHost) reaches(from netip.Addr, d *nodetest.Device) bool {
 	time.Sleep(300 * time.Millisecond) // for the last change to spread
 	before := d.Received()
-	h.tun.Inject(vpntest.Packet(from, d.Inner, filter.UDP, []byte{0, 7, 0, 7, 0, 8, 0, 0}))
+	h.tun.Inject(datagramTo(d, from))
 	time.Sleep(300 * time.Millisecond)
 	return d.Received() > before
 }
 
 // allowLAN lets lanAddr connect to devices.
-func (f *fleet) allowLAN() {
-	f.t.Helper()
-	f.changeRules(f.last(), api.RuleChange{Add: []api.NewRule{{From: lanAddr.String(), To: "devices"}}})
+func allowLAN(t *testing.T, at *nodetest.Gateway) {
+	t.Helper()
+	if _, err := at.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: lanAddr.String(), To: "devices"}}}); err != nil {
+		t.Fatal(err)
+	}
 	time.Sleep(300 * time.Millisecond)
 }
 

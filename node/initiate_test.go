@@ -132,7 +132,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 			if c.gateways > 1 {
 				f.gateways[0].Kill()
 			} else if c.traffic {
-				f.allowLAN()
+				allowLAN(f.t, f.last())
 				tun.Inject(vpntest.EchoRequest(lanAddr, d.Inner, 1, 1, nil))
 			}
 			f.Wait("a call at the new address", c.limit, func() bool {

@@ -36,7 +36,7 @@ func TestLinkLosesLargePackets(t *testing.T) {
 	var h lanHost
 	withFleet(t, "trunk", 2, 1, func(f *fleet) {
 		a, d := f.gateways[0], f.devices[0]
-		f.allowLAN()
+		allowLAN(f.t, f.last())
 		f.wantMTUCheck(f.last(), api.OK, "1420 bytes pass to and from a")
 		f.Internet.LimitSize(a.Addr, f.last().Addr, smallLink)
 		time.Sleep(linkMeasured)

@@ -94,7 +94,7 @@ func TestAddressesFollowDevices(t *testing.T) {
 		if _, err := a.AddNetwork(f.t.Context(), lan); err != nil {
 			f.t.Fatal(err)
 		}
-		f.allowLAN()
+		allowLAN(f.t, f.last())
 		f.steerToAnyAddress() // the files do not name b, so a drain would prefer the standby gateway
 		time.Sleep(time.Second)
 		drain := func(undo bool) {
@@ -137,7 +137,7 @@ func TestTrunkOverTheMesh(t *testing.T) {
 		if _, err := a.ChangeGateway(f.t.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
 			f.t.Fatal(err)
 		}
-		f.allowLAN()
+		allowLAN(f.t, f.last())
 		seen := tap(f.World)
 		f.Internet.Cut(a.Addr, f.last().Addr, true)
 		h.ping(f, "without UDP", 0, func() { time.Sleep(8 * time.Second) })
@@ -157,7 +157,7 @@ func TestEvictionEndsTrunk(t *testing.T) {
 	t.Parallel()
 	var h lanHost
 	withFleet(t, "though the evicted one is not told", 2, 1, func(f *fleet) {
-		f.allowLAN()
+		allowLAN(f.t, f.last())
 		h.ping(f, "as a member", 0, func() {})
 		f.Net.CutOneWay(f.sides(f.gateways[0]))
 		it, others := f.sides(f.last())
