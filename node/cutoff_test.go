@@ -63,13 +63,17 @@ func newSplit(t *testing.T, w *nodetest.World) *split {
 		time.Sleep(300 * time.Millisecond)
 	}
 	w.WaitReady(6*time.Second, s.all...)
+	allowLAN(t, s.all[0])
 	s.devices = connected(t, w, 12, s.all[0])
 	var pokes [][]byte
 	for _, d := range s.devices {
 		if d.At(t, s.all...) == s.all[2] {
 			s.mine = append(s.mine, d)
-			pokes = append(pokes, vpntest.Packet(nodetest.Inner.Next(), d.Inner, 17, make([]byte, 16)))
+			pokes = append(pokes, datagramTo(d, lanAddr))
 		}
+	}
+	if len(s.mine) == 0 {
+		t.Fatal("the last gateway has no device")
 	}
 	end := make(chan struct{})
 	var poking sync.WaitGroup
@@ -88,6 +92,11 @@ func newSplit(t *testing.T, w *nodetest.World) *split {
 	s.stop = func() {
 		close(end)
 		poking.Wait()
+	}
+	before := s.mine[0].Received()
+	time.Sleep(100 * time.Millisecond)
+	if s.mine[0].Received() == before {
+		t.Error("the host's packets do not reach the devices")
 	}
 	return s
 }

@@ -219,7 +219,7 @@ func (g *Gateway) Recheck(k Key) {
 }
 
 // InitiateNow is like Initiate, for a device that was just seen on the given route. It does not wait for RekeyTimeout, because
-// the last initiation may have been sent while the device was off.
+// the last initiation may have been sent while the device was off, or has already been answered.
 func (g *Gateway) InitiateNow(k Key, to Route) {
 	if p := g.peer(k); p != nil {
 		p.sentHandshake.Store(0)

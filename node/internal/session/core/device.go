@@ -25,6 +25,7 @@ type device struct {
 	endpoint    netip.AddrPort // see Core.byEndpoint
 	imported    bool           // the device was taken over, and has not rekeyed since
 	unconfirmed bool           // the device was taken over with its keys, and has not been heard since
+	foreignKeys bool           // the device was taken over, but may have newer keys from another gateway; see displaceKeys
 	dropped     bool           // the engine was told to drop the session, and has not reported its end
 	unanswered  bool           // the last initiation has had no response so far
 	proxied     bool           // this gateway's row has a proxy

@@ -27,7 +27,7 @@ const (
 
 func modeOf(why Reason) HandshakeMode {
 	switch why {
-	case ProxyReturned, HolderMoved, AtBackupPeer:
+	case ProxyReturned, HolderMoved, AtBackupPeer, DisplacesKeys:
 		return InitiateNow
 	case Unserved, Restarted, NewAddress:
 		return InitiateOnce

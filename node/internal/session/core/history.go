@@ -48,6 +48,7 @@ const (
 	WentSilent
 	ForeignClaim
 	ForeignKeys
+	DisplacesKeys
 	TestsReceiving
 	TestsPeers
 	Rechecks
@@ -100,6 +101,7 @@ var reasons = [...]string{
 	WentSilent:     "new handshake: the device is silent, and a gateway has failed or stopped",
 	ForeignClaim:   "new handshake: an unreachable gateway may have taken the device over",
 	ForeignKeys:    "new handshake: the device sends to SELF with keys from another gateway",
+	DisplacesKeys:  "new handshake: the device may still accept packets from an unreachable gateway",
 	TestsReceiving: "new handshake: SELF has lost other gateways, and tests whether its own network works",
 	TestsPeers:     "new handshake: SELF tests whether the gateways that it cannot reach are down",
 	Rechecks:       "new handshake: SELF tests whether an unreachable gateway has taken the device back",

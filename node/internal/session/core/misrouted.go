@@ -27,7 +27,7 @@ func (c *Core) routeMisrouted(in Misrouted) {
 			c.emit(Decrypt{Message: in.Message, From: from})
 		}
 		if d := c.device(owner.Device); from == owner.Endpoint && d.phase.sends() && c.mayReact(d, 0) {
-			c.handshake(d, ForeignKeys, c.routeTo(owner, false))
+			c.onForeignKeys(d, owner)
 		}
 	case !ok || in.Message == nil: // forward only once, to avoid loops between gateways that disagree
 	case c.world.Peers.Of(owner.Owner).Alive():
@@ -59,11 +59,28 @@ func (c *Core) rehandshakeAt(from netip.AddrPort) {
 		}
 	}
 	if own := c.own(d); !own.Released && own.Endpoint == from && !d.phase.leaves() && c.mayReact(d, pause) {
-		c.handshake(d, ForeignKeys, c.routeTo(own, false))
+		c.onForeignKeys(d, own)
 	}
 }
 
-// mayReact limits the handshakes and takeovers that misrouted messages cause to one per device per misroutedInterval.
+// onForeignKeys starts a handshake with a device that sends to this gateway with keys from another gateway.
+func (c *Core) onForeignKeys(d *device, own placement.Session) {
+	d.foreignKeys = d.imported
+	c.handshake(d, ForeignKeys, c.routeTo(own, false))
+}
+
+// displaceKeys starts a second handshake after that of onForeignKeys, if a gateway is unreachable. A gateway that may itself be cut
+// off does not, so that the majority keeps the device.
+//
+// A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still makes the
+// device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the former owner's keys.
+func (c *Core) displaceKeys(d *device) {
+	if p := &c.partition; d.phase.sends() && p.anyUnreachable && !p.doubts() {
+		c.handshake(d, DisplacesKeys, c.routeTo(c.own(d), false))
+	}
+}
+
+// mayReact limits the reactions to misrouted messages (onForeignKeys, or a takeover) to one per device per misroutedInterval.
 //
 // If another gateway may still serve the device, the caller must pass a nonzero pause. The first message then only starts the
 // pause, and a message after the pause causes the handshake. The first message may have been in flight while the device rekeyed.

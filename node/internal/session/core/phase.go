@@ -237,6 +237,10 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 	if !owner.Owner.IsZero() && owner.Owner != c.self {
 		c.repeatKeepalive(d)
 	}
+	if d.foreignKeys && !e.Imported {
+		d.foreignKeys = false
+		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
+	}
 	d.standby = standbyCopy{}
 	c.stop(&d.timers, timerCopy)
 	c.onNewRoute(d, row)
@@ -290,7 +294,7 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	c.endClaim(d)
 	c.stop(&d.timers, timerCopy)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.proxied, d.unanswered, d.standby, d.invited = false, false, false, standbyCopy{}, nil
+	d.imported, d.foreignKeys, d.proxied, d.unanswered, d.standby, d.invited = false, false, false, false, standbyCopy{}, nil
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))

@@ -118,6 +118,40 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 	}
 }
 
+func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
+	for name, c := range map[string]struct{ foreignKeys, exited, alone, want bool }{
+		"the owner is cut off":         {foreignKeys: true, want: true},
+		"the owner has exited":         {foreignKeys: true, exited: true},
+		"this gateway may be cut off":  {foreignKeys: true, alone: true},
+		"the copied keys were current": {},
+	} {
+		l, owner, third := newLoneCore(), gateway.ID{2}, gateway.ID{3}
+		l.activity.Silence = 0
+		l.servedBy(t, owner)
+		l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed, Exited: c.exited})
+		pass := func() {
+			if !c.alone {
+				l.peerServes(third)
+			}
+			l.pass(150 * time.Millisecond)
+		}
+		pass()
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, At: l.clock, Imported: true})
+		if c.foreignKeys {
+			l.input(Misrouted{Index: 99, Message: []byte{4}, From: vpn.Route{Addr: loneEndpoint}})
+		}
+		// The second handshake waits until the first has succeeded, and causes no third.
+		for step, want := range []bool{false, c.want, false} {
+			l.effects = nil
+			pass()
+			if got := slices.ContainsFunc(emitted[Handshake](l), func(h Handshake) bool { return h.Mode == InitiateNow }); got != want {
+				t.Errorf("%s: an InitiateNow handshake after %d completed handshakes: %t, want %t", name, step, got, want)
+			}
+			l.sessionEvent(vpn.Confirmed)
+		}
+	}
+}
+
 func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 	for _, late := range []bool{true, false} {
 		l, owner := newLoneCore(), gateway.ID{2}

@@ -17,6 +17,7 @@ const (
 	timerKeepalive
 	timerLastKeepalive
 	timerRehandshake
+	timerDisplaceKeys
 	timerCopy
 	timerLinger
 	timerPresence
@@ -73,6 +74,8 @@ func (c *Core) fire(t *timer) {
 		c.emit(Keepalive(d.key))
 	case timerRehandshake:
 		c.rehandshake(d, ForeignClaim)
+	case timerDisplaceKeys:
+		c.displaceKeys(d)
 	case timerCopy:
 		c.reviewCopy(d)
 	case timerLinger:
