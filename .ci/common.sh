@@ -42,12 +42,13 @@ install_conda() {
 }
 
 # labs runs `go test -tags lab ARGS` in the long form. It then lists the timings that missed their targets (see Lab.Measure),
-# and repeats those tests. It fails if a test fails, or if three runs of a test miss the same target.
+# and repeats those tests with the same -lab.* flags. It fails if a test fails, or if three runs of a test miss the same target.
 labs() (
 	export GATEMESH_TEST=long GATEMESH_LAB_MISSES
 	GATEMESH_LAB_MISSES=$(mktemp)
 	trap 'rm -f "$GATEMESH_LAB_MISSES"' EXIT
-	status=0
+	status=0 lab_flags=()
+	for arg; do [[ $arg != -lab.* ]] || lab_flags+=("$arg"); done
 	go test -count=1 -timeout 30m -tags lab -v "$@" || status=1
 	missed=$(<"$GATEMESH_LAB_MISSES")
 	for run in 1 2 3; do
@@ -57,7 +58,7 @@ labs() (
 		[ $run -lt 3 ] || exit 1
 		: >"$GATEMESH_LAB_MISSES"
 		while IFS=$'\t' read -r dir name; do
-			go test -C "$dir" -count=1 -timeout 30m -tags lab -v -run "^\\Q${name//\//\\E\$/^\\Q}\\E\$" </dev/null || status=1
+			go test -C "$dir" -count=1 -timeout 30m -tags lab -v -run "^\\Q${name//\//\\E\$/^\\Q}\\E\$" "${lab_flags[@]}" </dev/null || status=1
 		done < <(cut -f1,2 <<<"$missed" | sort -u)
 		missed=$(awk -F'\t' 'NR == FNR { before[$1, $2, $3]; next } ($1, $2, $3) in before' - "$GATEMESH_LAB_MISSES" <<<"$missed")
 	done
