@@ -119,10 +119,12 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 }
 
 func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
-	for name, c := range map[string]struct{ foreignKeys, exited, alone, want bool }{
+	for name, c := range map[string]struct{ foreignKeys, exited, alone, rekeyed, dropped, want bool }{
 		"the owner is cut off":         {foreignKeys: true, want: true},
 		"the owner has exited":         {foreignKeys: true, exited: true},
 		"this gateway may be cut off":  {foreignKeys: true, alone: true},
+		"the device has rekeyed here":  {foreignKeys: true, rekeyed: true},
+		"the device leaves meanwhile":  {foreignKeys: true, dropped: true},
 		"the copied keys were current": {},
 	} {
 		l, owner, third := newLoneCore(), gateway.ID{2}, gateway.ID{3}
@@ -136,9 +138,10 @@ func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 			l.pass(150 * time.Millisecond)
 		}
 		pass()
-		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, At: l.clock, Imported: true})
-		if c.foreignKeys {
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, At: l.clock, Imported: !c.rekeyed})
+		for i := 0; c.foreignKeys && i < 2; i++ { // see mayReact
 			l.input(Misrouted{Index: 99, Message: []byte{4}, From: vpn.Route{Addr: loneEndpoint}})
+			pass()
 		}
 		// The second handshake waits until the first has succeeded, and causes no third.
 		for step, want := range []bool{false, c.want, false} {
@@ -148,6 +151,9 @@ func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 				t.Errorf("%s: an InitiateNow handshake after %d completed handshakes: %t, want %t", name, step, got, want)
 			}
 			l.sessionEvent(vpn.Confirmed)
+			if c.dropped {
+				l.sessionEvent(vpn.Ended)
+			}
 		}
 	}
 }
