@@ -35,7 +35,8 @@ const (
 	// fieldRuleDisabled is a set of restrictions. The rule is disabled unless the set is empty.
 	fieldRuleDisabled = "disabled"
 	// fieldRuleID is written to a device when a rule first names it. It survives a restore. A device that is added later
-	// does not inherit it, even with the name and the DeviceID of a removed device.
+	// does not inherit it, even with the name and the DeviceID of a removed device. If its creation time is the same as well,
+	// it gets the same value when a rule first names it.
 	fieldRuleID = "rule-id"
 )
 

@@ -60,6 +60,30 @@ func TestChosenNamesInDNS(t *testing.T) {
 	}, answersQueries)
 }
 
+// A device gets the RuleID of a removed device if both have the same ID and creation time. An import or an old backup brings such a
+// device back. On the fake clock, adding the key again is enough.
+func TestOperatorCannotInheritRules(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "of a removed device", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		asOperator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
+		printer := api.NewDevice{Name: "printer", PublicKey: newPublicKey()}
+		succeeds(g.AddDevice(ctx, printer))
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: "printer", To: "10.99.0.5"}}})
+		f.ok(g.RemoveDevice(ctx, "printer"))
+		if _, err := g.AddDevice(asOperator, printer); !refused(err, "a rule refers to the device") {
+			t.Fatalf("the operator adds the device again: %v", err)
+		}
+		succeeds(g.AddDevice(ctx, printer))
+		if _, err := g.RekeyDevice(asOperator, "printer", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "a rule refers to the device") {
+			t.Errorf("the operator replaces the key of the device that has come back: %v", err)
+		}
+		f.ok(g.RemoveDevice(ctx, "printer"))
+		time.Sleep(time.Millisecond)
+		succeeds(g.AddDevice(asOperator, printer)) // another device, as far as rules are concerned
+	})
+}
+
 func TestFreedNameGetsNoRule(t *testing.T) {
 	t.Parallel()
 	for _, taker := range []string{"device", "operator"} {

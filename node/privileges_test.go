@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -193,6 +194,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 
 		key := succeeds(g.ShowDevice(admin, "named")).ID
 		f.ok(g.RemoveDevice(admin, "named"))
+		time.Sleep(time.Millisecond) // for the same creation time, see TestOperatorCannotInheritRules
 		succeeds(g.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
 		if _, err := g.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
 			f.t.Errorf("a rule names the device that an operator has added with the name and key of a removed one: %v", err)
