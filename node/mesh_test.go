@@ -87,7 +87,7 @@ func agree(t *testing.T, devices []*nodetest.Device, gateways ...*nodetest.Gatew
 				t.Fatalf("%s: %v", g.Name, err)
 			}
 			if at := device.At(t, gateways...); at == nil || d.Gateway != at.Name {
-				t.Errorf("%s says that %s is at %q, its client says %v", g.Name, d.Name, d.Gateway, at)
+				t.Errorf("%s says that %s is at %q, its client sends to %v", g.Name, d.Name, d.Gateway, device.Peer(t).Endpoint)
 			}
 			if d.RxBytes == 0 || d.TxBytes == 0 || d.LastHandshake == nil || d.Endpoint == "" {
 				t.Errorf("%s says of %s: %+v", g.Name, d.Name, d)

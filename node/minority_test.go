@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -62,7 +63,12 @@ func TestBlockedMeshPort(t *testing.T) {
 					f.suffer(g, 2*time.Second, unharmed, func() {
 						it, others := f.sides(g)
 						block(f, it, others)
-						time.Sleep(testenv.Size(5*time.Second, 5*time.Minute))
+						time.Sleep(5 * time.Second)
+						if testenv.Long() {
+							// Each file names only three gateways, so rebalancing might otherwise use a proxy, which atRest rejects.
+							set(f.t, majority[0], cluster.SettingSteeringAddresses, cluster.AnyAddress)
+							time.Sleep(295 * time.Second)
+						}
 					})
 				})
 				if called > 0 {
