@@ -131,7 +131,7 @@ func (p *privileges) mayHaveMade(action string, d cluster.Device) error {
 		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`", cluster.SettingTagRoles, tags[0], p.role)
 	case len(d.Networks) > 0: // such a network attracts other devices' traffic
 		reason = "it may not set the networks behind a device"
-	case p.named.devices[d.RuleIDOrNew()]: // an import or an old backup brings a device back without its RuleID
+	case p.named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
 		reason = "a rule refers to the device"
 	case address >= 0:
 		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule", d.Addresses[address])
