@@ -61,6 +61,50 @@ func TestInitiateIsNotDelayedByEarlierAttempts(t *testing.T) {
 	})
 }
 
+// A client ignores an initiation right after another, so a second request must wait.
+func TestInitiationsAreSpaced(t *testing.T) {
+	type request func(*vpn.Gateway, vpn.Key, vpn.Route)
+	initiate, initiateNow := (*vpn.Gateway).Initiate, (*vpn.Gateway).InitiateNow
+	rehandshake := func(g *vpn.Gateway, k vpn.Key, _ vpn.Route) { g.Rehandshake(k, 0) }
+	toWrongPort := func(port uint16) request {
+		return func(g *vpn.Gateway, k vpn.Key, to vpn.Route) {
+			g.InitiateOnce(k, vpn.Route{Addr: netip.AddrPortFrom(to.Addr.Addr(), port)})
+		}
+	}
+	for name, tt := range map[string]struct {
+		first, second   request
+		pause           time.Duration // a round trip takes 10 ms
+		sent, completed int
+	}{
+		"at the same time":       {rehandshake, initiate, 0, 1, 1},
+		"before the response":    {rehandshake, initiate, 2 * time.Millisecond, 1, 1},
+		"after the response":     {initiate, initiateNow, 12 * time.Millisecond, 2, 2},
+		"to the right address":   {toWrongPort(1), initiate, 2 * time.Millisecond, 2, 1},
+		"to two wrong addresses": {toWrongPort(1), toWrongPort(2), 2 * time.Millisecond, 2, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T, w *world) {
+				g := w.gateway("192.0.2.1")
+				c := w.client(1, g.addr)
+				c.ping(t)
+				time.Sleep(time.Second)
+				w.net.SetFaults(vpntest.Faults{Latency: 5 * time.Millisecond})
+				tt.first(g.Gateway, c.key, vpn.Route{Addr: c.addr})
+				time.Sleep(tt.pause)
+				tt.second(g.Gateway, c.key, vpn.Route{Addr: c.addr})
+				time.Sleep(time.Millisecond)
+				for _, wait := range []time.Duration{100 * time.Millisecond, 2 * vpn.RekeyTimeout} {
+					g.Rehandshake(c.key, 0) // too soon, so it does nothing
+					time.Sleep(wait)
+					if s := g.Stats(); int(s.InitiationsSent) != tt.sent || int(s.ResponsesReceived) != tt.completed {
+						t.Errorf("after %v: %d initiations and %d responses, want %d and %d", wait, s.InitiationsSent, s.ResponsesReceived, tt.sent, tt.completed)
+					}
+				}
+			})
+		})
+	}
+}
+
 func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")

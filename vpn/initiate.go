@@ -43,8 +43,10 @@ func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	return g.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 
-// Initiate starts a handshake with a device on the given route, regardless of earlier attempts, and retransmits for
-// RekeyAttemptTime. It never blocks. It does nothing if a handshake on the same route was started within RekeyTimeout.
+// Initiate starts a handshake with a device on the given route, and retransmits for RekeyAttemptTime. It never blocks. It does
+// nothing if an earlier call has started a handshake on the same route within RekeyTimeout, and that handshake is still in progress.
+//
+// The initiation waits until the previous initiation is 60 ms old. It is not sent if a handshake on any route completes meanwhile.
 func (g *Gateway) Initiate(k Key, to Route) { g.requestInitiate(k, to, false) }
 
 // InitiateOnce is like Initiate without retransmissions. Use it if the device's address is uncertain.
@@ -358,7 +360,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	}
 	g.applyDevice(p, d)
 	sent := time.Duration(p.sentHandshake.Load())
-	recent := sent != 0 && now-sent < RekeyTimeout
+	recent := sent != 0 && now-sent < RekeyTimeout && !p.postponed
 	if recent && (q.target == nil || (p.target != nil && p.target.route() == q.target.route())) {
 		g.retryAfterTimeout(p, q, sent)
 		return nil, false
@@ -371,11 +373,29 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	if to = p.destinations(); len(to) == 0 {
 		return nil, false
 	}
+	if p.postponed = now < p.nextInitiation; p.postponed {
+		g.postponeInitiation(p)
+		return nil, false
+	}
+	p.nextInitiation = now + initiationSpacing
 	p.sentHandshake.Store(int64(now)) // before sending, so that no other handshake is requested meanwhile
 	at := now + RekeyTimeout + jitter()
 	p.timers.retransmit.Store(int64(at))
 	g.schedule.at(p, at)
 	return to, true
+}
+
+// initiationSpacing is the minimum time between two initiations to a device. A client ignores an initiation that follows another
+// within initiationInterval. Both handshakes would then fail, because only the latest handshake can be completed.
+const initiationSpacing = 3 * initiationInterval // with a margin for jitter
+
+// postponeInitiation leaves an initiation to the retransmission timer, which a response to the previous initiation stops. Called
+// with p.mu held.
+func (g *Gateway) postponeInitiation(p *peer) {
+	p.attempts--                                                                 // the timer counts the attempt
+	p.sentHandshake.CompareAndSwap(0, int64(p.nextInitiation-initiationSpacing)) // the requester may have reset the time
+	p.timers.retransmit.Store(int64(p.nextInitiation))
+	g.schedule.at(p, p.nextInitiation)
 }
 
 // resetAttempts resets the retransmission count for a new handshake. Called with p.mu held.

@@ -64,6 +64,7 @@ type peer struct {
 	response          *unconfirmedResponse // our response to that initiation, until the device confirms it
 	held              *heldHandshake       // nil: none
 	roamedEvent       *queuedEvent         // the queued Roamed event that has not been delivered yet, or nil
+	nextInitiation    time.Duration        // earliest time for an initiation, on the engine's clock
 	handshake         time.Time
 	since             time.Time
 	staged            [][]byte // packets that wait for keys, oldest first, each with room for header, padding and tag
@@ -72,6 +73,7 @@ type peer struct {
 	lastMAC1          [macSize]byte
 	attempts          int32 // number of handshake retries; placed next to the booleans to save padding
 	candidateAttempts uint8 // initiations triggered by candidates since the takeover, up to maxCandidateAttempts
+	postponed         bool  // an initiation waits for nextInitiation, and not for RekeyTimeout
 	hasLastMAC1       bool
 	routed            bool // the peer's addresses are in the allowedIPs table
 	established       bool // the session was confirmed or started by Initiate, so Ended will be reported

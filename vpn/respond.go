@@ -279,7 +279,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	g.setEndpoint(p, from)
 	p.timers.complete()
-	p.attempts, p.target, p.candidate = 0, nil, nil
+	p.attempts, p.postponed, p.target, p.candidate = 0, false, nil, nil
 	g.unpausePeer(p)
 	p.timers.renew.Store(0)
 	g.schedulePersistent(p, g.now())

@@ -95,8 +95,8 @@ const (
 	channelTime       = 400 * time.Millisecond // time for a new holder to open its channels, and for a drain to move most devices
 	holderReview      = time.Second            // a late datagram can switch a route back to a former holder
 	misroutedInterval = vpn.RekeyTimeout       // misrouted messages may be forged, so they cause one reaction in this time
-	uncertainPause    = 100 * time.Millisecond // a first misrouted message may be late, and clients ignore initiations 50 ms apart
-	displacePause     = 60 * time.Millisecond  // between the two handshakes (see displaceKeys); clients ignore initiations 50 ms apart
+	uncertainPause    = 100 * time.Millisecond // a first misrouted message may be late, and clients ignore initiations 20 ms apart
+	displacePause     = 60 * time.Millisecond  // between the two handshakes (see displaceKeys); clients ignore initiations 20 ms apart
 	yieldPause        = 2 * rehandshakeSilence // replaces uncertainPause on the minority side, so that the majority acts first
 )
 

@@ -86,6 +86,7 @@ type session struct {
 
 	current, previous, next     *keypair
 	pending                     *simKey // of our initiation
+	nextInitiation              time.Time
 	endpoint, target, candidate route
 	sent, received              time.Time // timestamps of initiations
 	heard, sentHandshake        time.Time
@@ -332,6 +333,17 @@ func (s *session) initiate(date time.Time) {
 		s.end(true)
 		return
 	}
+	const spacing = 60 * time.Millisecond
+	if keys, next := s.current, s.nextInitiation; s.now.Before(next) {
+		s.sentHandshake = next.Add(-spacing)
+		s.later(next.Sub(s.now), func() {
+			if s.current == keys && s.nextInitiation.Equal(next) {
+				s.initiate(latest(date, s.wall()))
+			}
+		})
+		return
+	}
+	s.nextInitiation = s.now.Add(spacing)
 	began, wait := s.now, vpn.RekeyTimeout+s.jitter(333*time.Millisecond)
 	if s.sentHandshake = began; s.fenced() {
 		s.attempts, wait = s.attempts-1, 100*time.Millisecond
