@@ -4,7 +4,7 @@ ARG GO_IMAGE=docker.io/library/golang:1.27
 FROM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
-RUN CGO_ENABLED=0 go build -trimpath -ldflags='-s -w' -o /out/gatemesh . && mkdir -m 700 /out/data && install -D -m 644 -t /out/doc LICENSE
+RUN GOTOOLCHAIN=auto CGO_ENABLED=0 go build -trimpath -ldflags='-s -w' -o /out/gatemesh . && mkdir -m 700 /out/data && install -D -m 644 -t /out/doc LICENSE
 
 FROM scratch
 # For ACME, OpenID Connect and webhooks.

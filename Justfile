@@ -1,5 +1,8 @@
 # Each recipe is one line, so it can be typed without just. docs/performance.md has the commands for single figures.
 
+# An older Go downloads the version that go.mod names.
+export GOTOOLCHAIN := "auto"
+
 [private]
 default:
     @just --list --unsorted
@@ -16,7 +19,7 @@ package:
 release *targets:
     packaging/release.sh {{targets}}
 
-# Run the tests in their small form: 5 to 9 minutes on two cores
+# Run the tests in their small form
 test *flags:
     go test ./... {{flags}}
 

@@ -1,8 +1,18 @@
 # Settings and functions for the scripts in .ci.
 
-# The go command downloads the version that go.mod names, if another version is installed.
-export GOTOOLCHAIN
-GOTOOLCHAIN=go$(sed -n 's/^go //p' "$(dirname "${BASH_SOURCE[0]}")/../go.mod")
+# go downloads the version that go.mod names, if an older version is installed. The variable is not exported, so that the
+# README's commands run with the machine's own settings.
+go() { GOTOOLCHAIN=auto command go "$@"; }
+
+# readme COMMAND [ARGS...] runs the first line of README.md that has COMMAND, as it is printed, with further arguments.
+readme() {
+	local line
+	if ! line=$(grep -m1 -E "^    (.* )?$1( |\$)" README.md); then
+		echo "README.md has no command \"$1\"" >&2
+		return 1
+	fi
+	bash -c "${line%%#*} \"\$@\"" bash "${@:2}"
+}
 
 # step prints a heading with the time since the script began.
 step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }

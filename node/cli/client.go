@@ -141,7 +141,7 @@ func self() string {
 	case err != nil:
 		return "gatemesh"
 	case strings.Contains(exe, string(filepath.Separator)+"go-build"):
-		return "go run ."
+		return goRun()
 	}
 	if found, err := exec.LookPath("gatemesh"); err == nil {
 		if a, err := filepath.EvalSymlinks(found); err == nil && a == exe {
@@ -152,6 +152,15 @@ func self() string {
 		return "gatemesh"
 	}
 	return os.Args[0]
+}
+
+// goRun returns the README's command that runs the program from its source. Without the prefix, an older Go may refuse to
+// build. Windows has no such prefix, and the README sets the variable for the whole shell there.
+func goRun() string {
+	if os.Getenv("GOTOOLCHAIN") == "auto" && runtime.GOOS != "windows" {
+		return "GOTOOLCHAIN=auto go run ."
+	}
+	return "go run ."
 }
 
 // Flags for addressing a gateway on another machine.
