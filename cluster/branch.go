@@ -13,9 +13,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/prefixmap"
 )
 
 // A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
@@ -145,9 +144,9 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 type branchTable struct {
 	all      []Branch // by name, then key
 	byKey    map[Key]Branch
-	holders  bart.Table[Key] // maps routed networks to their branch
-	prefixes []netip.Prefix  // Prefixes of all branches, oldest claim first
-	reserved []netip.Prefix  // Reserved prefixes of all branches
+	holders  prefixmap.Map[Key] // maps routed networks to their branch
+	prefixes []netip.Prefix     // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix     // Reserved prefixes of all branches
 }
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.

@@ -12,9 +12,8 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/prefixmap"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -351,7 +350,7 @@ type ruleIndex struct {
 }
 
 // namedPrefixes is the immutable set of prefixes that rules name.
-type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
+type namedPrefixes struct{ prefixes prefixmap.Map[netip.Prefix] }
 
 // singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool is the
 // prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not count, because

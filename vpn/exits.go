@@ -7,8 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gaissmai/bart"
-
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
 )
 
@@ -71,7 +70,7 @@ func (g *Gateway) SetExits(e Exits) {
 
 // exitTable is the packet path's form of Exits. It is immutable.
 type exitTable struct {
-	networks  bart.Table[*network]
+	networks  prefixmap.Map[*network]
 	elsewhere network // all addresses outside the networks
 	gateways  map[filter.Exit]exit
 }

@@ -5,14 +5,15 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/gaissmai/bart"
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/prefixmap"
 )
 
 func TestPrefixTableIsATrie(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var table prefixTable[int]
-		var model bart.Table[*int]
+		model := new(prefixmap.Map[*int])
 		addr := rapid.Custom(func(t *rapid.T) netip.Addr {
 			a := netip.AddrFrom4([4]byte{10, 0, 0, rapid.ByteMax(63).Draw(t, "host")})
 			if rapid.Bool().Draw(t, "IPv6") {
@@ -23,8 +24,8 @@ func TestPrefixTableIsATrie(t *testing.T) {
 		for range rapid.IntRange(1, 300).Draw(t, "changes") {
 			a := addr.Draw(t, "address")
 			p, v := netip.PrefixFrom(a, a.BitLen()-rapid.SampledFrom([]int{0, 0, 0, 1, 4}).Draw(t, "host bits")).Masked(), new(int)
-			if model.Insert(p, v); rapid.IntRange(0, 2).Draw(t, "removal") == 0 {
-				model.Delete(p)
+			if model = model.With(p, v); rapid.IntRange(0, 2).Draw(t, "removal") == 0 {
+				model = model.Without(p)
 				v = nil
 			}
 			table.set(p, v)

@@ -7,8 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
 )
 
@@ -148,9 +147,9 @@ func canonical(prefixes []netip.Prefix) []netip.Prefix {
 // Each update of the copy-on-write trie copies a path, about 4 KB with thousands of devices. Nearly all prefixes are single
 // addresses, so those are kept in a hash table that is updated in place.
 type prefixTable[T any] struct {
-	buckets  atomic.Pointer[hostBuckets[T]] // nil: there are none yet
-	hosts    int                            // number of entries in buckets
-	networks atomic.Pointer[bart.Table[*T]] // nil: there are none yet
+	buckets  atomic.Pointer[hostBuckets[T]]    // nil: there are none yet
+	hosts    int                               // number of entries in buckets
+	networks atomic.Pointer[prefixmap.Map[*T]] // nil: there are none yet
 }
 
 // hostBuckets is a chained hash table of single addresses. Its length is a power of two.
@@ -215,11 +214,11 @@ func (t *prefixTable[T]) set(p netip.Prefix, v *T) {
 	case p.IsSingleIP():
 		t.setHost(p.Addr(), v)
 	case v == nil:
-		t.networks.Store(networks.DeletePersist(p))
+		t.networks.Store(networks.Without(p))
 	case networks == nil:
-		t.networks.Store(new(bart.Table[*T]).InsertPersist(p, v))
+		t.networks.Store(new(prefixmap.Map[*T]).With(p, v))
 	default:
-		t.networks.Store(networks.InsertPersist(p, v))
+		t.networks.Store(networks.With(p, v))
 	}
 }
 

@@ -35,7 +35,7 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/gaissmai/bart"
+	"gatemesh/internal/prefixmap"
 )
 
 // Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
@@ -63,8 +63,8 @@ func (s directions) within(other directions) bool { return s != 0 && s&^other ==
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   bart.Table[bool] // whether an address has the isDevice trait; a smaller table than Filter.classes
-	classes   bart.Table[*class]
+	devices   prefixmap.Map[bool] // whether an address has the isDevice trait; a smaller table than Filter.classes
+	classes   prefixmap.Map[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports

@@ -7,12 +7,12 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
 
 	"gatemesh/internal/netmon"
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/host/nft"
 )
 
@@ -34,7 +34,7 @@ type Router struct {
 // Omission describes the routes that a Network leaves out. The zero value stands for none.
 type Omission struct {
 	IPv4, IPv6 bool // routes of that family are left out
-	watched    *bart.Lite
+	watched    *prefixmap.Set
 }
 
 // Covers reports whether a notification is about a route that is left out, and so does not change the Network.
@@ -44,7 +44,7 @@ func (o Omission) Covers(e netmon.Event) bool {
 
 // covers is like Covers, for a remote route.
 func (o Omission) covers(dst netip.Prefix, table int) bool {
-	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isOwnersTable(table) && !o.watched.OverlapsPrefix(dst)
+	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isOwnersTable(table) && !o.watched.Overlaps(dst)
 }
 
 // maxRemoteRoutes is the number of remote routes of a family beyond which a Network leaves them out.
@@ -58,7 +58,7 @@ func ReadNetwork(watched ...netip.Prefix) (n Network, err error) {
 	if n, err = ReadLinks(); err != nil {
 		return n, err
 	}
-	n.Omitted.watched = new(bart.Lite)
+	n.Omitted.watched = new(prefixmap.Set)
 	for _, p := range watched {
 		n.Omitted.watched.Insert(p)
 	}

@@ -14,9 +14,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/gaissmai/bart"
 	"golang.org/x/sys/unix"
 
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/host"
 	"gatemesh/vpn/host/nft"
 	"gatemesh/vpn/tun"
@@ -37,7 +37,7 @@ type Dataplane struct {
 	want Config     // desired state, with the actual interface name
 
 	status  atomic.Pointer[Status]
-	routes6 atomic.Pointer[bart.Lite] // see func routes6
+	routes6 atomic.Pointer[prefixmap.Set] // see func routes6
 }
 
 var _ tun.MultiQueue = (*Dataplane)(nil)
@@ -241,11 +241,11 @@ func holderOf(a netip.Addr, n host.Network) string {
 var internet6 = netip.MustParsePrefix("2000::/3")
 
 // routes6 returns the IPv6 destinations of the routes, or nil if they cover the internet or are too many to be known.
-func routes6(n host.Network) *bart.Lite {
+func routes6(n host.Network) *prefixmap.Set {
 	if n.Omitted.IPv6 {
 		return nil
 	}
-	routed := new(bart.Lite)
+	routed := new(prefixmap.Set)
 	for _, r := range n.Routes {
 		dst := host.PrefixOf(r.Dst)
 		if !dst.Addr().Is6() || (r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL) {

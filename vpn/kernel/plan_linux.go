@@ -6,11 +6,11 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
 
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/host"
 	"gatemesh/vpn/host/nft"
@@ -240,7 +240,7 @@ func (c Config) bypassRules(family int) []host.PolicyRule {
 // bypassRoutes returns, by destination, the routes that the main table would use for the branches if there were no tunnel. A
 // branch is omitted if the host has no route to it except through the tunnel.
 func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) map[netip.Prefix]netlink.Route {
-	main := new(bart.Table[*netlink.Route])
+	main := new(prefixmap.Map[*netlink.Route])
 	for i, r := range routes {
 		dst := host.PrefixOf(r.Dst)
 		if !dst.IsValid() || r.Table != unix.RT_TABLE_MAIN || r.LinkIndex == tunnel || r.Tos != 0 {

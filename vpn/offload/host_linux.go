@@ -14,12 +14,12 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
-	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"gatemesh/internal/netmon"
+	"gatemesh/internal/prefixmap"
 )
 
 var (
@@ -95,9 +95,9 @@ func (h *host) Close() error {
 // change says which flows the changes of the host may affect. The zero value affects none.
 type change struct {
 	all    bool
-	survey bool       // the interfaces or the obstacles may have changed too
-	routes *bart.Lite // destinations of the remote routes that have changed; may be nil
-	macs   []mac      // former addresses of neighbours
+	survey bool           // the interfaces or the obstacles may have changed too
+	routes *prefixmap.Set // destinations of the remote routes that have changed; may be nil
+	macs   []mac          // former addresses of neighbours
 }
 
 // lookInterval is the time between two looks for rules whose changes are not reported.
@@ -113,7 +113,7 @@ func (h *host) changes(tunnel *string, now time.Duration) (c change) {
 			return
 		}
 		if c.routes == nil {
-			c.routes = new(bart.Lite)
+			c.routes = new(prefixmap.Set)
 		}
 		c.routes.Insert(e.Remote)
 	})

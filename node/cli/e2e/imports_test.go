@@ -227,6 +227,15 @@ func TestImports(t *testing.T) {
 	}
 }
 
+// TestBartIsHidden fails if a package imports bart itself, which would double the time that our packages take to compile.
+func TestBartIsHidden(t *testing.T) {
+	for _, f := range sourceFiles(t) {
+		if f.pkg != "internal/prefixmap" && slices.Contains(f.foreign, "github.com/gaissmai/bart") {
+			t.Errorf("%s imports bart; use internal/prefixmap", f.path)
+		}
+	}
+}
+
 // TestEngineImports keeps gVisor, nftables and eBPF out of the engine, the filter, and all packages that they import.
 func TestEngineImports(t *testing.T) {
 	files := slices.DeleteFunc(sourceFiles(t), func(f sourceFile) bool { return strings.HasSuffix(f.path, "_test.go") })

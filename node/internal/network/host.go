@@ -13,11 +13,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/internal/prefixmap"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
@@ -167,7 +166,7 @@ type clash struct {
 // The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
 // connection closes. Newer connections already run through the tunnel.
 func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (plan hostPlan) {
-	var routed bart.Lite
+	var routed prefixmap.Set
 	for _, p := range was.Branches {
 		routed.Insert(p)
 	}

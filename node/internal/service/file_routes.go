@@ -7,10 +7,10 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/gaissmai/bart"
 	"go4.org/netipx"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/prefixmap"
 )
 
 // clusterRoutes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
@@ -60,12 +60,12 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
 	r.earlier = map[uint64]int{r.hash: 0}
-	var routed bart.Lite
+	var routed prefixmap.Set
 	for _, p := range r.networks {
 		routed.Insert(p)
 	}
 	for _, p := range prefixes {
-		if !routed.LookupPrefix(p) {
+		if !routed.Covers(p) {
 			routed.Insert(p)
 			r.branches, r.hash = append(r.branches, p), r.hash+hashPrefixes([]netip.Prefix{p})<<1
 			r.earlier[r.hash] = len(r.branches)
