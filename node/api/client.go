@@ -154,8 +154,8 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// exchange sends a request, and stores the response in the value that out points to.
-func (c *Client) exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
+// Exchange is [Op.Call] without types: it sends the input in, and stores the response in the value that out points to.
+func (c *Client) Exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
 	ctx, cancel := withTimeout(ctx, op)
 	defer cancel()
 	resp, err := c.call(ctx, op, ref, in)

@@ -224,9 +224,14 @@ func download[In any](pattern string, who Audience, summary string, options ...o
 
 // Call copies the response to w. After an error the output is incomplete.
 func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) error {
-	ctx, cancel := withTimeout(ctx, o.Operation)
+	return c.download(ctx, o.Operation, in, w)
+}
+
+// download is the body of [Download.Call].
+func (c *Client) download(ctx context.Context, o *Operation, in any, w io.Writer) error {
+	ctx, cancel := withTimeout(ctx, o)
 	defer cancel()
-	path, body, err := encodeRequest(o.Operation, "", in)
+	path, body, err := encodeRequest(o, "", in)
 	if err != nil {
 		return err
 	}
@@ -245,16 +250,20 @@ func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) e
 
 // Serve registers a handler that streams its response.
 func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var in In
-		err := readInput(o.Operation, w, r, &in)
+	mux.serveDownload(o.Operation, func(ctx context.Context, in any, w io.Writer) error { return f(ctx, *in.(*In), w) })
+}
+
+// serveDownload is the body of [Download.Serve].
+func (m *Router) serveDownload(o *Operation, f func(ctx context.Context, in any, w io.Writer) error) {
+	m.add(o, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput(o, w, r)
 		if err != nil {
 			return err
 		}
 		w.Header().Set("Content-Type", "application/octet-stream")
 		out := &startedWriter{w: w}
 		if err = f(r.Context(), in, out); err != nil && out.started { // abort, or the client would take the response as complete
-			mux.log.Error("request", "route", o.String(), "err", err)
+			m.log.Error("request", "route", o.String(), "err", err)
 			panic(http.ErrAbortHandler)
 		}
 		return err

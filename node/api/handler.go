@@ -1,6 +1,7 @@
 package api
 
 import (
+	"reflect"
 	"bytes"
 	"context"
 	"crypto/sha256"
@@ -100,19 +101,20 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 	m.mux.Handle(op.String(), h)
 }
 
-// readInput stores the input of a request in the value that in points to: see [Op].
-func readInput(op *Operation, w http.ResponseWriter, r *http.Request, in any) error {
+// readInput returns a pointer to the input of a request: see [Op].
+func readInput(op *Operation, w http.ResponseWriter, r *http.Request) (in any, err error) {
+	in = reflect.New(op.input).Interface()
 	if file, ok := in.(*io.Reader); ok {
 		*file = r.Body
-		return nil
+		return in, nil
 	}
 	if _, none := in.(*None); none || op.In != nil {
-		return readBody(w, r, op.maxBody, in)
+		return in, readBody(w, r, op.maxBody, in)
 	}
 	if err := decodeQuery(r.URL.Query(), in); err != nil {
-		return err
+		return nil, err
 	}
-	return readBody(w, r, maxBody, new(None))
+	return in, readBody(w, r, maxBody, new(None))
 }
 
 // readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any may be a

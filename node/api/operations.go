@@ -138,6 +138,9 @@ var rawBytes = reflect.TypeFor[[]byte]()
 
 // Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
 // input as a JSON body, except that an [io.Reader] is sent unchanged.
+//
+// Generic code is compiled again for each operation, in each package that uses the operation. So the generic functions of this package
+// only convert types, and call a function that is not generic.
 type Op[In, Out any] struct{ *Operation }
 
 // op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
@@ -171,13 +174,21 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 
 // Serve registers f as the operation's handler. f gets the path's {ref}, or "" if the path has none.
 func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, in In) (Out, error)) {
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var in In
-		if err := readInput(o.Operation, w, r, &in); err != nil {
+	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
+}
+
+// untypedHandler implements an operation. The parameter in points to the input.
+type untypedHandler func(ctx context.Context, ref string, in any) (out any, err error)
+
+// serve is the body of [Op.Serve].
+func (m *Router) serve(op *Operation, f untypedHandler) {
+	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput(op, w, r)
+		if err != nil {
 			return err
 		}
 		out, err := f(r.Context(), r.PathValue("ref"), in)
-		if err != nil || !o.Paged {
+		if err != nil || !op.Paged {
 			return replyWith(w, out, err)
 		}
 		var p Page
@@ -191,13 +202,13 @@ func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, 
 
 // Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
 func (o Op[In, Out]) Call(ctx context.Context, c *Client, ref string, in In) (out Out, err error) {
-	err = c.exchange(ctx, o.Operation, ref, in, &out)
+	err = c.Exchange(ctx, o.Operation, ref, in, &out)
 	return out, err
 }
 
 // Do is Call for a caller that does not need the output.
 func (o Op[In, Out]) Do(ctx context.Context, c *Client, ref string, in In) error {
-	return c.exchange(ctx, o.Operation, ref, in, new(Out))
+	return c.Exchange(ctx, o.Operation, ref, in, new(Out))
 }
 
 // Code is the kind of an [Error].

@@ -39,11 +39,11 @@ func (p Page) Bounds(n int) (from, to int) {
 // ServePage is like [Op.Serve], for a function that applies the [Page] itself and also returns the total number of matches.
 func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var q Q
-		if err := readInput(o.Operation, w, r, &q); err != nil {
+		q, err := readInput(o.Operation, w, r)
+		if err != nil {
 			return err
 		}
-		page, total, err := f(r.Context(), q)
+		page, total, err := f(r.Context(), *q.(*Q))
 		return replyPage(w, page, total, err)
 	})
 }
@@ -196,10 +196,16 @@ type StaleField struct {
 func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
+	mux.serveEdit(o.Operation,
+		func(ctx context.Context, ref string, in any) (any, error) { return edit(ctx, ref, *in.(*In)) },
+		func(ctx context.Context, ref string) (any, error) { return read(ctx, ref) })
+}
+
+// serveEdit is the body of [ServeEdit].
+func (m *Router) serveEdit(op *Operation, edit untypedHandler, read func(context.Context, string) (any, error)) {
 	var conditional sync.Mutex // held from the comparison to the end of the edit
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var in In
-		err := readInput(o.Operation, w, r, &in)
+	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput(op, w, r)
 		if err != nil {
 			return err
 		}

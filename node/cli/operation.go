@@ -30,7 +30,22 @@ import (
 //
 // The read function validates and completes the input, and the show function prints the output. Either may be nil.
 func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
-	fields := inputFields(reflect.TypeFor[In]())
+	return deriveUntyped(op.Operation, reflect.TypeFor[In](), &cmd, untypedReader(read), untypedPrinter(show))
+}
+
+// untypedReader converts a read function of derive. The result takes a *In.
+func untypedReader[In any](read func(*cli.Context, *In) error) func(*cli.Context, any) error {
+	if read == nil {
+		return nil
+	}
+	return func(c *cli.Context, in any) error { return read(c, in.(*In)) }
+}
+
+// deriveUntyped is the body of derive. It is not generic, so that it is compiled once, and not for each operation.
+func deriveUntyped(
+	op *api.Operation, input reflect.Type, cmd *cli.Command, read func(*cli.Context, any) error, show printer[any],
+) *cli.Command {
+	fields := inputFields(input)
 	var flags []cli.Flag
 	for _, f := range fields {
 		if f.Tag.Get("flag") != "" {
@@ -46,31 +61,30 @@ func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Con
 		cmd.Flags = append(cmd.Flags, jsonFlag)
 	}
 	if op.Method == http.MethodGet && (op.Out.Kind() == reflect.Slice || cmd.Name == "list") {
-		watchable(&cmd)
+		watchable(cmd)
 	}
 	cmd.Action = func(c *cli.Context) error {
 		args, err := arguments(c)
 		if err != nil {
 			return err
 		}
-		var in In
-		value := reflect.ValueOf(&in).Elem()
+		value := reflect.New(input).Elem()
 		for _, f := range fields {
 			if err := readField(c, f, value.FieldByIndex(f.Index)); err != nil {
 				return err
 			}
 		}
 		if read != nil {
-			if err := read(c, &in); err != nil {
+			if err := read(c, value.Addr().Interface()); err != nil {
 				return err
 			}
 		}
 		if op.Method == http.MethodPatch && len(flags) > 1 && value.IsZero() {
 			return usagef("missing %s", anyOf(flags))
 		}
-		return callAndPrint(c, op, firstOf(args), in, show)
+		return callAndPrintUntyped(c, op, firstOf(args), value.Interface(), show)
 	}
-	return &cmd
+	return cmd
 }
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.
@@ -185,6 +199,14 @@ func parseInt(f reflect.StructField, flag, text string) (int, error) {
 // return an error.
 type printer[T any] = func(*output, T) error
 
+// untypedPrinter converts a printer, which may be nil. The result must get a T.
+func untypedPrinter[T any](show printer[T]) printer[any] {
+	if show == nil {
+		return nil
+	}
+	return func(o *output, v any) error { return show(o, v.(T)) }
+}
+
 // output is the destination of a printer. Warnings are written to App.ErrWriter instead, so that they appear in every mode.
 type output struct {
 	*cli.Context
@@ -240,12 +262,19 @@ func asTable[T any](none string, head table.Row, row func(T) table.Row) printer[
 // callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
 // function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
+	return callAndPrintUntyped(c, op.Operation, ref, in, untypedPrinter(show))
+}
+
+// callAndPrintUntyped is the body of callAndPrint.
+func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, show printer[any]) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
-			out, err := op.Call(c.Context, s, ref, in)
+			response := reflect.New(op.Out)
+			err := s.Exchange(c.Context, op, ref, in, response.Interface())
 			if err != nil {
 				return err
 			}
+			out := response.Elem().Interface()
 			o := &output{Context: c, client: s, stdout: stdout, notes: notes}
 			if givenAt(c, "json").Bool("json") {
 				o.stdout, o.notes, o.json = io.Discard, io.Discard, out
