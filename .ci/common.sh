@@ -51,7 +51,7 @@ install_conda() {
 	PATH=$PATH:$dir/bin
 }
 
-# labs runs `go test -tags lab ARGS` in the long form. It then lists the timings that missed their targets (see Lab.Measure),
+# labs runs `go test -tags lab ARGS` in the long form. It then lists the promises that missed their targets (see Lab.Measure),
 # and repeats those tests with the same -lab.* flags. It fails if a test fails, or if three runs of a test miss the same target.
 labs() (
 	export GATEMESH_TEST=long GATEMESH_LAB_MISSES

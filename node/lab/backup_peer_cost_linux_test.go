@@ -60,7 +60,7 @@ func TestLabBackupPeerCost(t *testing.T) {
 		t.Fatal(err)
 	}
 	base, total := 100*float64(laterWithout-cpuWithout)/float64(vpntest.IdleRekey), 100*float64(laterWith-cpuWith)/float64(vpntest.IdleRekey)
-	lab.Measure(total-base <= 3, "backup gateways cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 3 %%", total-base, total, base)
+	lab.Report(total-base <= 3, "backup gateways cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 3 %%", total-base, total, base)
 	bytes := (heapWith - heapWithout) / devices
 	lab.Measure(bytes <= 1000, "and %d bytes of heap per device and gateway, at most 1000", bytes)
 }

@@ -70,7 +70,7 @@ func TestLabFlatCost(t *testing.T) {
 			}
 			if t.Log(&table); build == "this" {
 				lab.Measure(traffic[1] <= 2*traffic[0], "idle traffic among 16, at most 2 × that among 3: %.2f ×", traffic[1]/traffic[0])
-				lab.Measure(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
+				lab.Report(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
 			}
 		})
 	}

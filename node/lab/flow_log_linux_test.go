@@ -351,6 +351,6 @@ func TestLabFlowLogCost(t *testing.T) {
 	slices.Sort(off)
 	slices.Sort(on)
 	a, b := off[len(off)/2], on[len(on)/2]
-	s.lab.Measure(b <= a*115/100, "CPU per small packet with log and limits is at most 1.15 times that without: %d and %d ns", b, a)
+	s.lab.Report(b <= a*115/100, "CPU per small packet with log and limits is at most 1.15 times that without: %d and %d ns", b, a)
 	t.Logf("off: %d\non:  %d", off, on)
 }

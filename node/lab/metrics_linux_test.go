@@ -271,7 +271,7 @@ func TestLabMetricsCost(t *testing.T) {
 	}
 	is, isWith, took := without[0].Process.Usage(), with[0].Process.Usage(), time.Since(begin)
 	base, total := 100*float64(is.CPU-was.CPU)/float64(took), 100*float64(isWith.CPU-wasWith.CPU)/float64(took)
-	lab.Measure(total-base <= 1, "metrics cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 1 %%", total-base, total, base)
+	lab.Report(total-base <= 1, "metrics cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 1 %%", total-base, total, base)
 	lab.Measure(scrapes.P(1) <= 50*time.Millisecond, "a scrape of %d bytes takes at most 50 ms: %v; all: %v", size, scrapes, []time.Duration(scrapes))
 	t.Logf("resident: %d MB with, %d MB without", isWith.RSS/1e6, is.RSS/1e6)
 	for range 3 {

@@ -46,7 +46,7 @@ func TestLabProxyCost(t *testing.T) {
 		}
 		ratio := median(passing) / median(serving)
 		table.Row(name, int(median(rates)), median(passing), median(serving), ratio)
-		lab.Measure(ratio <= 0.7, "%s: passing on costs at most 0.7 of serving: %.2f", name, ratio)
+		lab.Report(ratio <= 0.7, "%s: passing on costs at most 0.7 of serving: %.2f", name, ratio)
 	}
 	t.Log(&table)
 }

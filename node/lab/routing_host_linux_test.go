@@ -90,6 +90,7 @@ func TestLabRoutingLargeTable(t *testing.T) {
 	for i, p := range processes {
 		u := p.Usage()
 		share := 100 * float64(u.CPU-before[i].CPU) / float64(period)
-		lab.Measure(share <= 3 && u.RSS <= 90<<20, "%s takes ≤ 3 %% of a core and ≤ 90 MB: %.1f %%, %d MB", p.Name, share, u.RSS>>20)
+		lab.Report(share <= 3, "%s takes ≤ 3 %% of a core: %.1f %%", p.Name, share)
+		lab.Measure(u.RSS <= 90<<20, "%s takes ≤ 90 MB: %d MB", p.Name, u.RSS>>20)
 	}
 }

@@ -73,7 +73,7 @@ func limitedStream(t *testing.T, lab *labtest.Lab, table *labtest.Table, c *labt
 	table.Row(when, direction, congestion, limit, fmt.Sprintf("%.1f %%", 100*share), s.Retransmits, gain(.5), gain(.95), gain(1), lost)
 	what := fmt.Sprintf("%s, %s at %v Mb/s", when, direction, limit)
 	lab.Must(share <= 1.05, "%s: TCP gets at most 105 %%: %.1f", what, 100*share)
-	lab.Measure(share >= 0.85, "%s: TCP gets at least 85 %%: %.1f", what, 100*share)
+	lab.Report(share >= 0.85, "%s: TCP gets at least 85 %%: %.1f", what, 100*share)
 	lab.Measure(lost == 0, "%s: no ping is lost: %d", what, lost)
 	lab.Measure(gain(.95) <= 30*time.Millisecond, "%s: a ping gains at most 30 ms, p95: %v", what, gain(.95))
 }

@@ -148,7 +148,12 @@ func TestLabWebSocket(t *testing.T) {
 		laptop.Run("nft", "-f", write("rules.nft", c.rules))
 		laptop.restart(c.what, "websocket", c.env)
 		for i, bits := range laptop.throughput() {
-			lab.Measure(bits >= overUDP[i]/2, "%s: %.0f Mb/s %s, %.2f times UDP (target 0.5)", c.what, bits/1e6, []string{"up", "down"}[i], bits/overUDP[i])
+			figure := fmt.Sprintf("%s: %.0f Mb/s %s, %.2f times UDP", c.what, bits/1e6, []string{"up", "down"}[i], bits/overUDP[i])
+			if c.what == "tinyproxy" { // no target: this proxy takes as much CPU time as the client
+				t.Log(figure)
+				continue
+			}
+			lab.Report(bits >= overUDP[i]/2, "%s (target 0.5)", figure)
 		}
 		t.Logf("%s: CPU time of the client %v, of tinyproxy %v, of Squid %v",
 			c.what, laptop.client.Usage().CPU, tinyproxy.Usage().CPU, squid.Usage().CPU)

@@ -157,30 +157,55 @@ func (l *Lab) Must(ok bool, format string, args ...any) {
 	l.tb.Logf("must: %s", statement)
 }
 
-// missesVariable names a file to which Measure appends a line for each missed target. The fields of a line are separated by tabs:
-// the package's directory, the name of the test, the file and line of the call, and the statement.
-const missesVariable = "GATEMESH_LAB_MISSES"
+// Variables that name the files to which Measure appends each missed target, and Report each figure. The fields of a line are separated
+// by tabs: the package's directory, the name of the test, the file and line of the call, and the statement.
+const (
+	missesVariable  = "GATEMESH_LAB_MISSES"
+	figuresVariable = "GATEMESH_LAB_FIGURES"
+)
 
-// Measure logs a time or a cost beside its target. A miss does not fail the test, because such figures depend on the machine and its
-// load. .ci/full repeats the test instead, and fails if three runs miss the same target. Use [Lab.Must] for a count, and
-// [Lab.Eventually] to assert that the measured event happens at all.
+// Measure logs a promise to users beside its target, such as the time of a failover or a bound on memory. A miss does not fail the
+// test, because such figures depend on the machine and its load. .ci/full repeats the test instead, and fails if three runs miss the
+// same target. Use [Lab.Must] for a count, and [Lab.Eventually] to assert that the measured event happens at all.
 func (l *Lab) Measure(met bool, format string, args ...any) {
 	l.tb.Helper()
 	statement := fmt.Sprintf(format, args...)
-	if met {
-		l.tb.Logf("target met: %s", statement)
-		return
-	}
-	l.tb.Logf("target MISSED: %s", statement)
-	if path := os.Getenv(missesVariable); path != "" {
-		_, file, line, _ := runtime.Caller(1)
-		if err := recordMiss(path, l.tb.Name(), fmt.Sprintf("%s:%d", filepath.Base(file), line), statement); err != nil {
-			l.tb.Errorf("record the missed target: %v", err)
-		}
+	l.tb.Logf("target %s: %s", outcomeText(met), statement)
+	if !met {
+		l.record(missesVariable, statement)
 	}
 }
 
-func recordMiss(path, test, call, statement string) error {
+// Report logs a throughput or a cost in CPU time beside its target. Such a figure says as much about the machine as about the program,
+// so a miss fails nothing. .ci/full lists all these figures at its end.
+func (l *Lab) Report(met bool, format string, args ...any) {
+	l.tb.Helper()
+	statement := outcomeText(met) + ": " + fmt.Sprintf(format, args...)
+	l.tb.Logf("target %s", statement)
+	l.record(figuresVariable, statement)
+}
+
+func outcomeText(met bool) string {
+	if met {
+		return "met"
+	}
+	return "MISSED"
+}
+
+// record appends a statement of Measure or Report to the file that an environment variable names, if the variable is set.
+func (l *Lab) record(variable, statement string) {
+	l.tb.Helper()
+	path := os.Getenv(variable)
+	if path == "" {
+		return
+	}
+	_, file, line, _ := runtime.Caller(2)
+	if err := appendStatement(path, l.tb.Name(), fmt.Sprintf("%s:%d", filepath.Base(file), line), statement); err != nil {
+		l.tb.Errorf("record a figure: %v", err)
+	}
+}
+
+func appendStatement(path, test, call, statement string) error {
 	dir, err := os.Getwd()
 	if err != nil {
 		return err

@@ -11,7 +11,7 @@ import (
 )
 
 // scheduleVariable names a file with one letter for each run of TestMissedTargets as a lab: the target that the run misses, "a" or
-// "b". Any other letter misses none.
+// "b". Any other letter misses none. Each run also misses the target of a figure, which must neither fail nor repeat the lab.
 const scheduleVariable = "GATEMESH_TEST_SCHEDULE"
 
 // TestMissedTargets runs itself as a lab, through the function of .ci/common.sh that repeats labs.
@@ -34,12 +34,15 @@ func TestMissedTargets(t *testing.T) {
 			t.Fatal(err)
 		}
 		script := exec.Command("bash", "-euc", ". ../../../.ci/common.sh; labs -run '^TestMissedTargets$'")
-		script.Env = append(os.Environ(), scheduleVariable+"="+path)
+		script.Env = append(os.Environ(), scheduleVariable+"="+path, figuresVariable+"="+path+".figures")
 		out, err := script.CombinedOutput()
 		left, _ := os.ReadFile(path) // compared below
 		listed := strings.Contains(string(out), "\ttarget a\n")
 		if (err != nil) != c.fails || string(left) != c.left || listed != (c.schedule[0] == 'a') {
 			t.Errorf("%s: error %v, runs left %q; want failure %v, %q\n%s", c.schedule, err, left, c.fails, c.left, out)
+		}
+		if figures, err := os.ReadFile(path + ".figures"); !strings.Contains(string(figures), "\tMISSED: figure c\n") {
+			t.Errorf("%s: the figures are %q, %v", c.schedule, figures, err)
 		}
 	}
 }
@@ -55,4 +58,5 @@ func missAsScheduled(t *testing.T, path string) {
 	lab := &Lab{tb: t}
 	lab.Measure(schedule[0] != 'a', "target a")
 	lab.Measure(schedule[0] != 'b', "target b")
+	lab.Report(false, "figure c")
 }
