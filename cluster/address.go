@@ -188,16 +188,16 @@ func (t *tx) reservations() (reservations, error) {
 	if t.hostReservations != nil {
 		return t.hostReservations, nil
 	}
-	v, err := readMembership(t.Committed())
+	committed, v, err := t.committedConfig()
 	if err != nil {
 		return nil, err
 	}
 	t.hostReservations = reservations{}
-	return t.hostReservations, crdt.EachIn(t.Committed(), kindGateway, func(id []byte, e *entity) error {
+	return t.hostReservations, crdt.EachIn(committed, kindGateway, func(id []byte, e *entity) error {
 		if len(id) != len(gateway.ID{}) || len(e.Value(fieldReserved)) == 0 {
 			return nil
 		}
-		if gone, err := v.departed(t.Committed(), gateway.ID(id)); err != nil || gone {
+		if gone, err := v.departed(committed, gateway.ID(id)); err != nil || gone {
 			return err
 		}
 		for _, p := range splitPrefixes(e.Value(fieldReserved)) {

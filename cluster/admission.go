@@ -53,7 +53,7 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 	}
 }
 
-// Admission makes a gateway a member.
+// Admission makes a gateway a member. The slices of an Admission that a Store has returned must not be modified.
 type Admission struct {
 	Key       ed25519.PublicKey // the gateway's key; its ID is gateway.IDOf(Key)
 	Name      string            // at the time of admission; at most 255 bytes
@@ -92,7 +92,7 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 		Limit: max(a.Limit, 0),
 	}
 	return s.update(ctx, func(t *tx) error {
-		v, err := readMembership(t)
+		v, err := t.membership()
 		if err != nil {
 			return err
 		}
@@ -111,31 +111,37 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	})
 }
 
-// indexAdmission records when this replica first saw an admission, and increments the admissions version.
+// indexAdmission records when this replica first saw an admission.
 func (t *tx) indexAdmission(r ref) error {
 	if t.Before(r).Get(fieldAdmission) == nil && t.Stored(r).Get(fieldAdmission) != nil {
 		t.SetNumber(crdt.KeyAt(atFirstSeen, r.ID()), t.Time>>16)
 	}
-	return t.raiseAdmissionsVersion()
+	return nil
 }
 
 // Admitted returns the admission of a gateway, and whether the admission is valid. For a suspended gateway, it returns the admission
 // with ok set to false; see Suspended.
-func (s *Store) Admitted(n gateway.ID) (a Admission, ok bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) (err error) {
-		a, ok, err = v.memberAdmission(txn, n)
-		return err
-	})
-	return a, ok, err
+func (s *Store) Admitted(n gateway.ID) (a Admission, ok bool) {
+	m := s.config.Load().admissions()[n]
+	return m.Admission, m.valid
+}
+
+// currentAdmission is the admission of a gateway that has not departed.
+type currentAdmission struct {
+	Admission
+	valid bool // the gateway is not suspended
+}
+
+func (c *configSnapshot) decodeAdmissions() map[gateway.ID]currentAdmission {
+	all := map[gateway.ID]currentAdmission{}
+	_ = c.each(c, func(a Admission, valid bool) { all[gateway.IDOf(a.Key)] = currentAdmission{a, valid} }) // reading a snapshot cannot fail
+	return all
 }
 
 // Departed reports whether a gateway was a member and has left, or was removed or evicted.
-func (s *Store) Departed(n gateway.ID) (yes bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) (err error) {
-		yes, err = v.departed(txn, n)
-		return err
-	})
-	return yes, err
+func (s *Store) Departed(n gateway.ID) bool {
+	c := s.config.Load()
+	return must(c.departed(c, n))
 }
 
 // Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps ErrNotFound if the
@@ -157,19 +163,18 @@ func (s *Store) Leave(ctx context.Context) error {
 }
 
 // Admissions returns all valid admissions, by name, then node.
-func (s *Store) Admissions() ([]Admission, error) {
-	var as []Admission
-	err := s.viewMembership(func(txn snapshot, v *membership) error {
-		return v.each(txn, func(a Admission, valid bool) {
-			if valid {
-				as = append(as, a)
-			}
-		})
-	})
-	slices.SortFunc(as, func(a, b Admission) int {
+func (s *Store) Admissions() []Admission { return slices.Clone(s.config.Load().admitted()) }
+
+func (c *configSnapshot) validAdmissions() (all []Admission) {
+	for _, a := range c.admissions() {
+		if a.valid {
+			all = append(all, a.Admission)
+		}
+	}
+	slices.SortFunc(all, func(a, b Admission) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(string(a.Key), string(b.Key)))
 	})
-	return as, err
+	return all
 }
 
 // decodeAdmission reads an admission; ok is false if there is none or its key does not match the node.
@@ -281,15 +286,12 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 }
 
 // Removals returns the removal time of each removed gateway. It omits gateways that were also evicted. The caller owns the map.
-func (s *Store) Removals() (all map[gateway.ID]time.Time, err error) {
-	err = s.viewMembership(func(_ snapshot, v *membership) error {
-		all = make(map[gateway.ID]time.Time, len(v.removed))
-		for n, at := range v.removed {
-			all[n] = at.WallTime()
-		}
-		return nil
-	})
-	return all, err
+func (s *Store) Removals() map[gateway.ID]time.Time {
+	all := map[gateway.ID]time.Time{}
+	for n, at := range s.config.Load().removed {
+		all[n] = at.WallTime()
+	}
+	return all
 }
 
 // ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy

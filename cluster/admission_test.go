@@ -26,22 +26,22 @@ func TestLeave(t *testing.T) {
 	c.round(a, b)
 	c.round(a, b)
 	for _, s := range []*Store{a, b} {
-		all, err := s.Admissions()
-		left, err2 := s.Departed(gone.node)
-		if err != nil || err2 != nil || len(all) != 2 || !left {
-			t.Errorf("%v, %v, %v, %v", all, left, err, err2)
+		all := s.Admissions()
+		left := s.Departed(gone.node)
+		if len(all) != 2 || !left {
+			t.Errorf("%v, %v", all, left)
 		}
 	}
 	again := memberAdmission(2)
 	again.At = wallStart.Add(time.Hour)
 	check(t, a.Admit(ctx, again))
-	if _, ok, err := a.Admitted(gone.node); ok || err != nil {
-		t.Errorf("admitted again: %v", err)
+	if _, ok := a.Admitted(gone.node); ok {
+		t.Errorf("admitted again")
 	}
 	c.round(a, b)
 	c.round(a, b)
 	c.want("it is none", 0, 0, 1)
-	if left, err := a.Departed(a.node); left || err != nil {
-		t.Errorf("the other has left, too: %v", err)
+	if a.Departed(a.node) {
+		t.Errorf("the other has left, too")
 	}
 }

@@ -31,7 +31,7 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 		return k, err
 	}
 	err = s.update(ctx, func(t *tx) error {
-		v, err := readMembership(t)
+		v, err := t.membership()
 		if err != nil {
 			return err
 		}

@@ -76,7 +76,7 @@ func TestAuthorityKey(t *testing.T) {
 		t.Error("an evicted gateway has chosen the key")
 	}
 	check(t, a.Evict(ctx, memberNode(1)))
-	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
 	if _, err := b.AuthorityKey(ctx); !errors.Is(err, ErrNotMember) {
 		t.Errorf("an evicted gateway makes a key: %v", err)
 	}

@@ -431,16 +431,13 @@ func (s *Store) publishBranches() (changed []Ref) {
 
 // branchObstacles returns the ranges that take precedence over branches, in the committed state with edits applied.
 func (s *Store) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
-	pool, err1 := s.Pool()
-	if errors.Is(err1, ErrNoPool) { // the pool has not been replicated yet
-		err1 = nil
+	c := s.config.Load()
+	pool, _ := c.pool() // the only error is ErrNoPool: the pool has not been replicated yet
+	networks, _, err := s.networksAfter(c, edits)
+	if err != nil && !errors.Is(err, ErrNoPool) {
+		return nil, err
 	}
-	gateways, err2 := s.Gateways()
-	networks, _, err3 := s.networksAfter(edits)
-	if errors.Is(err3, ErrNoPool) {
-		err3 = nil
-	}
-	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(gateways, networks)), cmp.Or(err1, err2, err3)
+	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(c.gateways(), networks)), nil
 }
 
 // claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked.

@@ -26,8 +26,7 @@ func twoYears(t *testing.T) (fast, a, b *Store, wall *fakeClock, key Key) {
 // shownState returns the device and the setting as readers get them.
 func shownState(t *testing.T, s *Store, key Key) string {
 	t.Helper()
-	v, _, err := s.Setting("x")
-	check(t, err)
+	v, _ := s.Setting("x")
 	name := "none"
 	if d, err := s.Device(key); err == nil {
 		name = fmt.Sprint(d.Name, " ", d.Enabled, " ", len(d.Addresses))

@@ -235,7 +235,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			if err != nil {
 				return err
 			}
-			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaAdmissionsVersion, crdt.MetaEpochs, crdt.MetaEpochSummary}
+			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion, crdt.MetaEpochs, crdt.MetaEpochSummary}
 			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
@@ -277,6 +277,7 @@ func same(t testing.TB, all ...*Store) {
 func sound(t testing.TB, s *Store) {
 	t.Helper()
 	soundTable(t, s)
+	soundSnapshot(t, s)
 	got := contents(t, s)
 	want := map[string][]byte{}
 	cells := map[crdt.ReplicaID]uint64{}

@@ -64,7 +64,7 @@ func TestPipeline(t *testing.T) {
 		if len(h.sent) != 1 || len(a)+len(b)+len(c) != 0 {
 			t.Fatalf("%d groups sent, %d writes answered, while the first is on its way", len(h.sent), len(a)+len(b)+len(c))
 		}
-		if _, ok, _ := h.Setting("a"); ok {
+		if _, ok := h.Setting("a"); ok {
 			t.Error("a write is seen before it is durable")
 		}
 		h.fate <- nil
@@ -136,8 +136,8 @@ func TestPipelineSplits(t *testing.T) {
 	}
 	wg.Wait()
 	for i := range 64 {
-		if v, _, err := s.Setting(fmt.Sprint(i)); err != nil || len(v) != MaxValue {
-			t.Errorf("setting %d has %d bytes: %v", i, len(v), err)
+		if v, _ := s.Setting(fmt.Sprint(i)); len(v) != MaxValue {
+			t.Errorf("setting %d has %d bytes", i, len(v))
 		}
 	}
 	sound(t, s)

@@ -330,8 +330,7 @@ func TestNoLossIsSilent(t *testing.T) {
 		}
 		lost := map[string]bool{} // expected conflicts
 		value := func(i int) string {
-			v, _, err := all[i].Setting(SettingJoinHosts)
-			check(t, err)
+			v, _ := all[i].Setting(SettingJoinHosts)
 			return string(v)
 		}
 		history := map[string]map[string]bool{} // for each value, those that its writer had seen

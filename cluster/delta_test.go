@@ -102,7 +102,7 @@ func TestFarFuture(t *testing.T) {
 	pull(t, storeState{b}, storeState{a})
 	check(t, b.SetSettings(ctx, map[string][]byte{"x": []byte("now"), "y": nil}))
 	pull(t, storeState{a}, storeState{b})
-	if v, _, _ := a.Setting("x"); string(v) != "now" {
+	if v, _ := a.Setting("x"); string(v) != "now" {
 		t.Errorf("the edit that saw the value lost: %q", v)
 	}
 	if n := a.Stamp(); n > crdt.WallTime(c.at.Add(crdt.MaxOffset))+10 {
@@ -129,10 +129,7 @@ func FuzzMerge(f *testing.F) {
 			return
 		}
 		sound(t, s)
-		_, err := s.Gateways()
-		check(t, err)
-		_, err = s.Admissions()
-		check(t, err)
+		_, _, _ = s.Gateways(), s.Admissions(), s.Keyring() // they decode what was merged
 		other := openReplica(t, 2)
 		pull(t, storeState{other}, storeState{s})
 		sound(t, other)

@@ -56,7 +56,7 @@ func TestReadOnly(t *testing.T) {
 			t.Errorf("stamp %d, then %d", first, second)
 		}
 		for name, want := range map[string]bool{"before": true, "now": false, "again": false} {
-			if _, ok, err := s.Setting(name); err != nil || ok != want {
+			if _, ok := s.Setting(name); ok != want {
 				t.Errorf("setting %s: %v, %v", name, ok, err)
 			}
 		}
@@ -98,7 +98,7 @@ func TestFillUnderLoad(t *testing.T) {
 				d.free.Store(1 << 20)
 			}
 			err := s.SetSettings(context.Background(), map[string][]byte{fmt.Sprint(i): {1}})
-			if _, ok, _ := s.Setting(fmt.Sprint(i)); ok != (err == nil) {
+			if _, ok := s.Setting(fmt.Sprint(i)); ok != (err == nil) {
 				err = fmt.Errorf("setting %d is there: %v; answer: %w", i, ok, err)
 			}
 			results <- err
@@ -147,8 +147,8 @@ func TestBallast(t *testing.T) {
 	if left := size(); left >= int64(want) || left < int64(want/2) {
 		t.Errorf("ballast of %d bytes after an opening of a full disk, of %d", left, want)
 	}
-	if _, ok, err := s.Setting("a"); !ok || err != nil {
-		t.Error(ok, err)
+	if _, ok := s.Setting("a"); !ok {
+		t.Error(ok)
 	}
 	stop()
 

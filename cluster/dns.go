@@ -54,14 +54,13 @@ func (r Resolver) String() string {
 
 // DNS returns the name server settings as they would be after the given changes, which may be nil. Settings are not validated
 // during replication, so an invalid value counts as unset.
-func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
+func (s *Store) DNS(changes map[string][]byte) (d DNS) {
+	c := s.config.Load()
 	value := func(name string) string {
 		if v, ok := changes[name]; ok {
 			return string(v)
 		}
-		v, failed := s.AdminSetting(name)
-		err = cmp.Or(err, failed)
-		return v
+		return c.adminSetting(name)
 	}
 	domain, _ := parseDomain(value(SettingDNSDomain))
 	d.Inside, d.Domain = value(SettingDNS) == "on", cmp.Or(domain, DefaultDNSDomain)
@@ -69,7 +68,7 @@ func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
 	d.PublicName, d.PublicPort, _ = parsePublicName(value(SettingDNSPublicName))
 	port, _ := parsePort(value(SettingGatewayPort))
 	d.PublicPort = cmp.Or(d.PublicPort, port, defaultDevicePort)
-	return d, err
+	return d
 }
 
 // domainSyntax matches a domain. The last label must begin with a letter, so that an IP address does not match.

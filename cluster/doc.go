@@ -9,6 +9,7 @@
 //
 //	kind.go          what a declaration says; fields are secret unless they are marked public
 //	store.go         the store, local indexes, transactions
+//	snapshot.go      the copy in memory from which gateways, admissions, settings, networks and keys are read
 //	user.go          a typical kind
 //	audit*.go        the audit log
 //	epoch.go         evictions and new keys begin an epoch; membership.go says who is a member

@@ -152,7 +152,7 @@ func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.T
 
 // useEnrolKey counts one use of an enrol key, if the key allows it.
 func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
-	evictions, err := readMembership(t)
+	evictions, err := t.membership()
 	if err != nil {
 		return EnrolTerms{}, err
 	}

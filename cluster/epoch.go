@@ -251,7 +251,7 @@ func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 
 // beginEpoch is the transaction of BeginEpoch. It returns the keys that are no longer valid.
 func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error) {
-	v, err := readMembership(t)
+	v, err := t.membership()
 	if err != nil {
 		return nil, err
 	}
@@ -379,19 +379,15 @@ func (st EpochStatus) Renewed() bool {
 }
 
 // Epochs returns the chain, and how far this gateway has followed it. The result must not be modified.
-func (s *Store) Epochs() (st EpochStatus, err error) {
-	err = s.viewMembership(func(_ snapshot, v *membership) error {
-		st = EpochStatus{Chain: v.Chain, Entered: v.entered, Awaited: v.awaited}
-		return nil
-	})
-	return st, err
+func (s *Store) Epochs() EpochStatus {
+	c := s.config.Load()
+	return EpochStatus{Chain: c.Chain, Entered: c.entered, Awaited: c.awaited}
 }
 
 // CheckEntered returns ErrAwaitingEpoch if the gateway awaits the data of a renewal.
 func (s *Store) CheckEntered() error {
-	st, err := s.Epochs()
-	if err == nil && len(st.Awaited) > 0 {
+	if len(s.Epochs().Awaited) > 0 {
 		return ErrAwaitingEpoch
 	}
-	return err
+	return nil
 }

@@ -54,7 +54,7 @@ func TestLateWritesOfTheEvicted(t *testing.T) {
 	if got := deviceStates(a); got != "deleted own renamed stolen(off)" {
 		t.Error(got)
 	}
-	x, _, _ := a.Evicted(thief.node)
+	x, _ := a.Evicted(thief.node)
 	r := must(a.Review(x, time.Time{}))
 	if len(r.Written) != 3 || len(r.Late) != 2 || r.Late[0].By != away.node {
 		t.Errorf("%+v", r)
@@ -70,11 +70,11 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	c.clock.move(time.Minute)
 	check(t, away.RemoveGateway(ctx, a.node))
 	check(t, away.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("the thief's")}}))
-	check(t, away.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	check(t, away.Learn(a.node, a.Epochs().Chain.Encode()))
 	admittedAt(t, map[int]bool{0: true, 2: false}, away)
 	converge(t, a, away)
 	admittedAt(t, map[int]bool{0: true, 1: true}, a, away)
-	if d, conflicts := must(a.Directory(SettingLDAP)), must(a.Conflicts()); string(d.Settings) != "ours" || len(conflicts) != 2 {
+	if d, conflicts := a.Directory(SettingLDAP), must(a.Conflicts()); string(d.Settings) != "ours" || len(conflicts) != 2 {
 		t.Errorf("%q, conflicts %+v", d.Settings, conflicts)
 	}
 }
@@ -88,7 +88,7 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	addGrant(t, a, GrantAPIToken, "old")
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, memberNode(2)))
-	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
 	_, rotate := b.RotateKey(ctx, JoinKey, false)
 	_, authority := b.AuthorityKey(ctx)
 	for _, err := range []error{
@@ -107,7 +107,7 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	converge(t, b, d) // revocations still spread among those that wait
 	check(t, b.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, b, d)
-	if st := must(d.Epochs()); len(st.Awaited) > 0 || deviceStates(b) != "meanwhile" || !ring(t, d).HasSafeKey(JoinKey) {
+	if st := d.Epochs(); len(st.Awaited) > 0 || deviceStates(b) != "meanwhile" || !ring(t, d).HasSafeKey(JoinKey) {
 		t.Errorf("awaited: %v, devices: %s", st.Awaited, deviceStates(b))
 	}
 }
@@ -140,14 +140,14 @@ func TestOfflineKeyIsNeeded(t *testing.T) {
 			t.Errorf("with another key, or the signature of another change: %v", err)
 		}
 	}
-	if !reflect.DeepEqual(contents(t, a), before) || len(must(a.Epochs()).Chain.All()) != 2 {
+	if !reflect.DeepEqual(contents(t, a), before) || len(a.Epochs().Chain.All()) != 2 {
 		t.Error("a refused change has written")
 	}
 	check(t, a.Admit(ctx, memberAdmission(7))) // a join needs no key
 	check(t, issue(a, EpochRequest{Evict: memberNode(2)}))
 	converge(t, all[0], a)
 	admittedAt(t, map[int]bool{2: false, 7: true}, all[0])
-	if keys := wireGuardKeys(t, all[0]); !slices.Equal(must(a.Epochs()).Chain.WireGuardKeys(), []epoch.Key{epoch.Key(keys[0].Public)}) {
+	if keys := wireGuardKeys(t, all[0]); !slices.Equal(a.Epochs().Chain.WireGuardKeys(), []epoch.Key{epoch.Key(keys[0].Public)}) {
 		t.Error("the chain does not announce the current WireGuard key")
 	}
 }
@@ -216,7 +216,7 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	check(t, a.FinishEpoch(ctx, nil))
 	converge(t, a, b)
 	wantPeople(t, b, "anna[later staff] eve0[] eve1[]")
-	x, _, _ := b.Evicted(thief.node)
+	x, _ := b.Evicted(thief.node)
 	if undone := must(b.Review(x, since)).Groups; len(undone) != 1+2*MaxGroups || undone[0] != "anna ops" {
 		t.Errorf("undone: %v", undone)
 	}
@@ -260,7 +260,7 @@ func TestReviewIsComplete(t *testing.T) {
 	}
 	converge(t, c.all...)
 	check(t, c.all[0].Evict(ctx, memberNode(1)))
-	x, _, _ := c.all[0].Evicted(memberNode(1))
+	x, _ := c.all[0].Evicted(memberNode(1))
 	if got := len(must(c.all[0].Review(x, time.Time{})).Written); got != n {
 		t.Errorf("%d of %d entities", got, n)
 	}
@@ -293,7 +293,7 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 			w.pull(a, b)
 			enter()
 			for _, g := range []*testGateway{a, b} {
-				if _, found, _ := g.store.Setting("s99"); found || !ring(t, g.store).HasSafeKey(JoinKey) || !g.refuses(thief) {
+				if _, found := g.store.Setting("s99"); found || !ring(t, g.store).HasSafeKey(JoinKey) || !g.refuses(thief) {
 					t.Errorf("gateway %d has the thief's setting: %v", g.i, found)
 				}
 			}

@@ -12,7 +12,7 @@ import (
 // tell gives a replica the chain of another, as a hello does.
 func tell(t *testing.T, to, from *Store) {
 	t.Helper()
-	check(t, to.Learn(from.node, must(from.Epochs()).Chain.Encode()))
+	check(t, to.Learn(from.node, from.Epochs().Chain.Encode()))
 }
 
 // secondIdentity returns a replica with the data of the stolen gateway, and a key that the thief has made.
@@ -31,7 +31,7 @@ func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
 	check(t, away.Admit(ctx, memberAdmission(accomplice)))
 	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	tell(t, a, away)
-	if member, stranger := must(a.Expects(away.node)), must(a.Expects(memberNode(accomplice))); !member || stranger {
+	if member, stranger := a.Expects(away.node), a.Expects(memberNode(accomplice)); !member || stranger {
 		t.Errorf("expects the member: %v, the accomplice: %v", member, stranger)
 	}
 }
@@ -53,7 +53,7 @@ func TestEpochOfASecondIdentity(t *testing.T) {
 	}
 	meet(t, a, away)
 	admittedAt(t, map[int]bool{3: true, accomplice: false}, a)
-	if must(away.Epochs()).Chain.Disputed() == nil || len(must(a.Ignored())) == 0 {
+	if away.Epochs().Chain.Disputed() == nil || len(must(a.Ignored())) == 0 {
 		t.Error("the split is not reported on both sides")
 	}
 }
@@ -70,7 +70,7 @@ func TestForgedDirectory(t *testing.T) {
 		}.Encoded()
 		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(SettingLDAP), forged, 1) }))
 		converge(t, away, thief)
-		if d := must(away.Directory(SettingLDAP)); string(d.Settings) != string(loot) {
+		if d := away.Directory(SettingLDAP); string(d.Settings) != string(loot) {
 			t.Fatalf("not planted: %+v", d)
 		}
 		if when == "before the eviction" {
@@ -86,7 +86,7 @@ func TestForgedDirectory(t *testing.T) {
 		default:
 			converge(t, a, away)
 		}
-		if d := must(away.Directory(SettingLDAP)); !d.Suspended || d.Settings != nil {
+		if d := away.Directory(SettingLDAP); !d.Suspended || d.Settings != nil {
 			t.Errorf("planted %s: %+v", when, d)
 		}
 	}
@@ -228,7 +228,7 @@ func TestRequestUnderWayExpectsNobody(t *testing.T) {
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	ctx, _ := away.PinEpoch(t.Context())
 	tell(t, away, a)
-	if _, err := away.Expect(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || must(away.Expects(memberNode(accomplice))) {
+	if _, err := away.Expect(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || away.Expects(memberNode(accomplice)) {
 		t.Errorf("the accomplice is expected: %v", err)
 	}
 }
@@ -415,7 +415,7 @@ func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
 	check(t, a.Evict(ctx, thief.node))
 	check(t, a.EnableDevice(ctx, k, false))
 	check(t, a.SetSettings(ctx, map[string][]byte{"x": []byte("ours")}))
-	if v, _, _ := a.Setting("x"); string(v) != "ours" || must(a.Device(k)).Enabled {
+	if v, _ := a.Setting("x"); string(v) != "ours" || must(a.Device(k)).Enabled {
 		t.Errorf("the setting is %q, and the device %v", v, deviceStates(a))
 	}
 }

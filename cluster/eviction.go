@@ -24,65 +24,47 @@ type Eviction struct {
 	Epoch epoch.ID
 }
 
-func evictionOf(s source, n gateway.ID, by *epoch.Epoch) (Eviction, error) {
-	x := Eviction{Node: n, By: by.IssuerID(), At: time.UnixMilli(by.At).UTC(), Epoch: by.ID}
+func (c *configSnapshot) evictionOf(n gateway.ID, by *epoch.Epoch) Eviction {
+	a, _ := decodeAdmission(n[:], c.entity(admissionRef(n)))
+	x := Eviction{Node: n, Name: a.Name, By: by.IssuerID(), At: time.UnixMilli(by.At).UTC(), Epoch: by.ID}
 	if by.Since != 0 {
 		x.Since = time.UnixMilli(by.Since).UTC()
 	}
-	e, err := s.Entity(admissionRef(n))
-	if err == nil {
-		a, _ := decodeAdmission(n[:], e)
-		x.Name = a.Name
-	}
-	return x, err
+	return x
 }
 
 // Evicted returns the eviction of a gateway, and whether there is one.
-func (s *Store) Evicted(n gateway.ID) (x Eviction, ok bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) (err error) {
-		if ok = v.evicted[n] != nil; ok {
-			x, err = evictionOf(txn, n, v.evicted[n])
-		}
-		return err
-	})
-	return x, ok, err
+func (s *Store) Evicted(n gateway.ID) (x Eviction, ok bool) {
+	c := s.config.Load()
+	if c.evicted[n] == nil {
+		return Eviction{}, false
+	}
+	return c.evictionOf(n, c.evicted[n]), true
 }
 
 // Evictions returns all evictions, the newest first.
-func (s *Store) Evictions() (all []Eviction, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		for n, by := range v.evicted {
-			x, err := evictionOf(txn, n, by)
-			if err != nil {
-				return err
-			}
-			all = append(all, x)
-		}
-		return nil
-	})
+func (s *Store) Evictions() (all []Eviction) {
+	c := s.config.Load()
+	for n, by := range c.evicted {
+		all = append(all, c.evictionOf(n, by))
+	}
 	slices.SortFunc(all, func(a, b Eviction) int { return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:])) })
-	return all, err
+	return all
 }
 
 // Renewals returns all evictions, and an Eviction without a gateway for each other replacement of all keys. Later epochs come first.
-func (s *Store) Renewals() (all []Eviction, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		for _, e := range slices.Backward(v.Chain.All()) {
-			evicted := e.Evicts
-			if e.Renews() && len(e.Parents) > 0 && len(evicted) == 0 {
-				evicted = []gateway.ID{{}}
-			}
-			for _, n := range evicted {
-				x, err := evictionOf(txn, n, e)
-				if err != nil {
-					return err
-				}
-				all = append(all, x)
-			}
+func (s *Store) Renewals() (all []Eviction) {
+	c := s.config.Load()
+	for _, e := range slices.Backward(c.Chain.All()) {
+		evicted := e.Evicts
+		if e.Renews() && len(e.Parents) > 0 && len(evicted) == 0 {
+			evicted = []gateway.ID{{}}
 		}
-		return nil
-	})
-	return all, err
+		for _, n := range evicted {
+			all = append(all, c.evictionOf(n, e))
+		}
+	}
+	return all
 }
 
 // noteEviction writes fieldEvicted for the gateways that an epoch evicts.
@@ -217,7 +199,7 @@ func readBaseVector(s source, e *epoch.Epoch) (crdt.Vector, error) {
 
 // firstBaseVector returns the version vector of a renewal. If its base was lost, that of the next renewal takes its place.
 func (t *tx) firstBaseVector(e *epoch.Epoch) (crdt.Vector, error) {
-	v, err := readMembership(t)
+	v, err := t.membership()
 	if err == nil && len(v.awaited) > 0 {
 		err = ErrAwaitingEpoch
 	}

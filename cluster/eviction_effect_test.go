@@ -18,8 +18,8 @@ func admittedAt(t *testing.T, want map[int]bool, at ...*Store) {
 	t.Helper()
 	for i, s := range at {
 		for n, want := range want {
-			if _, ok, err := s.Admitted(memberNode(n)); err != nil || ok != want {
-				t.Errorf("at %d: %d admitted: %v, %v", i, n, ok, err)
+			if _, ok := s.Admitted(memberNode(n)); ok != want {
+				t.Errorf("at %d: %d admitted: %v", i, n, ok)
 			}
 		}
 	}
@@ -250,7 +250,7 @@ func TestBroughtAlong(t *testing.T) {
 	pull(t, storeState{b}, storeState{x})
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 7: false}, a, b)
-	if _, err := b.User("eve"); !errors.Is(err, ErrNotFound) || has(ring(t, b).Keys, made) || len(must(b.Evictions())) != 1 {
+	if _, err := b.User("eve"); !errors.Is(err, ErrNotFound) || has(ring(t, b).Keys, made) || len(b.Evictions()) != 1 {
 		t.Errorf("eve: %v, keys %v", err, ring(t, b).Keys)
 	}
 }
@@ -297,8 +297,8 @@ func TestLifeOfAnAdmission(t *testing.T) {
 	converge(t, three...)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true}, three...)
 	for i, s := range three {
-		if _, ok, err := s.Evicted(memberNode(2)); err != nil || !ok {
-			t.Errorf("at %d: evicted %v, %v", i, ok, err)
+		if _, ok := s.Evicted(memberNode(2)); !ok {
+			t.Errorf("at %d: evicted %v", i, ok)
 		}
 	}
 }
@@ -341,8 +341,8 @@ func TestAdmittedByItself(t *testing.T) {
 	all := []*Store{a, b, c.all[3], y}
 	admittedAt(t, map[int]bool{0: true, 1: true, 3: true, 5: true, 6: true}, all...)
 	admittedAt(t, map[int]bool{2: false, 7: false, 8: false, 9: false}, all...)
-	if list, err := a.Suspended(); err != nil || len(list) != 0 { // their admissions are gone
-		t.Errorf("suspended: %v, %v", list, err)
+	if list := a.Suspended(); len(list) != 0 { // their admissions are gone
+		t.Errorf("suspended: %v", list)
 	}
 	check(t, b.Admit(ctx, memberAdmission(7)))
 	converge(t, all...)
@@ -427,7 +427,7 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 	}()
 	<-read
 	admittedAt(t, map[int]bool{0: true, 1: false}, s)
-	if _, ok, err := s.Evicted(memberNode(1)); err != nil || !ok {
+	if _, ok := s.Evicted(memberNode(1)); !ok {
 		t.Errorf("evicted: %v, %v", ok, err)
 	}
 	close(told)
@@ -503,16 +503,16 @@ func TestEvictionSince(t *testing.T) {
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
 	for _, setting := range []string{SettingLDAP, SettingOIDC} {
-		if d, err := b.Directory(setting); err != nil || !d.Suspended {
-			t.Errorf("%s: %+v, %v", setting, d, err)
+		if d := b.Directory(setting); !d.Suspended {
+			t.Errorf("%s: %+v", setting, d)
 		}
 	}
 	admit(b, 4, c.clock.now())
 	check(t, b.SetDirectories(ctx, map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{4: true, 5: false}, a, b)
-	if d, err := a.Directory(SettingOIDC); err != nil || d.Suspended {
-		t.Errorf("set again: %+v, %v", d, err)
+	if d := a.Directory(SettingOIDC); d.Suspended {
+		t.Errorf("set again: %+v", d)
 	}
 
 	check(t, evicting.BeginEpoch(ctx, EpochRequest{Evict: memberNode(2), Since: since}))
@@ -529,8 +529,8 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	check(t, b.SetDirectories(t.Context(), map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
-	if d, err := a.Directory(SettingOIDC); err != nil || len(d.Settings) > 0 {
-		t.Errorf("a directory that was set there: %+v, %v", d, err)
+	if d := a.Directory(SettingOIDC); len(d.Settings) > 0 {
+		t.Errorf("a directory that was set there: %+v", d)
 	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))
 	converge(t, a, b)
@@ -549,7 +549,7 @@ func TestEvictSuspendedGateway(t *testing.T) {
 	converge(t, a, thief)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(time.Minute)}))
 	check(t, a.Evict(ctx, memberNode(2)))
-	if d, err := a.Directory(AlertPrefix + "receiver"); err != nil || !d.Suspended {
-		t.Errorf("%+v, %v", d, err)
+	if d := a.Directory(AlertPrefix + "receiver"); !d.Suspended {
+		t.Errorf("%+v", d)
 	}
 }

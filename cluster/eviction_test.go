@@ -26,8 +26,7 @@ func (c *crew) keyed() {
 
 func ring(t *testing.T, s *Store) *Keyring {
 	t.Helper()
-	r, err := s.Keyring()
-	check(t, err)
+	r := s.Keyring()
 	return &r
 }
 
@@ -70,7 +69,7 @@ func TestRotateKeys(t *testing.T) {
 		if keys := r.Of(GossipKey); len(keys) != 1 || len(r.Former) != 2 || r.Former[old[1].ID] != GossipKey {
 			t.Errorf("keys after the removal: %v, former %v", keys, r.Former)
 		}
-		if v, _, err := s.Setting("gossip"); err != nil || len(v) != 0 {
+		if v, _ := s.Setting("gossip"); len(v) != 0 {
 			t.Errorf("the first key still stands: %x, %v", v, err)
 		}
 		if list, err := s.Conflicts(); err != nil || len(list) != 0 {
@@ -110,19 +109,19 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	converge(t, a, b, c.all[3])
 	for i, s := range []*Store{a, b, c.all[3]} {
 		for n, want := range map[int]bool{0: true, 1: true, 2: false, 3: true, 8: true, 9: false} {
-			if _, ok, err := s.Admitted(memberNode(n)); err != nil || ok != want {
-				t.Errorf("at %d: %d admitted: %v, %v", i, n, ok, err)
+			if _, ok := s.Admitted(memberNode(n)); ok != want {
+				t.Errorf("at %d: %d admitted: %v", i, n, ok)
 			}
 		}
-		if as, err := s.Admissions(); err != nil || len(as) != 4 {
-			t.Errorf("at %d: %d admissions, %v", i, len(as), err)
+		if as := s.Admissions(); len(as) != 4 {
+			t.Errorf("at %d: %d admissions", i, len(as))
 		}
-		if list, err := s.Suspended(); err != nil || len(list) != 0 {
-			t.Errorf("at %d: suspended %v, %v", i, list, err)
+		if list := s.Suspended(); len(list) != 0 {
+			t.Errorf("at %d: suspended %v", i, list)
 		}
-		v, err := s.Evictions()
-		if err != nil || len(v) != 1 || v[0].Node != memberNode(2) || v[0].By != memberNode(0) || !v[0].At.Equal(wallStart) {
-			t.Errorf("at %d: evictions %v, %v", i, v, err)
+		v := s.Evictions()
+		if len(v) != 1 || v[0].Node != memberNode(2) || v[0].By != memberNode(0) || !v[0].At.Equal(wallStart) {
+			t.Errorf("at %d: evictions %v", i, v)
 		}
 		r := ring(t, s)
 		if join := r.Of(JoinKey); len(join) != 1 || !join[0].Urgent || len(r.Of(GossipKey)) != 2 {
@@ -137,8 +136,8 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	}
 	check(t, b.Admit(ctx, memberAdmission(9)))
 	converge(t, a, b)
-	if _, ok, err := a.Admitted(memberNode(9)); err != nil || !ok {
-		t.Errorf("admitted by another: %v, %v", ok, err)
+	if _, ok := a.Admitted(memberNode(9)); !ok {
+		t.Errorf("admitted by another: %v", ok)
 	}
 	said := map[string]bool{}
 	for r, err := range a.AuditRecords() {

@@ -15,9 +15,8 @@ const (
 )
 
 // MayReadFlowLog reports whether a role may read the flow log.
-func (s *Store) MayReadFlowLog(role string) (bool, error) {
-	roles, err := s.AdminSetting(SettingFlowLogRoles)
-	return role == RoleAdmin || (err == nil && slices.Contains(splitList(roles), role)), err
+func (s *Store) MayReadFlowLog(role string) bool {
+	return role == RoleAdmin || slices.Contains(splitList(s.AdminSetting(SettingFlowLogRoles)), role)
 }
 
 func checkFlowLogRoles(list string) error {

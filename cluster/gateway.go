@@ -271,85 +271,70 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
-func (s *Store) Gateway(n gateway.ID) (g Gateway, err error) {
-	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadEntity(txn, gatewayRef(n))
-		if err != nil {
-			return err
-		}
-		if len(e.Cells) == 0 {
-			return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
-		}
-		g = gatewayOf(n, e)
-		return nil
-	})
-	return g, err
+func (s *Store) Gateway(n gateway.ID) (Gateway, error) {
+	e := s.config.Load().entity(gatewayRef(n))
+	if len(e.Cells) == 0 {
+		return Gateway{}, fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+	}
+	return gatewayOf(n, e), nil
 }
 
-// Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID.
-func (s *Store) Gateways() ([]Gateway, error) {
-	var gs []Gateway
-	err := s.viewMembership(func(txn snapshot, v *membership) error {
-		return crdt.EachOf(txn, kindGateway, func(id []byte, e *entity) error {
-			if len(id) != len(gateway.ID{}) {
-				return nil
-			}
-			_, removed := v.removed[gateway.ID(id)]
-			if _, evicted := v.evicted[gateway.ID(id)]; evicted || removed {
-				return nil
-			}
-			g := gatewayOf(gateway.ID(id), e)
-			left, err := v.departed(txn, g.Node)
-			g.Left = left
-			gs = append(gs, g)
-			return err
-		})
-	})
-	slices.SortFunc(gs, func(a, b Gateway) int {
+// Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID. The caller owns the result.
+func (s *Store) Gateways() []Gateway { return cloneGateways(s.config.Load().gateways()) }
+
+func cloneGateways(all []Gateway) []Gateway {
+	all = slices.Clone(all)
+	for i := range all {
+		g := &all[i]
+		g.Mesh, g.Virtual, g.Further = slices.Clone(g.Mesh), slices.Clone(g.Virtual), slices.Clone(g.Further)
+		g.Links, g.NoNAT = slices.Clone(g.Links), slices.Clone(g.NoNAT)
+	}
+	return all
+}
+
+func (c *configSnapshot) decodeGateways() (all []Gateway) {
+	for r, e := range c.entities {
+		if r.Kind() != kindGateway || !gatewayTable.Fits(r) {
+			continue
+		}
+		n := gateway.ID(r.ID())
+		if _, removed := c.removed[n]; removed || c.evicted[n] != nil {
+			continue
+		}
+		g := gatewayOf(n, e)
+		g.Left = must(c.departed(c, n))
+		all = append(all, g)
+	}
+	slices.SortFunc(all, func(a, b Gateway) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Node.String(), b.Node.String()))
 	})
-	return gs, err
+	return all
 }
 
 // AdmittedGateways returns all gateways that were ever admitted and not evicted, sorted by ID. A gateway that never wrote its
 // record gets the name from its admission.
-func (s *Store) AdmittedGateways() (all []Gateway, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		return crdt.EachOf(txn, kindAdmission, func(id []byte, e *entity) error {
-			a, ok := decodeAdmission(id, e)
-			if !ok {
-				return nil
-			}
-			entry, err := crdt.ReadEntity(txn, gatewayRef(gateway.ID(id)))
-			if _, evicted := v.evicted[gateway.ID(id)]; err == nil && !evicted {
-				g := gatewayOf(gateway.ID(id), entry)
-				g.Name = cmp.Or(g.Name, a.Name)
-				all = append(all, g)
-			}
-			return err
-		})
-	})
-	return all, err
+func (s *Store) AdmittedGateways() (all []Gateway) {
+	c := s.config.Load()
+	for _, n := range admissionNodes(c) {
+		if a, ok := decodeAdmission(n[:], c.entity(admissionRef(n))); ok && c.evicted[n] == nil {
+			g := gatewayOf(n, c.entity(gatewayRef(n)))
+			g.Name = cmp.Or(g.Name, a.Name)
+			all = append(all, g)
+		}
+	}
+	return all
 }
 
 // GatewayNames returns the names of all gateways, including removed and evicted ones.
-func (s *Store) GatewayNames() (map[gateway.ID]string, error) {
-	gateways, err := s.AdmittedGateways()
-	if err != nil {
-		return nil, err
-	}
-	gone, err := s.Evictions()
-	if err != nil {
-		return nil, err
-	}
-	names := make(map[gateway.ID]string, len(gateways))
-	for _, v := range gone {
-		names[v.Node] = v.Name
-	}
-	for _, g := range gateways {
+func (s *Store) GatewayNames() map[gateway.ID]string {
+	names := map[gateway.ID]string{}
+	for _, g := range s.AdmittedGateways() {
 		names[g.Node] = g.Name
 	}
-	return names, nil
+	for _, x := range s.Evictions() {
+		names[x.Node] = x.Name
+	}
+	return names
 }
 
 func gatewayOf(n gateway.ID, e *entity) Gateway {
@@ -361,11 +346,7 @@ func gatewayOf(n gateway.ID, e *entity) Gateway {
 // FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. A member
 // takes precedence over a gateway of the same name that has left. FindGateway returns an error that wraps ErrNotFound, or an *AmbiguousError.
 func (s *Store) FindGateway(nameOrID string) (Gateway, error) {
-	all, err := s.Gateways()
-	if err != nil {
-		return Gateway{}, err
-	}
-	return MatchGateway(all, nameOrID)
+	return MatchGateway(s.Gateways(), nameOrID)
 }
 
 // MatchGateway is like FindGateway, but searches the given gateways.

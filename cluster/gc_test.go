@@ -268,7 +268,7 @@ func TestEvictedHoldsUpNothing(t *testing.T) {
 	c.round(a, b)
 	c.want("it is a member", 1, 1, 0)
 	check(t, a.Evict(context.Background(), memberNode(2)))
-	if _, ok, _ := a.Admitted(memberNode(2)); ok {
+	if _, ok := a.Admitted(memberNode(2)); ok {
 		t.Error("still admitted")
 	}
 	c.round(a, b)
@@ -420,7 +420,7 @@ func TestRestoredFromBackup(t *testing.T) {
 	pull(t, storeState{c.all[0]}, storeState{restored})
 	c.equal()
 	c.gone(0)
-	if v, _, _ := c.all[1].Setting("x"); string(v) != "new" {
+	if v, _ := c.all[1].Setting("x"); string(v) != "new" {
 		t.Error("what it wrote is lost")
 	}
 	c.round(c.all...)

@@ -116,14 +116,11 @@ func goldenText(t *testing.T, s *Store) string {
 			d.Name, KeyString(d.Key), d.Addresses, d.PresharedKey, d.Enabled, d.Created.Format(time.RFC3339))
 	}
 	for _, name := range []string{"pool", "ula", "note", "max-instances"} {
-		v, ok, err := s.Setting(name)
-		check(t, err)
+		v, ok := s.Setting(name)
 		fmt.Fprintf(&b, "setting %s %q %v\n", name, v, ok)
 	}
-	gs, err := s.Gateways()
-	check(t, err)
-	as, err := s.Admissions()
-	check(t, err)
+	gs := s.Gateways()
+	as := s.Admissions()
 	ts, err := s.Tokens()
 	check(t, err)
 	cs, err := s.Conflicts()

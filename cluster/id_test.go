@@ -166,16 +166,16 @@ func TestAdmissions(t *testing.T) {
 		t.Error(err)
 	}
 	pull(t, storeState{b}, storeState{a})
-	got, ok, err := b.Admitted(gateway.IDOf(key))
-	if err != nil || !ok || fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("got %v, %v, %v", got, ok, err)
+	got, ok := b.Admitted(gateway.IDOf(key))
+	if !ok || fmt.Sprint(got) != fmt.Sprint(want) {
+		t.Errorf("got %v, %v", got, ok)
 	}
-	if _, ok, err := b.Admitted(testNode(7)); ok || err != nil {
-		t.Error(ok, err)
+	if _, ok := b.Admitted(testNode(7)); ok {
+		t.Error(ok)
 	}
-	all, err := b.Admissions()
-	if err != nil || len(all) != 2 || all[0].Name != "aachen" {
-		t.Error(all, err)
+	all := b.Admissions()
+	if len(all) != 2 || all[0].Name != "aachen" {
+		t.Error(all)
 	}
 	// An admission under another node's ID is ignored.
 	check(t, a.update(ctx, func(tx *tx) error {
@@ -185,8 +185,8 @@ func TestAdmissions(t *testing.T) {
 		}
 		return tx.Put(admissionRef(testNode(7)), fieldAdmission, e.Value(fieldAdmission))
 	}))
-	if _, ok, err := a.Admitted(testNode(7)); ok || err != nil {
-		t.Error("a foreign key was admitted", err)
+	if _, ok := a.Admitted(testNode(7)); ok {
+		t.Error("a foreign key was admitted")
 	}
 }
 
@@ -220,8 +220,8 @@ func TestGateways(t *testing.T) {
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, want %v, %v", got, want, err)
 	}
-	all, err := a.Gateways()
-	if err != nil || len(all) != 2 || all[0].Name != "aachen" {
+	all := a.Gateways()
+	if len(all) != 2 || all[0].Name != "aachen" {
 		t.Error(all, err)
 	}
 	for _, text := range []string{"berlin", g.Node.String(), g.Node.String()[:16]} {

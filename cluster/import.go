@@ -49,10 +49,10 @@ func (e *HasDevicesError) Error() string {
 }
 
 // ImportState returns the cluster's last import.
-func (s *Store) ImportState() (ImportState, error) {
-	value, _, err := s.Setting(SettingImport)
+func (s *Store) ImportState() ImportState {
+	value, _ := s.Setting(SettingImport)
 	phase, key, _ := strings.Cut(string(value), " ")
-	return ImportState{keyOfText(key), phase == importDone}, err
+	return ImportState{keyOfText(key), phase == importDone}
 }
 
 // Check validates the devices independently of any cluster. Errors: those of PlanDevices.
@@ -67,14 +67,8 @@ func (s *Store) CheckImport(im *Import) error {
 // planImport returns the edits of an import. The cluster must have no devices, except from an interrupted import of the same
 // server.
 func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
-	state, err := s.ImportState()
-	if err != nil {
-		return nil, err
-	}
-	r, err := s.Keyring()
-	if err != nil {
-		return nil, err
-	}
+	state := s.ImportState()
+	r := s.Keyring()
 	if _, retired := r.Former[KeyIDOf(WireGuardKey, im.PrivateKey)]; retired {
 		return nil, ErrRetiredKey
 	}
@@ -145,10 +139,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 // endImport writes the pool and the settings. It fails with ErrDevicesChanged if another gateway has meanwhile begun to import a
 // different server, or has given the address of an imported device to another device.
 func (s *Store) endImport(ctx context.Context, im *Import) error {
-	state, err := s.ImportState()
-	if err != nil {
-		return err
-	}
+	state := s.ImportState()
 	if state.PublicKey != im.PublicKey {
 		return fmt.Errorf("%w: another gateway is importing a different server", ErrDevicesChanged)
 	}

@@ -64,7 +64,7 @@ func TestImport(t *testing.T) {
 	check(t, a.Import(t.Context(), im))
 	converge(t, a, b)
 
-	keys, pool := must(b.WireGuardKeys()), must(b.PoolInUse())
+	keys, pool := b.WireGuardKeys(), must(b.PoolInUse())
 	if len(keys) != 1 || keys[0].Secret != im.PrivateKey || !keys[0].Safe || keys.Index(b.DeviceFile(testKey(0)).KeyInUse) != 0 {
 		t.Errorf("%d keys, or not the server's", len(keys))
 	}
@@ -79,7 +79,7 @@ func TestImport(t *testing.T) {
 	if d := must(b.RekeyDevice(t.Context(), testKey(0), testKey(7))); !slices.Equal(d.Addresses, addrsOf("10.8.0.1")) {
 		t.Errorf("with a new key: %v", d.Addresses)
 	}
-	if state := must(b.ImportState()); state != (ImportState{im.PublicKey, true}) || must(b.AdminSetting(SettingGatewayPort)) != "443" {
+	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(SettingGatewayPort) != "443" {
 		t.Errorf("state %+v", state)
 	}
 	sound(t, b)
@@ -134,7 +134,7 @@ func TestImportInterrupted(t *testing.T) {
 		_ = s.Import(ctx, im)
 		cancel()
 		check(t, s.Barrier(t.Context()))
-		if must(s.ImportState()).Done {
+		if s.ImportState().Done {
 			if commits < 4 || s.CountDevices() != peers {
 				t.Errorf("done after %d commits, with %d devices", commits, s.CountDevices())
 			}
@@ -149,7 +149,7 @@ func TestImportInterrupted(t *testing.T) {
 		}
 		im.Devices[0].Enabled = false
 		check(t, s.Import(t.Context(), im))
-		if must(s.Device(testKey(0))).Enabled || s.CountDevices() != peers || !must(s.ImportState()).Done {
+		if must(s.Device(testKey(0))).Enabled || s.CountDevices() != peers || !s.ImportState().Done {
 			t.Errorf("after %d commits: finished with %d devices", commits, s.CountDevices())
 		}
 	}

@@ -299,14 +299,9 @@ func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 	return all
 }
 
-// Keyring returns the shared keys and what the members report about them.
-func (s *Store) Keyring() (r Keyring, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		r, err = readKeyring(txn, v)
-		return err
-	})
-	return r, err
-}
+// Keyring returns the shared keys and what the members report about them. The slices and maps are shared, and must not be
+// modified.
+func (s *Store) Keyring() Keyring { return s.config.Load().keyring() }
 
 // readKeyring reads the valid keys. Once there is a safe cluster key, it ignores unsafe cluster keys.
 func readKeyring(s source, v *membership) (Keyring, error) {
@@ -466,7 +461,7 @@ func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err er
 
 // keyring reads the valid keys, and the membership that they depend on.
 func (t *tx) keyring() (v membership, r Keyring, err error) {
-	if v, err = readMembership(t); err == nil {
+	if v, err = t.membership(); err == nil {
 		r, err = readKeyring(t, &v)
 	}
 	return v, r, err

@@ -78,8 +78,8 @@ func TestKill(t *testing.T) {
 	}
 	for _, name := range acknowledged {
 		for _, n := range []string{name, "both/" + name} {
-			if v, ok, err := s.Setting(n); err != nil || !ok || string(v) != name {
-				t.Fatalf("setting %s is %q, %v, %v", n, v, ok, err)
+			if v, ok := s.Setting(n); !ok || string(v) != name {
+				t.Fatalf("setting %s is %q, %v", n, v, ok)
 			}
 		}
 	}
@@ -88,8 +88,8 @@ func TestKill(t *testing.T) {
 		if strings.HasPrefix(string(id), "both/") {
 			other = strings.TrimPrefix(string(id), "both/")
 		}
-		if _, ok, err := s.Setting(other); err != nil || !ok {
-			t.Errorf("setting %s is there without %s: %v", id, other, err)
+		if _, ok := s.Setting(other); !ok {
+			t.Errorf("setting %s is there without %s", id, other)
 		}
 		return nil
 	}))

@@ -226,8 +226,7 @@ func TestKillThree(t *testing.T) {
 	for _, s := range stores {
 		sound(t, s)
 		for _, name := range acknowledged {
-			v, ok, err := s.Setting(name)
-			check(t, err)
+			v, ok := s.Setting(name)
 			if !ok || string(v) != name {
 				lost++
 			}

@@ -290,36 +290,24 @@ func (e *OldFormatError) Hint() string {
 }
 
 // WithoutFormat returns the admitted gateways that do not understand a format yet.
-func (s *Store) WithoutFormat(format int) (older []Admission, err error) {
+func (s *Store) WithoutFormat(format int) []Admission {
 	if format <= 1 {
-		return nil, nil
+		return nil
 	}
-	admitted, err := s.Admissions()
-	if err != nil {
-		return nil, err
-	}
-	gateways, err := s.Gateways()
-	if err != nil {
-		return nil, err
-	}
+	c := s.config.Load()
 	understood := map[gateway.ID]int{}
-	for _, g := range gateways {
+	for _, g := range c.gateways() {
 		understood[g.Node] = g.Format
 	}
-	for _, a := range admitted {
-		if understood[gateway.IDOf(a.Key)] < format {
-			older = append(older, a)
-		}
-	}
-	return older, nil
+	return filter(c.admitted(), func(a Admission) bool { return understood[gateway.IDOf(a.Key)] < format })
 }
 
 // mayWrite returns an *OldFormatError if a kind may not be written yet.
 func (s *Store) mayWrite(kind string) error {
 	format := formats[kind]
-	older, err := s.WithoutFormat(format)
-	if err != nil || len(older) == 0 {
-		return err
+	older := s.WithoutFormat(format)
+	if len(older) == 0 {
+		return nil
 	}
 	e := &OldFormatError{Kind: kind, Format: format}
 	for _, a := range older {

@@ -69,10 +69,8 @@ func TestTransactionsAreWhole(t *testing.T) {
 			all[i] = openReplica(t, i)
 		}
 		whole := func(s *Store) {
-			a, _, err := s.Setting("a")
-			check(t, err)
-			z, _, err := s.Setting("z")
-			check(t, err)
+			a, _ := s.Setting("a")
+			z, _ := s.Setting("z")
 			if string(a) != string(z) {
 				t.Fatalf("seed %d: %q beside %q", seed, a, z)
 			}
@@ -120,10 +118,8 @@ func TestPartsHoldWholeTransactions(t *testing.T) {
 			b := openReplica(t, 1)
 			_, err := b.Merge(p)
 			check(t, err)
-			_, first, err := b.Setting("a")
-			check(t, err)
-			_, last, err := b.Setting("z")
-			check(t, err)
+			_, first := b.Setting("a")
+			_, last := b.Setting("z")
 			if first != last {
 				t.Errorf("after %d others: half a transaction", fill)
 			}

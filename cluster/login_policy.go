@@ -166,20 +166,18 @@ func ParseLoginDestinations(text string) (all []Selector, err error) {
 
 // LoginPolicy returns the policy. Unreadable requirements are an error, because ignoring them would grant access.
 func (s *Store) LoginPolicy() (p LoginPolicy, err error) {
-	requirements, err1 := s.AdminSetting(SettingRequireLogin)
-	destinations, err2 := s.AdminSetting(SettingLoginDestinations)
-	dns, err3 := s.AdminSetting(SettingDeviceDNS)
-	if p.Requirements, err = ParseLoginRequirements(requirements); err != nil {
+	c := s.config.Load()
+	if p.Requirements, err = ParseLoginRequirements(c.adminSetting(SettingRequireLogin)); err != nil {
 		return p, fmt.Errorf("setting %s: %w", SettingRequireLogin, err)
 	}
-	p.Destinations, _ = ParseLoginDestinations(destinations) // an unreadable list allows nothing
-	for _, item := range splitList(dns) {
+	p.Destinations, _ = ParseLoginDestinations(c.adminSetting(SettingLoginDestinations)) // an unreadable list allows nothing
+	for _, item := range splitList(c.adminSetting(SettingDeviceDNS)) {
 		if a, err := netip.ParseAddr(item); err == nil { // the other items are search domains
 			ports := []Ports{{"tcp", 53, 53}, {"udp", 53, 53}}
 			p.Destinations = append(p.Destinations, Selector{Kind: SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports})
 		}
 	}
-	return p, cmp.Or(err1, err2, err3)
+	return p, nil
 }
 
 // SetLoginRequirement applies [LoginRequirements.With] in one transaction. It may return a *LimitError.

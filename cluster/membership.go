@@ -28,40 +28,6 @@ type membership struct {
 	marks map[epoch.ID][]byte
 }
 
-// cachedMembership caches the membership for one version of the admissions.
-type cachedMembership struct {
-	version    uint64
-	membership membership
-}
-
-// viewMembership reads one committed state together with its membership.
-func (s *Store) viewMembership(fn func(txn snapshot, v *membership) error) error {
-	return s.View(func(txn snapshot) error {
-		version, err := crdt.ReadNumber(txn, metaAdmissionsVersion)
-		if err != nil {
-			return err
-		}
-		j := s.membership.Load()
-		if j == nil || j.version != version {
-			v, err := readMembership(txn)
-			if err != nil {
-				return err
-			}
-			j = &cachedMembership{version, v}
-			s.membership.Store(j)
-		}
-		return fn(txn, &j.membership)
-	})
-}
-
-// raiseAdmissionsVersion invalidates the cached membership when an admission or the epochs change. The version is part of the same
-// transaction, so no reader combines a new state with an old membership.
-func (t *tx) raiseAdmissionsVersion() error {
-	n, err := crdt.ReadNumber(t, metaAdmissionsVersion)
-	t.SetNumber(metaAdmissionsVersion, n+1)
-	return err
-}
-
 func readMembership(s source) (v membership, err error) {
 	if v.Epochs, err = crdt.ReadEpochs(s); err != nil {
 		return v, err
@@ -108,7 +74,7 @@ func (v *membership) mark() []byte {
 
 // currentMark returns the mark for a credential that the transaction writes, or ErrAwaitingEpoch.
 func (t *tx) currentMark() ([]byte, error) {
-	v, err := readMembership(t)
+	v, err := t.membership()
 	if err == nil && len(v.awaited) > 0 {
 		return nil, ErrAwaitingEpoch
 	}
@@ -174,13 +140,10 @@ func (s *Store) Expect(ctx context.Context, n gateway.ID) (awaiting bool, err er
 
 // Expects reports whether this gateway awaits the data of a renewal, and all renewals in force list gateway n or Expect has named it. It
 // must then accept n as a member, even without an admission.
-func (s *Store) Expects(n gateway.ID) (yes bool, err error) {
-	err = s.viewMembership(func(_ snapshot, v *membership) error {
-		chain, named := s.expected.Load(n)
-		yes = v.expects(n) || (named && len(v.awaited) > 0 && chain == v.Chain.Hash())
-		return nil
-	})
-	return yes, err
+func (s *Store) Expects(n gateway.ID) bool {
+	c := s.config.Load()
+	chain, named := s.expected.Load(n)
+	return c.expects(n) || (named && len(c.awaited) > 0 && chain == c.Chain.Hash())
 }
 
 // departed reports whether a gateway was a member and has left, or was removed or evicted.
@@ -254,15 +217,14 @@ func admittedNodes(s source) (departed map[gateway.ID]bool, err error) {
 
 // Suspended returns the gateways that must be readmitted to be members, sorted by ID. A renewal suspends every gateway that it
 // does not list, until a member that has entered the renewal admits that gateway.
-func (s *Store) Suspended() (all []Admission, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		return v.each(txn, func(a Admission, valid bool) {
-			if !valid {
-				all = append(all, a)
-			}
-		})
-	})
-	return all, err
+func (s *Store) Suspended() (all []Admission) {
+	c := s.config.Load()
+	for _, n := range admissionNodes(c) {
+		if a, known := c.admissions()[n]; known && !a.valid {
+			all = append(all, a.Admission)
+		}
+	}
+	return all
 }
 
 // Exclusion is the reason for which a gateway is not a member.
@@ -272,21 +234,18 @@ type Exclusion struct {
 }
 
 // ExclusionOf returns the eviction, removal or suspension of gateway n. The result ok is false if there is none.
-func (s *Store) ExclusionOf(n gateway.ID) (x Exclusion, ok bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		if at, removed := v.removed[n]; removed {
-			x, ok = Exclusion{By: at.Replica.Node()}, true
-			return nil
-		}
-		a, _, err := v.admissionOf(txn, n)
-		by := v.evicted[n]
-		if i := slices.IndexFunc(v.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) }); by == nil && i >= 0 && !v.lists(n, a.marks) {
-			by = v.renewals[i]
-		}
-		if by != nil {
-			x, ok = Exclusion{by.IssuerID(), by.ID}, true
-		}
-		return err
-	})
-	return x, ok, err
+func (s *Store) ExclusionOf(n gateway.ID) (x Exclusion, ok bool) {
+	c := s.config.Load()
+	if at, removed := c.removed[n]; removed {
+		return Exclusion{By: at.Replica.Node()}, true
+	}
+	a, _ := decodeAdmission(n[:], c.entity(admissionRef(n)))
+	by := c.evicted[n]
+	if i := slices.IndexFunc(c.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) }); by == nil && i >= 0 && !c.lists(n, a.marks) {
+		by = c.renewals[i]
+	}
+	if by == nil {
+		return Exclusion{}, false
+	}
+	return Exclusion{by.IssuerID(), by.ID}, true
 }

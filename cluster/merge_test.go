@@ -31,7 +31,7 @@ func mergedState(t *testing.T, s *Store) string {
 		}
 	}
 	for _, name := range []string{SettingRequireLogin, SettingPreferences, SettingTOTPRoles, SettingTagRoles} {
-		words = append(words, must(s.AdminSetting(name)))
+		words = append(words, s.AdminSetting(name))
 	}
 	for _, g := range must(s.Grants(GrantEnrolKey)) {
 		words = append(words, fmt.Sprintf("%d uses until %d [%s]", g.Enrol.Uses, g.Expires.Year(), g.Enrol.Tags))

@@ -121,15 +121,14 @@ func (n Network) contains(a netip.Addr) bool {
 // Networks returns all networks, sorted by name. If two have the same prefix, the older one wins; the pool takes precedence over
 // both. The result depends on networks, branches, gateways, admissions and the setting "pool".
 func (s *Store) Networks() ([]Network, error) {
-	all, pool, err := s.networksAfter(NetworkEdits{})
+	c := s.config.Load()
+	all, pool, err := s.networksAfter(c, NetworkEdits{})
 	if err != nil || len(all) == 0 {
 		return nil, err
 	}
 	var gateways []Gateway
 	if slices.ContainsFunc(all, func(n Network) bool { return slices.ContainsFunc(n.Prefixes, IsDefaultRoute) }) {
-		if gateways, err = s.Gateways(); err != nil {
-			return nil, err
-		}
+		gateways = c.gateways()
 	}
 	route(all, pool, s.branches.table.Load(), gateways)
 	return all, nil
@@ -137,18 +136,19 @@ func (s *Store) Networks() ([]Network, error) {
 
 // NetworksWithoutRoutes is like Networks, but does not compute Routes, of which a default route can have thousands.
 func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
-	all, _, err := s.networksAfter(NetworkEdits{})
+	all, _, err := s.networksAfter(s.config.Load(), NetworkEdits{})
 	return all, err
 }
 
 // networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is at least
 // one network, it also returns the pool in use.
-func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		all, err = v.networks(txn)
-		return err
-	})
-	all = filter(all, func(n Network) bool { return !slices.Contains(edits.Remove, n.Name) })
+func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []Network, pool Pool, err error) {
+	for _, n := range c.networks() {
+		if !slices.Contains(edits.Remove, n.Name) {
+			n.Prefixes, n.Via, n.NAT = slices.Clone(n.Prefixes), slices.Clone(n.Via), slices.Clone(n.NAT)
+			all = append(all, n)
+		}
+	}
 	for _, n := range edits.Put {
 		if i := slices.IndexFunc(all, func(o Network) bool { return o.Name == n.Name }); i >= 0 {
 			all[i] = n
@@ -156,10 +156,10 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 			all = append(all, n)
 		}
 	}
-	if err != nil || len(all) == 0 {
-		return nil, pool, err
+	if len(all) == 0 {
+		return nil, pool, nil
 	}
-	if pool, err = s.PoolInUse(); err != nil {
+	if pool, err = s.poolInUse(c); err != nil {
 		return nil, pool, err
 	}
 	shadow(all, pool.All())
@@ -252,7 +252,7 @@ func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overl
 
 // networks is like membership.networks, but includes this transaction's changes.
 func (t *tx) networks() ([]Network, error) {
-	v, err := readMembership(t)
+	v, err := t.membership()
 	if err != nil {
 		return nil, err
 	}
@@ -460,9 +460,11 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	if edits.Force {
 		return nil
 	}
-	after, err1 := t.networks()
-	gateways, err2 := s.Gateways()
-	return cmp.Or(err1, err2, checkBranchesStay(t.branches, before, gatewayObstacles(gateways, after)))
+	after, err := t.networks()
+	if err != nil {
+		return err
+	}
+	return checkBranchesStay(t.branches, before, gatewayObstacles(s.Gateways(), after))
 }
 
 // checkBranchesStay returns an error if a change of the named networks would stop a branch's prefix from being routed. A branch's

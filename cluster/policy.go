@@ -135,11 +135,7 @@ func (all Preferences) Of(d *DeviceRecord) Preference {
 
 // Preferences returns the value of SettingPreferences.
 func (s *Store) Preferences() (Preferences, error) {
-	text, err := s.AdminSetting(SettingPreferences)
-	if err != nil {
-		return nil, err
-	}
-	return ParsePreferences(text)
+	return ParsePreferences(s.AdminSetting(SettingPreferences))
 }
 
 // EditPreferences applies edit to the preferences in one transaction. edit may be called several times, and must have no side
@@ -196,10 +192,7 @@ func (t *tx) editPreferences(edit func(Preferences) Preferences) error {
 
 // Members returns the records of the gateways that belong to the cluster, in the same order as Store.Gateways. Unlike that
 // method, it omits gateways that have left.
-func (s *Store) Members() ([]Gateway, error) {
-	gateways, err := s.Gateways()
-	admitted, err2 := s.Admissions()
-	return filter(gateways, func(g Gateway) bool {
-		return slices.ContainsFunc(admitted, func(a Admission) bool { return gateway.IDOf(a.Key) == g.Node })
-	}), cmp.Or(err, err2)
+func (s *Store) Members() []Gateway {
+	c := s.config.Load()
+	return cloneGateways(filter(c.gateways(), func(g Gateway) bool { return c.admissions()[g.Node].valid }))
 }

@@ -123,21 +123,20 @@ func checkPool(s string) error {
 }
 
 // Pool returns the pool with every prefix that it has ever had, or an error that wraps ErrNoPool.
-func (s *Store) Pool() (p Pool, err error) {
-	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadEntity(txn, settingRef(SettingPool))
-		if err == nil {
-			p, err = poolOf(txn, e)
-		}
-		return err
-	})
-	return p, err
+func (s *Store) Pool() (Pool, error) { return s.config.Load().pool() }
+
+func (c *configSnapshot) pool() (Pool, error) {
+	ula, _ := c.setting(settingULA)
+	return poolOf(c.entity(settingRef(SettingPool)), ula)
 }
 
 // PoolInUse is like Pool, but omits former prefixes in which no device has an address. Gateways must route the result.
-func (s *Store) PoolInUse() (Pool, error) {
-	p, err := s.Pool()
-	if err != nil {
+func (s *Store) PoolInUse() (Pool, error) { return s.poolInUse(s.config.Load()) }
+
+// poolInUse reads the index of addresses in Badger, but only if the pool has former prefixes.
+func (s *Store) poolInUse(c *configSnapshot) (Pool, error) {
+	p, err := c.pool()
+	if err != nil || len(p.Prefixes) == 1 {
 		return p, err
 	}
 	var used []netip.Prefix
@@ -199,20 +198,20 @@ func (t *tx) pool() (Pool, error) {
 	if _, err := t.Entity(settingRef(SettingPool)); err != nil {
 		return Pool{}, err
 	}
-	return poolOf(t, t.Stored(settingRef(SettingPool)))
+	ula, _, err := readSetting(t, settingULA)
+	if err != nil {
+		return Pool{}, err
+	}
+	return poolOf(t.Stored(settingRef(SettingPool)), ula)
 }
 
 // poolOf decodes e, the setting "pool". It skips malformed prefixes: they may come from a newer version.
-func poolOf(r reader, e *entity) (p Pool, err error) {
+func poolOf(e *entity, ulaText []byte) (p Pool, err error) {
 	current, err := ParsePool(string(e.Value(fieldValue)))
 	if err != nil {
 		return p, fmt.Errorf("%w: %w", ErrNoPool, err)
 	}
-	text, _, err := readSetting(r, settingULA)
-	if err != nil {
-		return p, err
-	}
-	ula, err := netip.ParsePrefix(string(text))
+	ula, err := netip.ParsePrefix(string(ulaText))
 	if err != nil || !ula.Addr().Is6() || (ula.Bits() != 64 && e.Get(fieldImported) == nil) {
 		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
 	}

@@ -23,7 +23,7 @@ func TestDroppedRevocationsAreListed(t *testing.T) {
 	converge(t, b, author)
 	check(t, a.Evict(ctx, memberNode(3)))
 	listed := func() (names []string) {
-		for _, w := range must(a.Review(must(a.Renewals())[0], time.Time{})).Dropped {
+		for _, w := range must(a.Review(a.Renewals()[0], time.Time{})).Dropped {
 			if names = append(names, w.Name); w.By != author.node {
 				t.Errorf("%+v", w)
 			}
@@ -56,7 +56,7 @@ func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
 		if baseArrives {
 			converge(t, a, b)
 		} else {
-			check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+			check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
 			check(t, b.BeginEpoch(ctx, EpochRequest{Renew: true}))
 		}
 		check(t, b.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"later"}}}))
@@ -75,7 +75,7 @@ func TestReviewNamesEachFieldOnce(t *testing.T) {
 	check(t, thief.ChangeTags(ctx, []Key{k}, []string{"one", "two"}, nil))
 	converge(t, a, thief)
 	check(t, a.Evict(ctx, thief.node))
-	written := must(a.Review(must(a.Evictions())[0], wallStart)).Written
+	written := must(a.Review(a.Evictions()[0], wallStart)).Written
 	i := slices.IndexFunc(written, func(w WrittenEntity) bool { return w.Name == "laptop" })
 	if i < 0 || !slices.Contains(written[i].Fields, DetailTags) || len(slices.Compact(slices.Clone(written[i].Fields))) < len(written[i].Fields) {
 		t.Errorf("%+v", written)
@@ -86,7 +86,7 @@ func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
-	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
+	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
 	if _, err := b.Backup(io.Discard, Backup{}); !errors.Is(err, ErrAwaitingEpoch) {
 		t.Error(err)
 	}
@@ -100,13 +100,13 @@ func TestExpectEndsWithTheNextEpoch(t *testing.T) {
 		t.Error("expected without a wait")
 	}
 	check(t, a.Evict(t.Context(), memberNode(2)))
-	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
-	if _, err := b.Expect(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || must(b.Expects(later)) || !must(b.Expect(t.Context(), later)) || !must(b.Expects(later)) {
-		t.Errorf("the evicted gateway: %v; the other is expected: %v", err, must(b.Expects(later)))
+	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
+	if _, err := b.Expect(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || b.Expects(later) || !must(b.Expect(t.Context(), later)) || !b.Expects(later) {
+		t.Errorf("the evicted gateway: %v; the other is expected: %v", err, b.Expects(later))
 	}
 	check(t, a.BeginEpoch(t.Context(), EpochRequest{Renew: true}))
-	check(t, b.Learn(a.node, must(a.Epochs()).Chain.Encode()))
-	if must(b.Expects(later)) {
+	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
+	if b.Expects(later) {
 		t.Error("still expected")
 	}
 }

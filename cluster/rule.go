@@ -293,12 +293,8 @@ func isDefault(setting string) bool {
 
 // DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule or a
 // default has been written.
-func (s *Store) DefaultsAfterImport() (d Defaults, err error) {
-	err = s.View(func(txn snapshot) error {
-		d, err = readDefaultsOver(txn, Defaults{})
-		return err
-	})
-	return d, err
+func (s *Store) DefaultsAfterImport() Defaults {
+	return must(readDefaultsOver(s.config.Load(), Defaults{}))
 }
 
 func readDefaults(r reader) (Defaults, error) {

@@ -323,31 +323,37 @@ func ParseHost(s string) (netip.Prefix, error) {
 }
 
 // AdminSetting returns the value of a setting in AdminSettings, or its default.
-func (s *Store) AdminSetting(name string) (string, error) {
-	v, ok, err := s.Setting(name)
-	if err != nil || ok {
-		return string(v), err
+func (s *Store) AdminSetting(name string) string { return s.config.Load().adminSetting(name) }
+
+func (c *configSnapshot) adminSetting(name string) string {
+	if value, ok := c.setting(name); ok {
+		return string(value)
 	}
 	known, _ := FindAdminSetting(name)
-	return known.Default, nil
+	return known.Default
 }
 
 // MaxInstances returns the maximum number of gateways that serve devices; 0: no limit.
 func (s *Store) MaxInstances() (int, error) {
-	text, err := s.AdminSetting(SettingMaxInstances)
-	if err != nil || text == "" {
-		return 0, err
+	text := s.AdminSetting(SettingMaxInstances)
+	if text == "" {
+		return 0, nil
 	}
 	return ParseMaxInstances([]byte(text))
 }
 
 // Setting returns the value of a setting, and whether it is set. The slice belongs to the caller.
-func (s *Store) Setting(name string) (value []byte, ok bool, err error) {
-	err = s.View(func(txn snapshot) error {
-		value, ok, err = readSetting(txn, name)
-		return err
-	})
-	return value, ok, err
+func (s *Store) Setting(name string) (value []byte, ok bool) {
+	value, ok = s.config.Load().setting(name)
+	return slices.Clone(value), ok
+}
+
+// setting is like Store.Setting, but the value must not be modified.
+func (c *configSnapshot) setting(name string) (value []byte, ok bool) {
+	if len(name) > crdt.MaxID {
+		return nil, false
+	}
+	return settingValue(name, c.entity(settingRef(name)))
 }
 
 func settingRef(name string) ref { return crdt.RefOf(kindSetting, []byte(name)) }
@@ -360,15 +366,20 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 	if err != nil {
 		return nil, false, err
 	}
+	value, ok := settingValue(name, e)
+	return value, ok, nil
+}
+
+func settingValue(name string, e *entity) (value []byte, ok bool) {
 	if l, ok := listSettings[name]; ok {
 		value := l.value(e)
-		return []byte(value), value != "", nil
+		return []byte(value), value != ""
 	}
 	c := e.Get(fieldValue)
 	if c == nil {
-		return nil, false, nil
+		return nil, false
 	}
-	return c.Value, true, nil
+	return c.Value, true
 }
 
 // SetSettings writes all given settings in one transaction, except those that are unchanged. Names have 1 to 128
@@ -454,40 +465,36 @@ func encodeDirectory(d Directory) []byte {
 }
 
 // Directory returns the value of SettingLDAP or SettingOIDC.
-func (s *Store) Directory(setting string) (d Directory, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		stored, _, err := readSetting(txn, setting)
-		value, valid := string(stored), !isUndone(stored)
-		if isLoginDirectory(setting) && value != "" {
-			value, valid = v.unmarked(value)
-		}
-		summary, settings, ok := strings.Cut(value, "\n")
-		if d.Suspended = !valid; ok && isPrintable(summary) {
-			d.Summary = summary
-		}
-		if ok && valid {
-			d.Settings = []byte(settings)
-		}
-		return err
-	})
-	return d, err
+func (s *Store) Directory(setting string) Directory { return s.config.Load().directory(setting) }
+
+func (c *configSnapshot) directory(setting string) (d Directory) {
+	stored, _ := c.setting(setting)
+	value, valid := string(stored), !isUndone(stored)
+	if isLoginDirectory(setting) && value != "" {
+		value, valid = c.unmarked(value)
+	}
+	summary, settings, ok := strings.Cut(value, "\n")
+	if d.Suspended = !valid; ok && isPrintable(summary) {
+		d.Summary = summary
+	}
+	if ok && valid {
+		d.Settings = []byte(settings)
+	}
+	return d
 }
 
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
-func (s *Store) AlertSettings() (map[string]Directory, error) {
-	all := map[string]Directory{}
-	err := s.Each(kindSetting, func(id []byte, _ *entity) error {
-		if strings.HasPrefix(string(id), AlertPrefix) {
-			all[string(id)] = Directory{}
+func (s *Store) AlertSettings() map[string]Directory {
+	c, all := s.config.Load(), map[string]Directory{}
+	for r := range c.entities {
+		if r.Kind() != kindSetting {
+			continue
 		}
-		return nil
-	})
-	for setting := range all {
-		if err == nil {
-			all[setting], err = s.Directory(setting)
+		if name := string(r.ID()); strings.HasPrefix(name, AlertPrefix) {
+			all[name] = c.directory(name)
 		}
 	}
-	return all, err
+	return all
 }
 
 // SetDirectories writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that wraps
@@ -514,8 +521,7 @@ func (t *tx) setDirectories(bySetting map[string]Directory) error {
 }
 
 // GatewayPort returns the UDP port of gateways that have none of their own.
-func (s *Store) GatewayPort() (uint16, error) {
-	text, err := s.AdminSetting(SettingGatewayPort)
-	port, _ := parsePort(text) // replicated values are not validated
-	return cmp.Or(port, defaultDevicePort), err
+func (s *Store) GatewayPort() uint16 {
+	port, _ := parsePort(s.AdminSetting(SettingGatewayPort)) // replicated values are not validated
+	return cmp.Or(port, defaultDevicePort)
 }

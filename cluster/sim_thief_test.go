@@ -3,7 +3,6 @@ package cluster
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -65,7 +64,7 @@ func offlineKey() epoch.Secret { return epoch.Secret{1} }
 func issue(s *Store, r EpochRequest) error { return second(issueSigned(s, r)) }
 
 func issueSigned(s *Store, r EpochRequest) (*signedEpoch, error) {
-	before := must(s.Epochs()).Chain
+	before := s.Epochs().Chain
 	proposal, nonce, err := s.DraftEpoch(r)
 	if err != nil {
 		return nil, err
@@ -97,12 +96,12 @@ func (w *world) replaceKeys(g *testGateway) {
 	if w.crime == nil || g.store == nil {
 		return
 	}
-	if _, member, _ := g.store.Admitted(g.node); !member {
+	if _, member := g.store.Admitted(g.node); !member {
 		return
 	}
-	before := must(g.store.Epochs()).Chain.Hash()
+	before := g.store.Epochs().Chain.Hash()
 	w.check(second(g.store.ReplaceUnsafeKeys(context.Background())))
-	if c := w.crime; c.thief != nil && !g.refuses(c.evicted) && must(g.store.Epochs()).Chain.Hash() != before {
+	if c := w.crime; c.thief != nil && !g.refuses(c.evicted) && g.store.Epochs().Chain.Hash() != before {
 		c.captured = true
 	}
 	g.look()
@@ -134,7 +133,7 @@ func (w *world) watch() *crime {
 // evict has one gateway evict another, whose own writes need not survive. The evicting gateway may crash and try again.
 func (w *world) evict(by, gone *testGateway) {
 	w.acked = slices.DeleteFunc(w.acked, func(a acknowledged) bool { return a.by == gone })
-	for evicted := false; !evicted; _, evicted, _ = by.store.Evicted(gone.node) {
+	for evicted := false; !evicted; _, evicted = by.store.Evicted(gone.node) {
 		if by.store != nil {
 			by.risky(func() { w.check(issue(by.store, EpochRequest{Evict: gone.node})) })
 		}
@@ -220,7 +219,7 @@ func (w *world) concurrentEvictions() {
 	w.wait(time.Minute)
 	w.recover(w.all[0], true)
 	for _, g := range w.living() {
-		if all := must(g.store.Evictions()); len(all) != 2 {
+		if all := g.store.Evictions(); len(all) != 2 {
 			w.fail("gateway %d has the evictions %v", g.i, all)
 		}
 	}
@@ -228,17 +227,14 @@ func (w *world) concurrentEvictions() {
 
 // refuses reports whether a gateway would refuse a link to another, as package node does.
 func (g *testGateway) refuses(other *testGateway) bool {
-	_, evicted, err := g.store.Evicted(other.node)
-	g.w.check(err)
+	_, evicted := g.store.Evicted(other.node)
 	return evicted
 }
 
 // admits reports whether a gateway would take a link from another, and send it data.
 func (g *testGateway) admits(i int) bool {
-	_, member, err1 := g.store.Admitted(memberNode(i))
-	expected, err2 := g.store.Expects(memberNode(i))
-	g.w.check(errors.Join(err1, err2))
-	return member || expected
+	_, member := g.store.Admitted(memberNode(i))
+	return member || g.store.Expects(memberNode(i))
 }
 
 // restart starts the thief from a stolen disk, with any clock, as the stolen gateway or as the accomplice.
@@ -271,7 +267,7 @@ func (c *crime) act(w *world, offline bool) {
 			}
 		}
 	} else if w.chance(0.15) { // epochs are public
-		_ = t.store.Learn(victim.node, must(victim.store.Epochs()).Chain.Encode())
+		_ = t.store.Learn(victim.node, victim.store.Epochs().Chain.Encode())
 	}
 	for range 1 + w.rnd.IntN(3) {
 		c.write(w, victim, offline)
@@ -285,7 +281,7 @@ func (c *crime) act(w *world, offline bool) {
 			again := epoch.Issue(s.proposal, epoch.Metadata{At: w.rnd.Int64()}, testSigner(c.evicted.i), s.signatures...)
 			_ = victim.store.Learn(t.node, must(s.before.Append(again)).Encode())
 		}
-		_ = victim.store.Learn(t.node, must(t.store.Epochs()).Chain.Encode())
+		_ = victim.store.Learn(t.node, t.store.Epochs().Chain.Encode())
 		for part, err := range t.store.Delta(digest) {
 			if err == nil {
 				_, _ = victim.store.Merge(part)
@@ -302,7 +298,7 @@ func (c *crime) act(w *world, offline bool) {
 
 // noteKeys records that the thief knows the keys of a gateway.
 func (c *crime) noteKeys(g *testGateway) {
-	for _, k := range must(g.store.Keyring()).Keys {
+	for _, k := range g.store.Keyring().Keys {
 		c.keys[k.ID] = true
 	}
 }
@@ -338,7 +334,7 @@ func (c *crime) write(w *world, victim *testGateway, offline bool) {
 	case n < 22:
 		theirs := []epoch.Key{epoch.KeyOf(testSigner(accomplice))}
 		if s.BeginEpoch(ctx, pick(w, EpochRequest{Evict: other.node}, EpochRequest{Renew: true}, EpochRequest{Renew: true}, EpochRequest{Offline: theirs})) == nil {
-			c.epochs[must(s.Epochs()).Chain.Heads()[0]] = true
+			c.epochs[s.Epochs().Chain.Heads()[0]] = true
 		}
 	case !victim.refuses(c.evicted): // as an administrator of a member that has not heard of the eviction
 		_ = victim.store.Admit(ctx, memberAdmission(accomplice))
@@ -407,12 +403,12 @@ func (c *crime) examine(g *testGateway) {
 			g.w.fail("gateway %d knows of the eviction, but takes %d for a member", g.i, n)
 		}
 	}
-	keys := must(g.store.Keyring())
+	keys := g.store.Keyring()
 	if slices.ContainsFunc(keys.ClusterKeys(), func(k SharedKey) bool { return c.keys[k.ID] }) {
 		g.w.fail("gateway %d knows of the eviction, but lets the thief join with a key", g.i)
 	}
 	for _, setting := range []string{SettingLDAP, SettingOIDC} {
-		if len(must(g.store.Directory(setting)).Settings) > 0 {
+		if len(g.store.Directory(setting).Settings) > 0 {
 			g.w.fail("gateway %d knows of the eviction, but lets the thief log in by %s", g.i, setting)
 		}
 	}
@@ -466,7 +462,7 @@ func (w *world) exchange(by *testGateway) (ours []*testGateway) {
 		}
 	}
 	for _, g := range w.living() {
-		if must(g.store.Epochs()).Chain.Hash() == must(by.store.Epochs()).Chain.Hash() {
+		if g.store.Epochs().Chain.Hash() == by.store.Epochs().Chain.Hash() {
 			ours = append(ours, g)
 		}
 	}
@@ -475,7 +471,7 @@ func (w *world) exchange(by *testGateway) (ours []*testGateway) {
 
 // judge checks that a gateway has nothing of the thief's, and has or reports all that the given gateways have acknowledged.
 func (c *crime) judge(g *testGateway, writers []*testGateway) {
-	if slices.ContainsFunc(must(g.store.Epochs()).Chain.All(), func(e *epoch.Epoch) bool { return c.epochs[e.ID] }) {
+	if slices.ContainsFunc(g.store.Epochs().Chain.All(), func(e *epoch.Epoch) bool { return c.epochs[e.ID] }) {
 		g.w.fail("an epoch of the thief has reached the evicting gateway")
 	}
 	var lost []crdt.LostWrite
@@ -502,7 +498,7 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 		}
 		// An edit disappears with its entity if only an evicted gateway has created that.
 		ofThief := a.Cell.Generation > 0 && g.entity(a.Ref).Generation() == 0 && !slices.ContainsFunc(c.created[a.Ref], func(x cell) bool {
-			_, evicted, _ := g.store.Evicted(x.Stamp.Replica.Node())
+			_, evicted := g.store.Evicted(x.Stamp.Replica.Node())
 			return x.Generation == a.Cell.Generation && (c.thief != nil || !evicted)
 		})
 		if slices.Contains(writers, a.by) && !c.forged[a.Cell.Hash(a.Ref)] && c.wrote(a) && !g.covers(&a.PlacedCell) && !reported && !purged && !ofThief {

@@ -85,8 +85,8 @@ const (
 )
 
 var (
-	metaDevices           = []byte("mdevices")    // number of devices
-	metaAdmissionsVersion = []byte("madmissions") // raised when an admission changes
+	metaDevices       = []byte("mdevices") // number of devices
+	metaConfigVersion = []byte("mconfig")  // see configSnapshot
 )
 
 // Ref identifies an entity.
@@ -119,6 +119,8 @@ func compareRefs(a, b Ref) int {
 
 // Store is the replicated configuration on disk. Its methods are safe for concurrent use. Reads return committed data. Writes
 // complete only while Run is running.
+//
+// Gateways, admissions, settings, networks and keys are read from memory, even after Close; see snapshot.go.
 type Store struct {
 	*crdt.Store
 
@@ -138,7 +140,7 @@ type Store struct {
 	authors        atomic.Pointer[func(context.Context) Author] // see SetAuthors; nil: only administrators
 	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
-	membership     atomic.Pointer[cachedMembership]
+	config         atomic.Pointer[configSnapshot]
 	branches       branchIndex
 	ruleIndex      ruleIndex
 
@@ -162,9 +164,10 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
+	s.config.Store(must(new(configSnapshot).with(nil)))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
-		Dropped:       dropped,
+		Dropped: dropped, Reading: s.catchUpConfig,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
 		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
 	})
@@ -181,6 +184,11 @@ func Open(cfg Config) (_ *Store, err error) {
 // load initializes the in-memory state.
 func (s *Store) load() error {
 	err := s.View(func(txn snapshot) error {
+		config, err := readConfigSnapshot(txn)
+		if err != nil {
+			return err
+		}
+		s.config.Store(config)
 		s.addressConflicts.load(txn)
 		return cmp.Or(s.loadDevices(txn), s.idempotency.load(txn))
 	})
@@ -189,18 +197,20 @@ func (s *Store) load() error {
 
 // updateIndexes runs the index function of each changed entity, at the end of a transaction.
 func (s *Store) updateIndexes(t *tx) error {
-	for _, r := range t.Changed() {
+	changed := t.Changed()
+	for _, r := range changed {
 		if index := kindOf(r).index; index != nil {
 			if err := index(t, r); err != nil {
 				return err
 			}
 		}
 	}
-	return nil
+	return t.raiseConfigVersion(changed)
 }
 
 // remember updates the in-memory state after a commit.
 func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
+	s.updateConfig(group)
 	for k, v := range group {
 		switch k[0] {
 		case atAddressConflict, atMissingAddress:
@@ -247,6 +257,7 @@ func (s *Store) maintain(ctx context.Context, now time.Time) error {
 // tx is a transaction with cached state for address allocation.
 type tx struct {
 	*crdt.Tx
+	config           *configSnapshot         // as published when the transaction began
 	branches         *branchTable            // as committed; nil: unknown
 	named            *namedPrefixes          // as committed; nil if unknown
 	allocated        map[netip.Addr]struct{} // addresses allocated so far; may be nil
@@ -259,7 +270,7 @@ type tx struct {
 
 // newTx extends a transaction of package crdt.
 func (s *Store) newTx(t *crdt.Tx) *tx {
-	return &tx{Tx: t, branches: s.branches.table.Load(), named: s.ruleIndex.named.Load()}
+	return &tx{Tx: t, config: s.config.Load(), branches: s.branches.table.Load(), named: s.ruleIndex.named.Load()}
 }
 
 // adapt returns run in the form that package crdt calls.

@@ -20,13 +20,13 @@ import (
 func TestSettings(t *testing.T) {
 	s := openReplica(t, 0)
 	ctx := context.Background()
-	if _, ok, err := s.Setting("a"); ok || err != nil {
-		t.Fatal(ok, err)
+	if _, ok := s.Setting("a"); ok {
+		t.Fatal(ok)
 	}
 	check(t, s.SetSettings(ctx, map[string][]byte{"a": []byte("1"), "b": nil}))
 	for name, want := range map[string]string{"a": "1", "b": ""} {
-		if v, ok, err := s.Setting(name); !ok || err != nil || string(v) != want {
-			t.Errorf("setting %s is %q, %v, %v", name, v, ok, err)
+		if v, ok := s.Setting(name); !ok || string(v) != want {
+			t.Errorf("setting %s is %q, %v", name, v, ok)
 		}
 	}
 	before := s.Digest()
@@ -36,7 +36,7 @@ func TestSettings(t *testing.T) {
 	}
 	big := make([]byte, MaxValue+1)
 	err := s.SetSettings(ctx, map[string][]byte{"c": []byte("1"), "d": big})
-	if _, ok, _ := s.Setting("c"); ok || !errors.Is(err, ErrTooLarge) {
+	if _, ok := s.Setting("c"); ok || !errors.Is(err, ErrTooLarge) {
 		t.Errorf("half a transaction stands: %v, %v", ok, err)
 	}
 	many := map[string][]byte{}
@@ -105,8 +105,8 @@ func TestEmptyLogs(t *testing.T) {
 	}
 	for range 3 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
-		if v, ok, err := s.Setting("a"); !ok || err != nil || string(v) != "1" {
-			t.Fatal(v, ok, err)
+		if v, ok := s.Setting("a"); !ok || string(v) != "1" {
+			t.Fatal(v, ok)
 		}
 		check(t, s.SetSettings(context.Background(), map[string][]byte{"b": []byte(time.Now().String())}))
 		sound(t, s)
@@ -133,7 +133,7 @@ func TestWritesWaitForRun(t *testing.T) {
 	if err := s.SetSettings(context.Background(), map[string][]byte{"b": nil}); !errors.Is(err, ErrClosed) {
 		t.Fatal(err)
 	}
-	if _, ok, err := s.Setting("a"); !ok || err != nil {
+	if _, ok := s.Setting("a"); !ok {
 		t.Fatal("reads need no Run", ok, err)
 	}
 }
@@ -188,8 +188,8 @@ func TestLargeGroup(t *testing.T) {
 	}
 	wg.Wait()
 	for i := range rs {
-		if v, ok, err := s.Setting(fmt.Sprint(i)); !ok || err != nil || len(v) != MaxValue {
-			t.Fatal(i, ok, err)
+		if v, ok := s.Setting(fmt.Sprint(i)); !ok || len(v) != MaxValue {
+			t.Fatal(i, ok)
 		}
 	}
 	sound(t, s)
@@ -215,10 +215,10 @@ func TestFailedRequest(t *testing.T) {
 	if err := s.submit(context.Background(), bad); !errors.Is(err, boom) {
 		t.Error(err)
 	}
-	if _, ok, _ := s.Setting("bad"); ok {
+	if _, ok := s.Setting("bad"); ok {
 		t.Error("a failed request was written")
 	}
-	if _, ok, _ := s.Setting("good"); !ok {
+	if _, ok := s.Setting("good"); !ok {
 		t.Error("a good request was not written")
 	}
 	sound(t, s)

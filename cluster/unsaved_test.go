@@ -114,8 +114,8 @@ func TestReadersNeverLoseUnsavedWrites(t *testing.T) {
 	const rounds = 60
 	wg.Go(func() {
 		for least := int32(0); least < rounds; least = merged.Load() {
-			if v, _, err := s.Setting("n"); err != nil || (least > 0 && (len(v) == 0 || int32(v[0]) < least)) {
-				t.Errorf("read %v, %v after %d was merged", v, err, least)
+			if v, _ := s.Setting("n"); least > 0 && (len(v) == 0 || int32(v[0]) < least) {
+				t.Errorf("read %v after %d was merged", v, least)
 				return
 			}
 		}

@@ -320,9 +320,8 @@ func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) err
 }
 
 // RequiresTOTP reports whether SettingTOTPRoles names a role.
-func (s *Store) RequiresTOTP(role string) (bool, error) {
-	roles, err := s.AdminSetting(SettingTOTPRoles)
-	return slices.Contains(splitList(roles), role), err
+func (s *Store) RequiresTOTP(role string) bool {
+	return slices.Contains(splitList(s.AdminSetting(SettingTOTPRoles)), role)
 }
 
 func checkRoles(list string) error {

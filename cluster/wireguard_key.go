@@ -59,13 +59,7 @@ func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Gene
 
 // WireGuardKeys returns the valid keys. The result is empty before a join. It is also briefly empty after a partition in which each
 // side retired the other side's keys.
-func (s *Store) WireGuardKeys() (WireGuardKeys, error) {
-	r, err := s.Keyring()
-	if err != nil {
-		return nil, fmt.Errorf("read WireGuard keys: %w", err)
-	}
-	return r.wireGuardKeys(), nil
-}
+func (s *Store) WireGuardKeys() WireGuardKeys { return slices.Clone(s.config.Load().wireGuardKeys()) }
 
 func (r *Keyring) wireGuardKeys() (keys WireGuardKeys) {
 	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses an all-zero key

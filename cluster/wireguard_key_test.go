@@ -22,8 +22,7 @@ func wireGuardCrew(t *testing.T, n int) []*Store {
 
 func wireGuardKeys(t *testing.T, s *Store) WireGuardKeys {
 	t.Helper()
-	keys, err := s.WireGuardKeys()
-	check(t, err)
+	keys := s.WireGuardKeys()
 	return keys
 }
 
@@ -106,7 +105,7 @@ func TestKeysArriveAfterEvictions(t *testing.T) {
 		for i, p := range parts(t, storeState{rotates}, behind.Digest()) {
 			_, err := behind.Merge(p)
 			check(t, err)
-			if _, evicted, _ := behind.Evicted(memberNode(3)); !evicted || bytes.Contains(p, wireGuardKeys(t, rotates)[0].Secret[:]) {
+			if _, evicted := behind.Evicted(memberNode(3)); !evicted || bytes.Contains(p, wireGuardKeys(t, rotates)[0].Secret[:]) {
 				t.Errorf("after part %d: %d keys, eviction known: %v", i, len(wireGuardKeys(t, behind)), evicted)
 			}
 		}

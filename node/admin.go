@@ -291,8 +291,8 @@ func (p *adminPort) linkURL(own cluster.Gateway) string {
 	if host != "" && !net.ParseIP(host).IsUnspecified() {
 		return own.Admin
 	}
-	members, err := p.store.Members()
-	if err != nil || slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node != p.self && g.Public == own.Public }) {
+	members := p.store.Members()
+	if slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node != p.self && g.Public == own.Public }) {
 		return own.Admin
 	}
 	return p.certificates.URL(public, port, own)

@@ -52,7 +52,7 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		store, _ := node.Inside(a.Node)
 		var committedAlone atomic.Bool
 		store.Subscribe(func([]cluster.Ref) {
-			evictions, _ := store.Evictions()
+			evictions := store.Evictions()
 			tokens, _ := store.Tokens()
 			if len(evictions) == 1 && !slices.ContainsFunc(tokens, func(tok cluster.Token) bool { return tok.Revoked }) {
 				committedAlone.Store(true)

@@ -75,10 +75,7 @@ func (n *Node) resetRemovedEphemeral() error {
 	if !n.cfg.Ephemeral || state.Reset != nil {
 		return nil
 	}
-	removals, err := n.store.Removals()
-	if err != nil {
-		return fmt.Errorf("read removals: %w", err)
-	}
+	removals := n.store.Removals()
 	if _, stored := removals[n.self]; !stored && (state.Eviction == nil || !state.Eviction.Removed) {
 		return nil
 	}
@@ -325,8 +322,8 @@ func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 			addrs = append(addrs, p.Addr())
 		}
 	}
-	out.FormerOnHost, err = membership.FormerOnHost(n.store, n.self, hostname, addrs)
-	return err
+	out.FormerOnHost = membership.FormerOnHost(n.store, n.self, hostname, addrs)
+	return nil
 }
 
 // saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices when it starts.

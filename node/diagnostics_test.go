@@ -132,13 +132,13 @@ func (p *planted) plantKeys() {
 	a, ctx := p.gateways[0], p.t.Context()
 	store, _ := node.Inside(a.Node)
 	for _, kind := range []string{"gossip", "cluster", "wireguard", ""} { // the replaced keys count, too
-		ring, err := store.Keyring()
+		ring := store.Keyring()
 		for _, k := range ring.Keys {
 			p.secrets[fmt.Sprint(k.Kind, " key ", k.ID)] = string(k.Secret[:])
 		}
 		p.secrets["cluster key before "+kind] = clusterKey(p.t, a).String()
-		if p.must(err); kind != "" {
-			_, err = a.RotateKey(ctx, kind, api.Rotation{})
+		if kind != "" {
+			_, err := a.RotateKey(ctx, kind, api.Rotation{})
 			p.must(err)
 			time.Sleep(5 * time.Second)
 		}

@@ -55,10 +55,10 @@ func (n *Node) newFlowLog(engine *vpn.Gateway) *flowlog.Log {
 	return l
 }
 
-// flowLogSettings returns the settings. The log is off while they cannot be read.
+// flowLogSettings returns the settings.
 func (n *Node) flowLogSettings() flowlog.Settings {
-	on, _ := n.store.AdminSetting(cluster.SettingFlowLog)
-	receiver, _ := n.store.AdminSetting(cluster.SettingFlowLogSyslog)
+	on := n.store.AdminSetting(cluster.SettingFlowLog)
+	receiver := n.store.AdminSetting(cluster.SettingFlowLogSyslog)
 	return flowlog.Settings{
 		On: on == "on", Syslog: receiver,
 		MaxAge: time.Duration(min(n.retention(cluster.SettingFlowLogDays), 100*365)) * 24 * time.Hour,

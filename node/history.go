@@ -49,9 +49,8 @@ func (n *Node) openHistory() {
 
 // retention returns a setting that limits what is kept. An unreadable setting counts as unlimited, because deletion is irreversible.
 func (n *Node) retention(setting string) int {
-	text, err := n.store.AdminSetting(setting)
-	v, err2 := strconv.Atoi(text)
-	if err != nil || err2 != nil || v < 0 {
+	v, err := strconv.Atoi(n.store.AdminSetting(setting))
+	if err != nil || v < 0 {
 		return 1 << 20
 	}
 	return min(v, 1<<20)

@@ -31,10 +31,9 @@ type setup struct {
 
 // readSetup returns the setup that the gateway would use if it started now. An invalid setting is replaced with its default. The
 // store may hold invalid settings, because replication does not validate them.
-func (n *Node) readSetup() (s setup, err error) {
+func (n *Node) readSetup() (s setup) {
 	number := func(name string, fallback int) int {
-		text, failure := n.store.AdminSetting(name)
-		err = cmp.Or(err, failure)
+		text := n.store.AdminSetting(name)
 		if known, _ := cluster.FindAdminSetting(name); text != "" && known.Check(text) == nil {
 			fallback, _ = strconv.Atoi(text)
 		}
@@ -42,7 +41,7 @@ func (n *Node) readSetup() (s setup, err error) {
 	}
 	s.mtu = number(cluster.SettingGatewayMTU, tun.DefaultMTU)
 	s.port, _ = n.cfg.listenPort(uint16(number(cluster.SettingGatewayPort, DefaultPort)))
-	return s, err
+	return s
 }
 
 // PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing.
@@ -64,21 +63,20 @@ func defaultPool() cluster.Pool { return cluster.Pool{}.With(netip.MustParsePref
 
 // importIsDue reports whether Config.Import is still pending. A systemd unit passes --import at every start, and repeating the
 // import would restore devices that were removed since.
-func (n *Node) importIsDue() (bool, error) {
+func (n *Node) importIsDue() bool {
 	if n.cfg.Import == nil || n.dir.State().Adopted != "" {
-		return false, nil
+		return false
 	}
-	last, err := n.store.ImportState()
-	return !last.Done || cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey, err
+	last := n.store.ImportState()
+	return !last.Done || cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey
 }
 
 // prepareImport returns the setup as far as it is known before joining. It rejects an import that conflicts with this host,
 // before any cluster is created.
 func (n *Node) prepareImport() (setup, error) {
-	s, err := n.readSetup()
-	due, err2 := n.importIsDue()
-	if err = cmp.Or(err, err2); err != nil || !due {
-		return s, err
+	s := n.readSetup()
+	if !n.importIsDue() {
+		return s, nil
 	}
 	pool, _ := service.FitPool(n.cfg.Import, defaultPool())
 	s.port = cmp.Or(n.cfg.Import.Port, s.port)
@@ -127,17 +125,14 @@ func (n *Node) checkFirstPool(prefix netip.Prefix) error {
 // importAtStart performs Config.Import. The mesh is not running yet, so other gateways cannot be asked whether they have
 // devices.
 func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
-	if due, err := n.importIsDue(); err != nil || !due {
-		if err == nil && n.cfg.Import != nil {
+	if !n.importIsDue() {
+		if n.cfg.Import != nil {
 			n.log.Info("ignoring --import: it is for the first start only")
 		}
-		return false, err
+		return false, nil
 	}
-	members, err := n.store.Admissions()
-	last, err2 := n.store.ImportState()
-	if err = cmp.Or(err, err2); err != nil {
-		return false, err
-	}
+	members := n.store.Admissions()
+	last := n.store.ImportState()
 	if len(members) > 1 && cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
 		return false, api.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
 	}
@@ -146,8 +141,8 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 
 // checkRestart warns if the running setup differs from the one that a restart would use.
 func (n *Node) checkRestart(running setup) []api.Check {
-	wanted, err := n.readSetup()
-	if err != nil || wanted == running {
+	wanted := n.readSetup()
+	if wanted == running {
 		return nil
 	}
 	return []api.Check{problem.RestartNeeded.New(fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
@@ -178,9 +173,9 @@ func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{},
 		case <-imported:
 			due = time.After(restartPause)
 		case <-due:
-			wanted, err := n.readSetup()
+			wanted := n.readSetup()
 			switch {
-			case err != nil || wanted == running:
+			case wanted == running:
 			case wanted.port != running.port && probeDevicePort(&n.cfg, wanted.port) != nil:
 				due = time.After(restartPause)
 			default:

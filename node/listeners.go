@@ -407,12 +407,11 @@ func (p *devicePort) hasClients() bool {
 }
 
 // secrets implements deviceport.Config.Secrets.
-func (p *devicePort) secrets() (secrets [][32]byte, err error) {
-	keys, err := p.store.WireGuardKeys()
-	for _, k := range keys {
+func (p *devicePort) secrets() (secrets [][32]byte) {
+	for _, k := range p.store.WireGuardKeys() {
 		secrets = append(secrets, k.Secret)
 	}
-	return secrets, err
+	return secrets
 }
 
 // check checks the TCP port for devices. It returns nil while the port is not needed.

@@ -111,10 +111,10 @@ func (s side) objects() map[string]object {
 	book := succeeds(s.store.Rulebook())
 	all := map[string]object{"cluster": objectOf(book.Defaults)}
 	for _, name := range []string{cluster.SettingPolicy, cluster.SettingOwnDevices} {
-		all["cluster"][name] = succeeds(s.store.AdminSetting(name))
+		all["cluster"][name] = s.store.AdminSetting(name)
 	}
-	all["cluster"].with(cluster.SettingTOTPRoles, strings.FieldsFunc(succeeds(s.store.AdminSetting(cluster.SettingTOTPRoles)), unicode.IsPunct))
-	for tag, roles := range succeeds(cluster.ParseTagRoles(succeeds(s.store.AdminSetting(cluster.SettingTagRoles)))) {
+	all["cluster"].with(cluster.SettingTOTPRoles, strings.FieldsFunc(s.store.AdminSetting(cluster.SettingTOTPRoles), unicode.IsPunct))
+	for tag, roles := range succeeds(cluster.ParseTagRoles(s.store.AdminSetting(cluster.SettingTagRoles))) {
 		all["cluster"]["tag-roles/"+tag] = fmt.Sprint(roles)
 	}
 	for _, d := range s.store.Devices() {
@@ -138,7 +138,7 @@ func (s side) objects() map[string]object {
 		r.Changed = false
 		all["alert rule "+r.Name] = objectOf(r)
 	}
-	for _, g := range succeeds(s.store.Gateways()) {
+	for _, g := range s.store.Gateways() {
 		all["gateway "+g.Node.String()] = objectOf(g)
 	}
 	s.addTags(all)

@@ -295,13 +295,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	if setup, err = n.readSetup(); err != nil { // the cluster's settings are known now
-		return err
-	}
-	admission, _, err := n.store.Admitted(n.self)
-	if err != nil {
-		return fmt.Errorf("read own admission: %w", err)
-	}
+	setup = n.readSetup()
+	admission, _ := n.store.Admitted(n.self)
 	gossip, err := n.membership.GossipKeys()
 	if err != nil {
 		return err
@@ -326,10 +321,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 
 	tracker := newKeyTracker(n.store, n.log)
 	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), tracker.changed)
-	keys, err := tracker.read()
-	if err != nil {
-		return err
-	}
+	keys := tracker.read()
 	plane, err := openDataplane(&n.cfg, n.pool, n.host, setup)
 	if err != nil {
 		return err
@@ -481,8 +473,8 @@ func (n *Node) reportStart(
 
 // isAlone reports whether the cluster has no other gateway.
 func (n *Node) isAlone() bool {
-	all, err := n.store.Admissions()
-	return err == nil && len(all) < 2
+	all := n.store.Admissions()
+	return len(all) < 2
 }
 
 // readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.
@@ -596,10 +588,7 @@ func (n *Node) newSessions() {
 
 // openProblems creates the table of problems, with the checks that work from the start.
 func (n *Node) openProblems() {
-	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: func(id gateway.ID) bool {
-		gone, err := n.store.Departed(id)
-		return gone && err == nil
-	}})
+	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: n.store.Departed})
 	n.doctor = doctor.New(doctor.Config{
 		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership, Sessions: n.sessions, Virtual: n.virtual,
 		Alarms: n.alarms, Assessor: n.assessor, Expiry: n.expiry, Data: n.cfg.Data, Now: n.cfg.Now, Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,

@@ -99,17 +99,16 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 
 // members returns the mesh addresses of all gateways. It reads them from the store, because just after a restart the host has no
 // open connections that would reveal them.
-func (r *poolRouter) members(pool cluster.Pool) (all []kernel.Use, err error) {
+func (r *poolRouter) members(pool cluster.Pool) (all []kernel.Use) {
 	inner := innerAddresses(pool) // never exclude these, even if a gateway advertises one: that would break the pool
-	gateways, err := r.store.Gateways()
-	for _, g := range gateways {
+	for _, g := range r.store.Gateways() {
 		for _, at := range g.Mesh {
 			if !hasAddr(inner, at.Addr()) {
 				all = append(all, kernel.UseOf("peer gateway", at.Addr()))
 			}
 		}
 	}
-	return all, err
+	return all
 }
 
 // check returns an error if prefix should not be added to the pool on this host. It is stricter than planPool, because the
@@ -167,9 +166,7 @@ func (r *poolRouter) replan(plane bool) error {
 				return err
 			}
 		}
-		if members, err = r.members(pool); err != nil {
-			return err
-		}
+		members = r.members(pool)
 	}
 	plan := planPool(pool, r.plan.routed, append(host.all(), members...))
 	r.applied = r.applied && plan.sameSetUp(r.plan)

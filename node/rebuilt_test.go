@@ -35,7 +35,7 @@ func wantExit(f *fleet, g *nodetest.Gateway, name string) {
 	ctx, a := f.t.Context(), f.gateways[0]
 	f.WaitReady(30*time.Second, a, f.gateways[1], g)
 	store, _ := node.Inside(a.Node)
-	members, networks := succeeds(store.Members()), succeeds(store.Networks())
+	members, networks := store.Members(), succeeds(store.Networks())
 	if found, err := store.FindGateway(name); err != nil || found.Node != meshID(g) || len(members) != 3 {
 		f.t.Errorf("%q is %+v, %v; the members are %+v", name, found, err, members)
 	}
@@ -240,7 +240,7 @@ func TestDeletedFilesUndoNoEviction(t *testing.T) {
 			}
 			time.Sleep(30 * time.Second)
 			store, _ := node.Inside(a.Node)
-			if members := succeeds(store.Admissions()); len(members) != 1 || !a.Ready(1) {
+			if members := store.Admissions(); len(members) != 1 || !a.Ready(1) {
 				f.t.Errorf("the members are %+v", members)
 			}
 			b.Kill()

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -111,11 +110,11 @@ func (n *Node) setOutdated(is bool) {
 // the count is within the limit again. It also tells the engine whether all gateways run.
 func (r *reconciler) countInstances() {
 	limit, err := r.store.MaxInstances()
-	admissions, err2 := r.store.Admissions()
-	if err = cmp.Or(err, err2); err != nil {
+	if err != nil {
 		r.log.Error("count instances", "err", err)
 		return
 	}
+	admissions := r.store.Admissions()
 	if len(admissions) > 1 {
 		r.mesh.EndSingleGateway()
 	}
@@ -184,7 +183,7 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 	loop.Wake(t.confirmed)
 }
 
-// run tracks the keys until ctx ends. It fails if they cannot be read, because the engine might keep using a retired key.
+// run tracks the keys until ctx ends. It fails if the engine refuses them, because the engine might keep using a retired key.
 func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
 	period := time.NewTicker(changePeriod)
 	defer period.Stop()
@@ -194,11 +193,7 @@ func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
 		case <-ctx.Done():
 			return nil
 		case <-t.changed:
-			keys, err := t.read()
-			if err == nil {
-				err = engine.SetClusterKeys(keys...)
-			}
-			if err != nil && ctx.Err() == nil {
+			if err := engine.SetClusterKeys(t.read()...); err != nil && ctx.Err() == nil {
 				return err
 			}
 		case <-period.C:
@@ -217,13 +212,13 @@ func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
 }
 
 // read returns the keys for the engine.
-func (t *keyTracker) read() (keys []vpn.ClusterKey, err error) {
-	t.keys, err = t.store.WireGuardKeys()
+func (t *keyTracker) read() (keys []vpn.ClusterKey) {
+	t.keys = t.store.WireGuardKeys()
 	keys = make([]vpn.ClusterKey, len(t.keys))
 	for i, k := range t.keys {
 		keys[i] = vpn.ClusterKey{Private: k.Secret, First: k.Generation == 0}
 	}
-	return keys, err
+	return keys
 }
 
 // record stores which cluster key each device now uses, for the devices that have switched keys.

@@ -570,6 +570,9 @@ func (s *Store) read(fn func(Snapshot) error) error {
 		return err
 	}
 	defer txn.Discard()
+	if err := s.schema.Reading(Snapshot{txn}); err != nil {
+		return err
+	}
 	return fn(Snapshot{txn})
 }
 

@@ -44,6 +44,7 @@ func testSchema() Schema {
 		Dropped:         func(*Tx, *epoch.Epoch, Ref, *Entity, *Cell) error { return nil },
 		Entered:         func(*Tx, []*epoch.Epoch, Vector) error { return nil },
 		Finish:          func(*Tx) error { return nil },
+		Reading:         func(Snapshot) error { return nil },
 		Committed:       func(Overlay, []ChangedEntity) {},
 		Changed:         func([]ChangedEntity) {},
 		Maintain:        func(context.Context, time.Time) error { return nil },

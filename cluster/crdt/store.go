@@ -366,6 +366,9 @@ type Schema struct {
 	Dropped func(t *Tx, renewal *epoch.Epoch, r Ref, e *Entity, c *Cell) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
+	// Reading is called with each committed state that is about to be read, in the reader's goroutine. The state may hold a commit for
+	// which Committed has not been called yet. An error fails the read.
+	Reading func(Snapshot) error
 	// Committed receives the keys and entities written by a commit, before Digest changes. A nil value is a deletion.
 	Committed func(Overlay, []ChangedEntity)
 	// Changed receives the entities changed by a commit, after Digest has changed and before the writers return.

@@ -29,25 +29,23 @@ const maxClockSkew = time.Minute
 // the cluster has replaced all its keys, as in an eviction, a statement is no longer enough. The signer may not have known of that,
 // and may have admitted a gateway that used the old cluster key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
-	a, ok, err := m.store.Admitted(gateway.IDOf(key))
-	if err != nil || ok {
-		return err
-	}
-	if expected, err := m.store.Expects(gateway.IDOf(key)); err != nil || expected {
-		return err
+	id := gateway.IDOf(key)
+	a, ok := m.store.Admitted(id)
+	if ok || m.store.Expects(id) {
+		return nil
 	}
 	if a.Key != nil {
 		return mesh.ErrSuspended
 	}
-	if _, evicted, err := m.store.Evicted(gateway.IDOf(key)); err != nil || evicted {
-		return cmp.Or(err, mesh.ErrEvicted)
+	if _, evicted := m.store.Evicted(id); evicted {
+		return mesh.ErrEvicted
 	}
-	removals, err := m.store.Removals()
-	if _, removed := removals[gateway.IDOf(key)]; err != nil || removed {
-		return cmp.Or(err, mesh.ErrRemoved)
+	removals := m.store.Removals()
+	if _, removed := removals[id]; removed {
+		return mesh.ErrRemoved
 	}
-	if left, err := m.store.Departed(gateway.IDOf(key)); err != nil || left {
-		return cmp.Or(err, mesh.ErrLeft)
+	if m.store.Departed(id) {
+		return mesh.ErrLeft
 	}
 	newcomer, sponsor, at, err := cluster.VerifyAdmission(statement, m.cluster.ID)
 	if err != nil {
@@ -56,17 +54,16 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if !newcomer.Equal(key) {
 		return errors.New("not admitted, and its admission statement is about another gateway")
 	}
-	if _, evicted, err := m.store.Evicted(gateway.IDOf(sponsor)); err != nil {
-		return err
-	} else if _, removed := removals[gateway.IDOf(sponsor)]; evicted || removed {
+	_, evicted := m.store.Evicted(gateway.IDOf(sponsor))
+	if _, removed := removals[gateway.IDOf(sponsor)]; evicted || removed {
 		m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
 		return mesh.ErrSuspended
 	}
-	if _, ok, err := m.store.Admitted(gateway.IDOf(sponsor)); err != nil || !ok {
-		return errors.Join(errors.New("not admitted, and its admission statement was not signed by a member"), err)
+	if _, ok := m.store.Admitted(gateway.IDOf(sponsor)); !ok {
+		return errors.New("not admitted, and its admission statement was not signed by a member")
 	}
-	if st, err := m.store.Epochs(); err != nil || !st.Renewed() {
-		return err
+	if !m.store.Epochs().Renewed() {
+		return nil
 	}
 	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
 	return errors.New("the gateway's admission has not been replicated here yet")
@@ -85,11 +82,11 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	ctx, _ = m.store.PinEpoch(ctx) // the credential is checked again below
 	id := gateway.IDOf(c.Key)
-	if _, ok, err := m.store.Admitted(id); err != nil || ok {
-		return err
+	if _, ok := m.store.Admitted(id); ok {
+		return nil
 	}
-	if gone, err := m.store.Departed(id); err != nil || gone {
-		return errOrRefusal(err, "this gateway was evicted from the cluster, was removed or has left it", rejoinHint)
+	if m.store.Departed(id) {
+		return &mesh.RefusedError{Reason: "this gateway was evicted from the cluster, was removed or has left it", Hint: rejoinHint}
 	}
 	limit, err := m.checkJoinRules(ctx, c)
 	if err != nil {
@@ -122,13 +119,6 @@ func (m *Manager) admit(ctx context.Context, key ed25519.PublicKey, name string,
 		Key: key, Name: name, Sponsor: m.self, At: now, Limit: limit,
 		Statement: cluster.SignAdmission(m.cfg.Identity, m.cluster.ID, key, now),
 	})
-}
-
-func errOrRefusal(err error, reason, hint string) error {
-	if err != nil {
-		return err
-	}
-	return &mesh.RefusedError{Reason: reason, Hint: hint}
 }
 
 // checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there is no
@@ -201,9 +191,9 @@ const startGrace = 30 * time.Second
 
 // checkInstanceLimit refuses a newcomer if the number of running members has reached max-instances.
 func (m *Manager) checkInstanceLimit(limit int) error {
-	all, err := m.store.Admissions()
-	if err != nil || limit == 0 || len(all) < limit {
-		return err
+	all := m.store.Admissions()
+	if limit == 0 || len(all) < limit {
+		return nil
 	}
 	if m.cfg.Starting != nil && m.cfg.Starting() {
 		return errors.New("the member has just started and does not know yet how many gateways are running") // not a RefusedError, so the newcomer retries
@@ -243,14 +233,8 @@ type joinRules struct {
 
 // joinRules reads the rules. If join-hosts cannot be read, nobody may join.
 func (m *Manager) joinRules() (r joinRules, err error) {
-	joins, err := m.store.AdminSetting(cluster.SettingJoins)
-	if err != nil {
-		return r, err
-	}
-	hosts, err := m.store.AdminSetting(cluster.SettingJoinHosts)
-	if err != nil {
-		return r, err
-	}
+	joins := m.store.AdminSetting(cluster.SettingJoins)
+	hosts := m.store.AdminSetting(cluster.SettingJoinHosts)
 	if r.hosts, err = cluster.ParseHosts(hosts); err != nil {
 		return r, fmt.Errorf("setting %s: %w", cluster.SettingJoinHosts, err)
 	}
@@ -335,24 +319,18 @@ func (w *pendingAdmissions) add(a cluster.Admission) {
 
 // Pending returns the gateways that an eviction has suspended, from the store and from pendingAdmissions. They are not members
 // until Approve admits them again.
-func (m *Manager) Pending() ([]cluster.Admission, error) {
-	all, err := m.store.Suspended()
-	if err != nil {
-		return nil, err
-	}
+func (m *Manager) Pending() []cluster.Admission {
+	all := m.store.Suspended()
 	m.pending.mu.Lock()
 	called := slices.Clone(m.pending.all)
 	m.pending.mu.Unlock()
 	for _, a := range called {
-		known, _, err := m.store.Admitted(gateway.IDOf(a.Key))
-		if err != nil {
-			return nil, err
-		}
+		known, _ := m.store.Admitted(gateway.IDOf(a.Key))
 		if known.Key == nil {
 			all = append(all, a)
 		}
 	}
-	return all, nil
+	return all
 }
 
 // Approve admits a gateway that Pending returned, with this gateway as the sponsor.
@@ -417,8 +395,8 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer gateway.ID, c 
 	if err := m.checkNotEnded(token); err != nil { // the issuer may not know of the revocation yet
 		return err
 	}
-	if _, ok, err := m.store.Admitted(payload.issuer()); err != nil || !ok {
-		return errOrRefusal(err, "the gateway that issued the join token is no longer a member", newTokenHint)
+	if _, ok := m.store.Admitted(payload.issuer()); !ok {
+		return &mesh.RefusedError{Reason: "the gateway that issued the join token is no longer a member", Hint: newTokenHint}
 	}
 	return m.redeemAtIssuer(ctx, payload.issuer(), token, newcomer)
 }
@@ -481,8 +459,8 @@ func (m *Manager) isCurrent() bool {
 	if m.store.TokensConfirmed() {
 		return true
 	}
-	all, err := m.store.Admissions()
-	return err == nil && len(all) < 2
+	all := m.store.Admissions()
+	return len(all) < 2
 }
 
 // WarnUnconfirmedTokens logs a warning if valid tokens of this gateway cannot be used yet.

@@ -157,7 +157,7 @@ func (m *Manager) waitAdmitted(ctx context.Context, id gateway.ID) bool {
 	ctx, cancel := context.WithTimeout(ctx, admittedWait)
 	defer cancel()
 	for {
-		if _, ok, err := m.store.Admitted(id); err == nil && ok {
+		if _, ok := m.store.Admitted(id); ok {
 			return true
 		}
 		if loop.Sleep(ctx, admittedPoll) != nil {
@@ -307,20 +307,17 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 // Proven implements [mesh.Adoptee].
 func (h *adoptionHandler) Proven(from netip.Addr) ([]byte, error) {
 	h.failures.Succeed(from.Unmap().String())
-	info, err := h.info()
-	if err != nil {
-		return nil, err
-	}
+	info := h.info()
 	return cbor.Marshal(info)
 }
 
-func (h *adoptionHandler) info() (adoptionInfo, error) {
+func (h *adoptionHandler) info() adoptionInfo {
 	m := h.m
-	admitted, err := m.store.Admissions()
+	admitted := m.store.Admissions()
 	return adoptionInfo{
 		Name: m.Self().Name, Version: m.cfg.Version, Cluster: m.cluster.ID[:], Devices: m.store.CountDevices(),
 		Gateways: len(admitted), Connected: m.othersAlive(), Key: h.nextKey.Public().(ed25519.PublicKey),
-	}, err
+	}
 }
 
 // Accept implements [mesh.Adoptee]: it schedules a reset after which the gateway joins with the token of the offer.
@@ -367,10 +364,7 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	if err != nil || code == "" || code.secret() != secret {
 		return refuse("run `gatemesh gateway adoption-code` at that gateway to see the new code", "the adoption code was renewed meanwhile")
 	}
-	info, err := h.info()
-	if err != nil {
-		return JoinToken{}, err
-	}
+	info := h.info()
 	token, err := ParseJoinToken(o.Token)
 	switch {
 	case err != nil:

@@ -42,7 +42,7 @@ func (m *Manager) CheckCopies() (all []api.Check) {
 		for ; len(copies) > 0 && copies[0].ID == first.ID; copies = copies[1:] {
 			addrs = append(addrs, copies[0].Addr.String())
 		}
-		if gone, err := m.store.Departed(first.ID); gone && err == nil {
+		if m.store.Departed(first.ID) {
 			continue
 		}
 		g, _ := m.store.Gateway(first.ID) // without an entry, the ID stands for the name

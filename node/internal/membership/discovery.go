@@ -162,10 +162,7 @@ func (m *Manager) inThisCluster(g discovery.Gateway) bool {
 
 // unlinkedMembers returns the other admitted gateways to which there is no link.
 func (m *Manager) unlinkedMembers() []gateway.ID {
-	members, err := m.Members()
-	if err != nil {
-		m.log.Error("read admissions", "err", err)
-	}
+	members := m.Members()
 	view := m.cfg.Peers.View()
 	return slices.DeleteFunc(members, func(n gateway.ID) bool {
 		return n == m.self || view.Of(n).Linked()
@@ -276,10 +273,7 @@ func createdAt(admissions []cluster.Admission) (at time.Time) {
 
 // clusterCreated returns when this cluster was created.
 func (m *Manager) clusterCreated() time.Time {
-	as, err := m.store.Admissions()
-	if err != nil {
-		m.log.Error("read admissions", "err", err)
-	}
+	as := m.store.Admissions()
 	return createdAt(as)
 }
 
@@ -386,10 +380,7 @@ func (m *Manager) redialMembers(ctx context.Context) error {
 
 // withoutDirectLink returns the other members that are reached through a relay, or not at all.
 func (m *Manager) withoutDirectLink() []gateway.ID {
-	members, err := m.Members()
-	if err != nil {
-		m.log.Error("read admissions", "err", err)
-	}
+	members := m.Members()
 	view := m.cfg.Peers.View()
 	return slices.DeleteFunc(members, func(n gateway.ID) bool {
 		g := view.Of(n)

@@ -128,11 +128,8 @@ func (c cause) misses(all []*epoch.Epoch) bool {
 
 // ExclusionCause implements [mesh.Config.ExclusionCause].
 func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
-	x, _, err1 := m.store.ExclusionOf(peer)
-	st, err2 := m.store.Epochs()
-	if err1 != nil || err2 != nil {
-		return nil
-	}
+	x, _ := m.store.ExclusionOf(peer)
+	st := m.store.Epochs()
 	c := cause{by: x.By, epoch: shortID(x.Epoch[:])}
 	for _, e := range slices.Backward(st.Chain.All()) {
 		if e.Offline {
@@ -151,9 +148,9 @@ func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
 // The refusing member may be the outdated one: it may not know yet that this gateway was admitted again.
 func (m *Manager) isCredible(b []byte) bool {
 	c := decodeCause(b)
-	st, err1 := m.store.Epochs()
-	_, member, err2 := m.store.Admitted(c.by)
-	if err1 != nil || err2 != nil || !member {
+	st := m.store.Epochs()
+	_, member := m.store.Admitted(c.by)
+	if !member {
 		return false
 	}
 	if c.epoch == (shortID{}) {
@@ -166,8 +163,8 @@ func (m *Manager) isCredible(b []byte) bool {
 // HelloData implements [mesh.Config.HelloData]. A member that has missed an eviction learns of it this way, even if a thief has made it
 // believe that no other gateway is a member.
 func (m *Manager) HelloData() []byte {
-	st, err := m.store.Epochs()
-	if err != nil || len(st.Chain.All()) < 2 {
+	st := m.store.Epochs()
+	if len(st.Chain.All()) < 2 {
 		return nil
 	}
 	return st.Chain.Newest(mesh.MaxHelloData)
@@ -231,15 +228,15 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 		}
 	}
 	silenced, evicted := evaluateRefusals(m.eviction.refusals, connected, m.isCredible, time.Now())
-	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
+	if a, valid := m.store.Admitted(m.self); !valid && a.Key != nil {
 		silenced = true
 	}
 	_, isCopy := m.CopyOf()
 	silenced = silenced || isCopy
-	if e, known, err := m.storedEviction(); err == nil && known {
+	if e, known := m.storedEviction(); known {
 		m.eviction.removed = e.Removed
 		silenced, evicted = true, true
-	} else if gone, err := m.store.Departed(m.self); err == nil && gone && m.Phase() != datadir.Resetting { // a copy has left
+	} else if m.store.Departed(m.self) && m.Phase() != datadir.Resetting { // a copy has left
 		m.eviction.removed, m.eviction.left = true, true
 		silenced, evicted = true, true
 	}
@@ -265,10 +262,10 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 // dropUnfounded removes the refusals of gateways that are no longer members, and of members that have missed one of our epochs.
 func (m *Manager) dropUnfounded(refusals map[gateway.ID]refusal) {
 	for id, r := range refusals {
-		_, member, err1 := m.store.Admitted(id)
-		st, err2 := m.store.Epochs()
+		_, member := m.store.Admitted(id)
+		st := m.store.Epochs()
 		behind := decodeCause(r.cause).misses(slices.Concat(st.Chain.Renewals(), st.Chain.SigningEpochs()))
-		if err1 == nil && err2 == nil && (!member || (behind && !m.isCredible(r.cause))) {
+		if !member || (behind && !m.isCredible(r.cause)) {
 			delete(refusals, id)
 		}
 	}
@@ -299,10 +296,7 @@ func (m *Manager) watchEviction(ctx context.Context) error {
 // stopEvicted records the eviction in the data directory and returns the error with which the gateway exits.
 func (m *Manager) stopEvicted() error {
 	e := datadir.Eviction{At: m.cfg.Now().UTC().Truncate(time.Second)}
-	names, err := m.store.GatewayNames()
-	if err != nil {
-		m.log.Error("read gateways", "err", err)
-	}
+	names := m.store.GatewayNames()
 	m.eviction.mu.Lock()
 	e.Removed, e.Left = m.eviction.removed, m.eviction.left
 	for id := range m.eviction.refusals {
@@ -317,33 +311,29 @@ func (m *Manager) stopEvicted() error {
 }
 
 // storedEviction returns the eviction or removal of this gateway from the local store, and whether there is one.
-func (m *Manager) storedEviction() (datadir.Eviction, bool, error) {
-	if v, evicted, err := m.store.Evicted(m.self); err != nil || evicted {
-		return datadir.Eviction{At: v.At}, evicted, err
+func (m *Manager) storedEviction() (datadir.Eviction, bool) {
+	if v, evicted := m.store.Evicted(m.self); evicted {
+		return datadir.Eviction{At: v.At}, true
 	}
-	removals, err := m.store.Removals()
+	removals := m.store.Removals()
 	at, removed := removals[m.self]
-	return datadir.Eviction{At: at, Removed: removed}, removed, err
+	return datadir.Eviction{At: at, Removed: removed}, removed
 }
 
 // checkEvicted returns an error if this gateway was evicted or has left, according to its store or its data directory.
 func (m *Manager) checkEvicted() error {
-	stored, evicted, err := m.storedEviction()
-	if err != nil {
-		return fmt.Errorf("read own eviction: %w", err)
-	}
+	stored, evicted := m.storedEviction()
 	if evicted {
 		return m.evictedError(stored)
 	}
 	if e := m.cfg.Dir.State().Eviction; e != nil {
 		return m.evictedError(*e)
 	}
-	left, err := m.store.Departed(m.self)
-	if err == nil && left {
+	if m.store.Departed(m.self) {
 		return api.Hintf("the other gateways have the cluster's data; join them with an empty data directory",
 			"%s holds the data of a gateway that has left its cluster", m.cfg.Data)
 	}
-	return err
+	return nil
 }
 
 func (m *Manager) evictedError(e datadir.Eviction) error {
@@ -397,18 +387,14 @@ func overdue(n, self gateway.ID, members []cluster.Admission, view peers.View, n
 func (m *Manager) removeEphemeral(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
 	for loop.Sleep(ctx, loop.Until(ephemeralCheck)) == nil {
-		gateways, err1 := m.store.Gateways()
-		members, err2 := m.store.Admissions()
-		if err := cmp.Or(err1, err2); err != nil {
-			m.log.Error("read gateways", "err", err)
-			continue
-		}
+		gateways := m.store.Gateways()
+		members := m.store.Admissions()
 		view := m.cfg.Peers.View()
 		for _, g := range gateways {
 			if !g.Ephemeral || g.Node == m.self || view.Of(g.Node).Alive() || m.Silenced() || m.store.Refusal() != nil {
 				continue
 			}
-			left, _ := m.store.Departed(g.Node) // the next check retries
+			left := m.store.Departed(g.Node)
 			if !left && !overdue(g.Node, m.self, members, view, time.Now()) {
 				continue
 			}

@@ -341,17 +341,16 @@ func checkSameCluster(partial string, id []byte) error {
 // finishJoin records that this gateway is a member.
 func (m *Manager) finishJoin() error { return m.cfg.Dir.Apply(datadir.FinishJoin(m.self)) }
 
-// storeIsEmpty reports whether the store holds no cluster data. A store that cannot be read counts as not empty.
+// storeIsEmpty reports whether the store holds no cluster data.
 func (m *Manager) storeIsEmpty() bool {
-	admissions, err := m.store.Admissions()
-	for _, a := range admissions {
+	for _, a := range m.store.Admissions() {
 		if !a.Key.Equal(m.publicKey()) {
 			return false
 		}
 	}
-	_, settings, err2 := m.store.Setting(settingCluster)
-	st, err3 := m.store.Epochs()
-	return errors.Join(err, err2, err3) == nil && st.Chain.IsZero() && !settings && m.store.CountDevices() == 0
+	_, settings := m.store.Setting(settingCluster)
+	st := m.store.Epochs()
+	return st.Chain.IsZero() && !settings && m.store.CountDevices() == 0
 }
 
 // A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any

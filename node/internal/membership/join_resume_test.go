@@ -93,7 +93,7 @@ func TestJoinStopsAfterTheChain(t *testing.T) {
 		}
 		break
 	}
-	if all, _ := m.store.Admissions(); len(all) > 0 || m.storeIsEmpty() || m.partialCluster() != "01" {
+	if all := m.store.Admissions(); len(all) > 0 || m.storeIsEmpty() || m.partialCluster() != "01" {
 		t.Errorf("%d admissions; empty: %v; cluster %q", len(all), m.storeIsEmpty(), m.partialCluster())
 	}
 }

@@ -27,10 +27,7 @@ var errNoKey = api.Errorf(api.Unavailable, "try again in a minute, or create a k
 
 // clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
 func (m *Manager) clusterKeys() ([][32]byte, error) {
-	r, err := m.store.Keyring()
-	if err != nil {
-		return nil, fmt.Errorf("read cluster keys: %w", err)
-	}
+	r := m.store.Keyring()
 	keys := secretsOf(r.ClusterKeys())
 	if len(keys) == 0 {
 		return nil, errNoKey
@@ -60,10 +57,7 @@ func (m *Manager) checkKeyFlag() error {
 	if m.cfg.Key == nil {
 		return nil
 	}
-	r, err := m.store.Keyring()
-	if err != nil {
-		return fmt.Errorf("read cluster keys: %w", err)
-	}
+	r := m.store.Keyring()
 	id := cluster.KeyIDOf(cluster.JoinKey, *m.cfg.Key)
 	if slices.ContainsFunc(r.Keys, func(k cluster.SharedKey) bool { return k.ID == id }) {
 		return nil
@@ -79,10 +73,7 @@ func (m *Manager) checkKeyFlag() error {
 
 // GossipKeys returns the gossip keys. The first key encrypts outgoing gossip.
 func (m *Manager) GossipKeys() ([][32]byte, error) {
-	r, err := m.store.Keyring()
-	if err != nil {
-		return nil, fmt.Errorf("read gossip keys: %w", err)
-	}
+	r := m.store.Keyring()
 	keys := r.Of(cluster.GossipKey)
 	if len(keys) == 0 {
 		return nil, errors.New("this cluster has no gossip key")
@@ -130,10 +121,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 // rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
 // case any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
-	members, err := m.Members()
-	if err != nil {
-		return fmt.Errorf("read admissions: %w", err)
-	}
+	members := m.Members()
 	if !slices.Contains(members, m.self) {
 		return nil
 	}
@@ -142,10 +130,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	if err := m.store.FinishEpoch(ctx, func(issuer gateway.ID) bool { return late && !alive(issuer) }); err != nil {
 		return fmt.Errorf("undo changes since the theft: %w", err)
 	}
-	r, err := m.store.Keyring()
-	if err != nil {
-		return fmt.Errorf("read keys: %w", err)
-	}
+	r := m.store.Keyring()
 	if r.Awaiting {
 		return nil // the keys are those of the old epoch, or half of the new one's
 	}
@@ -158,9 +143,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 			return fmt.Errorf("generate new keys: %w", err)
 		}
 		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds)
-		if r, err = m.store.Keyring(); err != nil {
-			return fmt.Errorf("read keys: %w", err)
-		}
+		r = m.store.Keyring()
 	}
 	if !r.Rotated() {
 		return nil
@@ -217,22 +200,14 @@ func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster
 }
 
 // blockEvicted disconnects the members that were evicted or removed.
-func (m *Manager) blockEvicted() error {
-	evictions, err := m.store.Evictions()
-	if err != nil {
-		return err
-	}
+func (m *Manager) blockEvicted() {
+	evictions := m.store.Evictions()
 	ids := make([]gateway.ID, len(evictions))
 	for i, v := range evictions {
 		ids[i] = v.Node
 	}
-	removals, err := m.store.Removals()
-	if err != nil {
-		return err
-	}
-	for n := range removals {
+	for n := range m.store.Removals() {
 		ids = append(ids, n)
 	}
 	m.mesh.Block(ids...)
-	return nil
 }

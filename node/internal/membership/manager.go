@@ -16,7 +16,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
@@ -178,15 +177,14 @@ func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public()
 // Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block for as
 // long as no member answers. An *api.Error has a hint for the user.
 func (m *Manager) Join(ctx context.Context) (Cluster, error) {
-	if err := m.chooseName(); err != nil {
-		return Cluster{}, err
-	}
+	m.chooseName()
 	var err error
 	if m.cluster, m.seeds, err = m.joinOrCreate(ctx); err != nil {
 		return Cluster{}, err
 	}
 	m.resolveMeshPublic(ctx)
-	return m.cluster, m.chooseName() // choose the name again, now that the other gateways' names are known
+	m.chooseName() // choose the name again, now that the other gateways' names are known
+	return m.cluster, nil
 }
 
 // Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and before
@@ -194,12 +192,13 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) error {
 	m.mesh, m.devicePort = to, devicePort
 	keys, err := m.GossipKeys()
-	if err == nil {
-		err = cmp.Or(to.SetGossipKeys(keys), m.blockEvicted())
-	}
 	if err != nil {
 		return err
 	}
+	if err := to.SetGossipKeys(keys); err != nil {
+		return err
+	}
+	m.blockEvicted()
 	kindRedeem.Handle(to, m.onRedeem)
 	to.Connect(m.seeds)
 	m.published = addresses{to.Addr(), m.publicAddress()}
@@ -235,9 +234,7 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 	if !members {
 		return
 	}
-	if err := m.blockEvicted(); err != nil {
-		m.log.Error("read evictions", "err", err)
-	}
+	m.blockEvicted()
 	m.mesh.Recheck()
 	loop.Wake(m.keysChanged)
 	loop.Wake(m.linksChanged)
@@ -245,13 +242,13 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 }
 
 // Members returns the admitted gateways.
-func (m *Manager) Members() ([]gateway.ID, error) {
-	admissions, err := m.store.Admissions()
+func (m *Manager) Members() []gateway.ID {
+	admissions := m.store.Admissions()
 	out := make([]gateway.ID, len(admissions))
 	for i, a := range admissions {
 		out[i] = gateway.IDOf(a.Key)
 	}
-	return out, err
+	return out
 }
 
 // othersAlive returns the number of other gateways that are alive.
@@ -259,14 +256,10 @@ func (m *Manager) othersAlive() int { return len(m.cfg.Peers.View().Where(peers.
 
 // KnownAddresses implements [mesh.Config.KnownAddrs]: it returns every address at which another member was ever seen.
 func (m *Manager) KnownAddresses() []netip.AddrPort {
-	gateways, err := m.store.Gateways()
-	if err != nil {
-		m.log.Error("read gateways", "err", err)
-		return nil
-	}
+	gateways := m.store.Gateways()
 	var out []netip.AddrPort
 	for _, g := range gateways {
-		if gone, err := m.store.Departed(g.Node); g.Node != m.self && !gone && err == nil {
+		if g.Node != m.self && !m.store.Departed(g.Node) {
 			out = append(out, g.Mesh...)
 		}
 	}
@@ -332,13 +325,13 @@ func (c *Cluster) checkSame(id []byte) error {
 // LoadCluster reads the cluster that self is a member of. ok is false if self is in no cluster, or if a join was interrupted. A
 // gateway whose admission is suspended is still a member.
 func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err error) {
-	a, _, err := store.Admitted(self)
-	if err != nil || a.Key == nil {
-		return c, false, err
+	a, _ := store.Admitted(self)
+	if a.Key == nil {
+		return c, false, nil
 	}
-	r, err := store.Keyring()
-	if err != nil || len(r.Of(cluster.GossipKey)) == 0 || (len(r.Of(cluster.JoinKey)) == 0 && !r.Rotated()) {
-		return c, false, err
+	r := store.Keyring()
+	if len(r.Of(cluster.GossipKey)) == 0 || (len(r.Of(cluster.JoinKey)) == 0 && !r.Rotated()) {
+		return c, false, nil
 	}
 	ok = true
 	read := func(name string, parse func([]byte) error) {
@@ -346,7 +339,7 @@ func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err
 			return
 		}
 		var b []byte
-		if b, ok, err = store.Setting(name); err == nil && ok {
+		if b, ok = store.Setting(name); ok {
 			if err = parse(b); err != nil {
 				err = fmt.Errorf("setting %q: %w", name, err)
 			}

@@ -139,11 +139,11 @@ func checkJoin(j api.Join) error {
 // checkNothingToLose refuses to leave a cluster that is in use.
 func (m *Manager) checkNothingToLose(ctx context.Context) error {
 	const hint = "have the other cluster adopt this gateway: run `gatemesh gateway add` there; the command first shows what would be lost"
-	devices, err1 := m.countCommittedDevices(ctx)
-	members, err2 := m.Members()
+	devices, err := m.countCommittedDevices(ctx)
+	members := m.Members()
 	switch {
-	case err1 != nil || err2 != nil:
-		return cmp.Or(err1, err2)
+	case err != nil:
+		return err
 	case devices > 0:
 		return api.Errorf(api.Invalid, hint, "this gateway has devices already")
 	case len(members) > 1:
@@ -229,9 +229,9 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 		return keyErr
 	}
 	foreign := token != nil || keyErr != nil
-	names, err1 := m.store.GatewayNames()
-	configured, err2 := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, cluster.SettingPool, settingULA)
-	switch err := cmp.Or(err1, err2); {
+	names := m.store.GatewayNames()
+	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, cluster.SettingPool, settingULA)
+	switch {
 	case err != nil:
 		return fmt.Errorf("read the configuration: %w", err)
 	case !foreign && (configured || len(names) > 1): // --join may still name a gateway that was evicted or removed

@@ -40,7 +40,7 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	}
 	addrs, ids := m.KnownAddresses(), m.unlinkedMembers() // read now: gateways that join here later are unknown to the old cluster
 	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
-	isMember := func(n gateway.ID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
+	isMember := func(n gateway.ID) bool { return !m.store.Departed(n) }
 	member, err := m.enter(ctx, entry{
 		members: func(ctx context.Context) ([]joinTarget, error) {
 			if allReplaced := len(ids) > 0 && !slices.ContainsFunc(ids, isMember); allReplaced || len(addrs) == 0 {
@@ -127,20 +127,14 @@ func inherit(own *cluster.Gateway, old cluster.Gateway) {
 }
 
 // otherMembers returns the entries of the members other than self.
-func otherMembers(store *cluster.Store, self gateway.ID) ([]cluster.Gateway, error) {
-	all, err := store.Members()
-	if err != nil {
-		return nil, fmt.Errorf("read gateways: %w", err)
-	}
-	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self }), nil
+func otherMembers(store *cluster.Store, self gateway.ID) []cluster.Gateway {
+	all := store.Members()
+	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self })
 }
 
 // findOther returns the member other than self whose name or ID is ref. Errors have a hint.
 func findOther(store *cluster.Store, self gateway.ID, ref string) (cluster.Gateway, error) {
-	all, err := otherMembers(store, self)
-	if err != nil {
-		return cluster.Gateway{}, err
-	}
+	all := otherMembers(store, self)
 	g, err := cluster.MatchGateway(all, ref)
 	if errors.Is(err, cluster.ErrNotFound) {
 		var names []string
@@ -164,17 +158,17 @@ func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref str
 
 // FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It returns ""
 // unless exactly one member matches.
-func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) (string, error) {
-	all, err := otherMembers(store, self)
+func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) string {
+	all := otherMembers(store, self)
 	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
 		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
 			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
 		})
 	})
 	if len(all) != 1 {
-		return "", err
+		return ""
 	}
-	return all[0].Name, nil
+	return all[0].Name
 }
 
 // ReplaceAtStart makes this gateway replace the member that Config.Replace names, unless that member turns out to be running. It
@@ -231,10 +225,7 @@ func (m *Manager) suggestReplace(ctx context.Context) {
 	if !m.cluster.Joined {
 		return
 	}
-	others, err := otherMembers(m.store, m.self)
-	if err != nil {
-		m.log.Error("read gateways", "err", err)
-	}
+	others := otherMembers(m.store, m.self)
 	for _, g := range others {
 		alike := g.Name == cmp.Or(m.cfg.Flags.Name, m.defaultName()) || slices.Contains(g.Mesh, m.mesh.Addr())
 		if alike && !g.Ephemeral && m.confirmDead(ctx, g.Node) == nil {

@@ -254,11 +254,8 @@ func (m *Manager) followRename(ctx context.Context) error {
 // chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later
 // change to it. The second choice is the previous name. The last choice is the default name, with a suffix if another member
 // already has that name.
-func (m *Manager) chooseName() error {
-	gateways, err := m.store.Gateways()
-	if err != nil {
-		return fmt.Errorf("read gateways: %w", err)
-	}
+func (m *Manager) chooseName() {
+	gateways := m.store.Gateways()
 	name := m.defaultName()
 	var mine cluster.Gateway
 	for _, g := range gateways {
@@ -274,7 +271,6 @@ func (m *Manager) chooseName() error {
 	own.Name = cmp.Or(own.Name, mine.Name, name)
 	merged, _ := mergeThreeWay(m.cfg.Flags, own, stored, last)
 	m.name = merged.Name
-	return nil
 }
 
 // defaultName returns the name that the gateway had before its last reset, or else the host name.

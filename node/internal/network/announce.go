@@ -112,7 +112,7 @@ func (h *Host) CheckAnnounced() []api.Check {
 				"remove the address from that interface; the gateway adds the address while it is ready")}
 		}
 	}
-	setting, _ := h.store.AdminSetting(cluster.SettingLoadBalancer) // other checks report store errors
+	setting := h.store.AdminSetting(cluster.SettingLoadBalancer)
 	if setting != cluster.BalancerAnnounced {
 		return nil
 	}

@@ -105,9 +105,9 @@ func (x *Exits) Update() {
 }
 
 func (x *Exits) read() error {
-	networks, err1 := x.cfg.Store.Networks()
-	gateways, err2 := x.cfg.Store.Gateways()
-	if err := cmp.Or(err1, err2); err != nil {
+	networks, err := x.cfg.Store.Networks()
+	gateways := x.cfg.Store.Gateways()
+	if err != nil {
 		return fmt.Errorf("read networks: %w", err)
 	}
 	x.mu.Lock()

@@ -127,12 +127,12 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 		use.Peers = nil
 	}
 	plan := planBranches(branches, use, h.plan)
-	balancer, err4 := h.store.AdminSetting(cluster.SettingLoadBalancer)
-	returns, err5 := h.store.AdminSetting(cluster.SettingReturnRoutes)
+	balancer := h.store.AdminSetting(cluster.SettingLoadBalancer)
+	returns := h.store.AdminSetting(cluster.SettingReturnRoutes)
 	plan.addRouted(networks, h.self, len(own.Virtual) > 0 || returns != cluster.ReturnStatic)
 	plan.addAnnounced(own, balancer, returns, h.announcement.routes.Load())
 	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
-	return plan, cmp.Or(err1, err2, err3, err4, err5)
+	return plan, cmp.Or(err1, err2, err3)
 }
 
 // Check reports networks that this host cannot route. It does not block.

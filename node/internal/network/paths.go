@@ -263,10 +263,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 
 // findPaths returns the paths to probe, with their previous state, and the subnets of the host.
 func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, was []path) (paths []path, subnets []kernel.Path, err error) {
-	gateways, err := p.cfg.Store.Gateways()
-	if err != nil {
-		return nil, nil, err
-	}
+	gateways := p.cfg.Store.Gateways()
 	// Only the first neighbours are probed. Start after this gateway, or all gateways would probe the same neighbours.
 	if own := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])

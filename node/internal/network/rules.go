@@ -302,12 +302,8 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 // readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and go.
 func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	if gateways {
-		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
-			return l, err
-		}
-		if r.members, err = r.cfg.Store.Members(); err != nil {
-			return l, err
-		}
+		r.gateways = r.cfg.Store.Gateways()
+		r.members = r.cfg.Store.Members()
 	}
 	pool, err := r.cfg.Store.PoolInUse()
 	own := r.host

@@ -14,7 +14,6 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -119,15 +118,13 @@ type trunkEnd struct {
 	stop         context.CancelFunc
 }
 
-// Run maintains the trunks until ctx ends, then returns nil. It fails if the store cannot be read.
+// Run maintains the trunks until ctx ends, then returns nil.
 func (t *Trunks) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		ends := map[gateway.ID]*trunkEnd{}
 		for {
-			if err := t.readMembers(ctx, g, ends); err != nil {
-				return fmt.Errorf("read gateways for trunks: %w", err)
-			}
+			t.readMembers(ctx, g, ends)
 			select {
 			case <-t.apply(ends):
 			case <-t.changed:
@@ -140,24 +137,18 @@ func (t *Trunks) Run(ctx context.Context) error {
 }
 
 // readMembers updates the map of trunk ends from the store, if the members have changed.
-func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[gateway.ID]*trunkEnd) error {
+func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[gateway.ID]*trunkEnd) {
 	t.mu.Lock()
 	stale := t.stale
 	t.stale = false
 	t.mu.Unlock()
 	if !stale {
-		return nil
+		return
 	}
-	gateways, err := t.cfg.Store.Gateways()
-	if err != nil {
-		return err
-	}
+	gateways := t.cfg.Store.Gateways()
 	members := map[gateway.ID]bool{}
 	for _, gw := range gateways {
-		_, admitted, err := t.cfg.Store.Admitted(gw.Node)
-		if err != nil {
-			return err
-		}
+		_, admitted := t.cfg.Store.Admitted(gw.Node)
 		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() {
 			continue
 		}
@@ -173,7 +164,6 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 			delete(ends, id)
 		}
 	}
-	return nil
 }
 
 func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id gateway.ID) *trunkEnd {

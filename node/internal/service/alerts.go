@@ -91,15 +91,14 @@ func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 
 // receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the evicted
 // gateway may have removed them itself, and their secrets may still be valid.
-func (s *Service) receiverExposure() ([]api.Exposure, error) {
-	all, err := s.store.AlertSettings()
-	for setting := range all {
+func (s *Service) receiverExposure() []api.Exposure {
+	for setting := range s.store.AlertSettings() {
 		if strings.HasPrefix(setting, alert.ReceiverPrefix) {
 			return []api.Exposure{{
 				What:   "passwords, keys and URLs of alert receivers",
 				Remedy: "replace them at each receiving service, then run `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
-			}}, err
+			}}
 		}
 	}
-	return nil, err
+	return nil
 }

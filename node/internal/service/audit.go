@@ -34,11 +34,7 @@ func (s *Service) audit(ctx context.Context, action, object string) {
 // restored, until ctx ends.
 func (s *Service) trimLoop(ctx context.Context) error {
 	for loop.Sleep(ctx, auditTrimPeriod) == nil {
-		text, err := s.store.AdminSetting(cluster.SettingAuditDays)
-		days := 0
-		if err == nil {
-			days, err = strconv.Atoi(text)
-		}
+		days, err := strconv.Atoi(s.store.AdminSetting(cluster.SettingAuditDays))
 		if err == nil && days > 0 {
 			own := s.cfg.Now().Add(-time.Duration(days) * day)
 			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
@@ -56,10 +52,7 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	if q.Level != "" && q.Level != "all" && q.Level != "security" {
 		return nil, api.Errorf(api.Invalid, "use all or security", "there is no level %q", q.Level)
 	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
+	names := s.store.GatewayNames()
 	found, err := s.store.SearchAudit(cluster.AuditQuery{
 		Since: q.Since, Until: q.Until, Security: q.Level == cluster.AuditSecurity, Last: q.Last,
 	})
@@ -89,10 +82,7 @@ func runText(run uint64) string { return fmt.Sprintf("%016x", run) }
 
 // VerifyAudit implements [api.VerifyAudit].
 func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return api.AuditReport{}, err
-	}
+	names := s.store.GatewayNames()
 	records, faults, err := s.store.VerifyAudit()
 	if err != nil {
 		return api.AuditReport{}, err

@@ -2,7 +2,6 @@ package service
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -49,9 +48,9 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 // addObjects writes the objects as one change, with the checks of a configuration document.
 func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects) error {
 	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: cluster.RuleChange{Put: m.Rules}}
-	gateways, err1 := s.store.Gateways()
-	rules, err2 := s.rules()
-	if err := cmp.Or(err1, err2); err != nil {
+	gateways := s.store.Gateways()
+	rules, err := s.rules()
+	if err != nil {
 		return err
 	}
 	for _, n := range m.Networks {

@@ -52,14 +52,14 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	s := c.service
 	files, err1 := s.fileSettings()
 	key, err2 := s.currentKey()
-	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
-	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
-	keys, err5 := s.store.WireGuardKeys()
-	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
-	loginURL, err7 := c.refreshLogins()
-	epochs, err8 := s.store.Epochs() // after the key, so that the chain announces it
-	killSwitch, err9 := s.store.AdminSetting(cluster.SettingClientKillSwitch)
-	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7, err8, err9); err != nil {
+	balancers := s.store.AdminSetting(cluster.SettingClientBalancers)
+	mtu := s.store.AdminSetting(cluster.SettingGatewayMTU)
+	keys := s.store.WireGuardKeys()
+	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
+	loginURL, err3 := c.refreshLogins()
+	epochs := s.store.Epochs() // after the key, so that the chain announces it
+	killSwitch := s.store.AdminSetting(cluster.SettingClientKillSwitch)
+	if err := cmp.Or(err1, err2, err3); err != nil {
 		return false, err
 	}
 	files.gateways = gateways

@@ -37,10 +37,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	for _, x := range cluster.AdminSettings {
-		v, err := s.store.AdminSetting(x.Name)
-		if err != nil {
-			return out, err
-		}
+		v := s.store.AdminSetting(x.Name)
 		out.Settings[x.Name] = v
 	}
 	out.Settings[cluster.SettingRequireLogin] = exportedLoginRequirements(out.Settings[cluster.SettingRequireLogin])
@@ -245,10 +242,7 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 		if err := setting.Check(want[name]); err != nil {
 			return nil, nil, api.Errorf(api.Invalid, "", "setting %q %v", name, err)
 		}
-		is, err := s.store.AdminSetting(name)
-		if err != nil {
-			return nil, nil, err
-		}
+		is := s.store.AdminSetting(name)
 		if is != cluster.NormalSetting(name, want[name]) {
 			settings[name] = []byte(want[name])
 			changes = append(changes, api.ConfigChange{
@@ -292,10 +286,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 			return nil, err
 		}
 	}
-	own, err := s.ownKeys()
-	if err != nil {
-		return nil, err
-	}
+	own := s.ownKeys()
 	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
 	for i, w := range want {
 		if err := s.ownerByName(&w, people); err != nil {
@@ -416,10 +407,7 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 	if err != nil {
 		return api.GatewayConfig{}, err
 	}
-	members, err := s.store.Members()
-	if err != nil {
-		return api.GatewayConfig{}, err
-	}
+	members := s.store.Members()
 	join := r.Mesh.Addr().String()
 	for _, g := range members {
 		if g.Node != s.self && len(g.Mesh) > 0 {
@@ -446,10 +434,7 @@ func parseSecretKey(s string) (k cluster.Key, err error) {
 func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
 	out := make([]api.Setting, 0, len(cluster.AdminSettings))
 	for _, x := range cluster.AdminSettings {
-		v, err := s.store.AdminSetting(x.Name)
-		if err != nil {
-			return nil, err
-		}
+		v := s.store.AdminSetting(x.Name)
 		out = append(out, api.Setting{Name: x.Name, Value: v, Default: x.Default, Empty: x.Empty, Meaning: x.Meaning})
 	}
 	return out, nil

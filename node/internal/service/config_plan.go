@@ -82,10 +82,7 @@ func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 
 // configNetworks returns the networks for a configuration document, or nil if there are none.
 func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return nil, err
-	}
+	gateways := s.store.Gateways()
 	networks, err := s.store.Networks()
 	for _, n := range networks {
 		all = append(all, definitionOf(n, gateways))
@@ -104,10 +101,7 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	if a.Config.Networks == nil {
 		return plan, nil
 	}
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return plan, err
-	}
+	gateways := s.store.Gateways()
 	omitted, err := s.configNetworks()
 	if err != nil {
 		return plan, err

@@ -108,9 +108,9 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 	if len(want) == 0 {
 		return settings, nil
 	}
-	stored, err := s.store.AdminSetting(cluster.SettingRequireLogin)
-	people, err2 := planned()
-	if err := cmp.Or(err, err2); err != nil {
+	stored := s.store.AdminSetting(cluster.SettingRequireLogin)
+	people, err := planned()
+	if err != nil {
 		return nil, err
 	}
 	existing, _ := cluster.ParseLoginRequirements(stored) // unreadable text can be replaced

@@ -18,10 +18,7 @@ import (
 
 // ListConflicts implements [api.ListConflicts].
 func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
+	names := s.store.GatewayNames()
 	all, err := s.store.Conflicts()
 	out := make([]api.Conflict, 0, len(all))
 	for _, c := range all {
@@ -77,10 +74,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
 		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
 	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return api.Conflict{}, err
-	}
+	names := s.store.GatewayNames()
 	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
 	err = done(err)
 	var choice *cluster.ChoiceError
@@ -118,10 +112,7 @@ func side(s cluster.ConflictSide, names map[gateway.ID]string) api.Side {
 
 // ListAddresses implements [api.ListAddresses].
 func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
+	names := s.store.GatewayNames()
 	conflicts, err := s.store.AddressConflicts()
 	if err != nil {
 		return nil, err

@@ -48,7 +48,7 @@ func (s *Service) countConnections(ctx context.Context, q connectionQuery) api.C
 	own, _ := s.onConnections(ctx, s.self, q) // returns no error
 	_ = g.Wait()
 	out := api.Connections{GatewayID: q.Exit.String(), Open: int(own), Unanswered: []string{}}
-	names, _ := s.store.GatewayNames() // gatewayName falls back to the ID
+	names := s.store.GatewayNames()
 	for i, m := range members {
 		out.Open += int(min(counts[i], maxConnections))
 		if errs[i] != nil {

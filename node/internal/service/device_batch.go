@@ -30,9 +30,9 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err := s.addingDevices(cluster.WithDryRun(ctx), want, func() error { return nil }); err != nil {
 		return plan, err
 	}
-	settings, err1 := s.fileSettings()
-	gateways, err2 := s.store.Gateways()
-	if err := cmp.Or(err1, err2); err != nil {
+	settings, err := s.fileSettings()
+	gateways := s.store.Gateways()
+	if err != nil {
 		return plan, err
 	}
 	plan.Common, plan.Branches = settings.enrolment(want[0].File, nil), map[string]api.Enrolment{}
@@ -101,9 +101,9 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
 	}
-	own, err1 := s.ownKeys()
-	p, err2 := s.privilegesOf(ctx)
-	if err := cmp.Or(err1, err2); err != nil {
+	own := s.ownKeys()
+	p, err := s.privilegesOf(ctx)
+	if err != nil {
 		return nil, err
 	}
 	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}

@@ -72,14 +72,13 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluste
 // planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not resolve, and
 // may well resolve a name that the gateways cannot.
 func (s *Service) planClientFile(key cluster.Key) (cluster.DeviceFile, error) {
-	settings, err1 := s.fileSettings()
-	gateways, err2 := s.clientGateways()
-	if err := cmp.Or(err1, err2); err != nil {
+	settings, err := s.fileSettings()
+	if err != nil {
 		return cluster.DeviceFile{}, err
 	}
-	settings.gateways = gateways
+	settings.gateways = s.clientGateways()
 	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{}, nil)
-	f.Backups = gateways.backups(key, f)
+	f.Backups = settings.gateways.backups(key, f)
 	return f, err
 }
 
@@ -170,11 +169,11 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 		return e, err
 	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
-	gateways, err := s.store.Gateways()
+	gateways := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)
 	e.Device.Login = s.loginWithURL(d.Key)
 	e.Text = wgquick.Template(e)
-	return e, err
+	return e, nil
 }
 
 // renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names the
@@ -212,13 +211,13 @@ type fileSettings struct {
 }
 
 func (s *Service) fileSettings() (fileSettings, error) {
-	gateways, err1 := s.fileGateways()
-	routes, err2 := s.clusterRoutes(gateways)
-	dns, err3 := s.store.AdminSetting(cluster.SettingDeviceDNS)
-	mtuText, err4 := s.store.AdminSetting(cluster.SettingDeviceMTU)
-	names, err5 := s.store.DNS(nil)
-	pool, err6 := s.store.PoolInUse()
-	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
+	gateways := s.fileGateways()
+	routes, err1 := s.clusterRoutes(gateways)
+	dns := s.store.AdminSetting(cluster.SettingDeviceDNS)
+	mtuText := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	names := s.store.DNS(nil)
+	pool, err2 := s.store.PoolInUse()
+	if err := cmp.Or(err1, err2); err != nil {
 		return fileSettings{}, err
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
@@ -318,31 +317,20 @@ func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 
 // fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not appear in the
 // file of a stock WireGuard client.
-func (s *Service) fileGateways() (fileGateways, error) {
-	all, err := s.clientGateways()
+func (s *Service) fileGateways() fileGateways {
+	all := s.clientGateways()
 	for i, g := range all {
 		if s.hostNames.isUnknown(g.Public) {
 			all[i].unresolved, all[i].distinct = true, false
 		}
 	}
-	return all, err
+	return all
 }
 
 // clientGateways returns the current cluster members for gatemesh clients, excluding suspended gateways.
-func (s *Service) clientGateways() (fileGateways, error) {
-	known, err := s.store.Gateways()
-	if err != nil {
-		return nil, err
-	}
-	var members []cluster.Gateway
-	for _, g := range known {
-		if _, admitted, err := s.store.Admitted(g.Node); err != nil {
-			return nil, err
-		} else if admitted {
-			members = append(members, g)
-		}
-	}
-	return newFileGateways(members, func(n gateway.ID) bool { return n == s.self || s.peers.Of(n).Alive() }), nil
+func (s *Service) clientGateways() fileGateways {
+	members := s.store.Members()
+	return newFileGateways(members, func(n gateway.ID) bool { return n == s.self || s.peers.Of(n).Alive() })
 }
 
 // DNS implements [api.ShowDNS].
@@ -352,9 +340,9 @@ func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
 }
 
 // publicEndpoint returns the cluster's public name with its port; "" if it has none.
-func (s *Service) publicEndpoint() (string, error) {
-	d, err := s.store.DNS(nil)
-	return publicEndpointOf(d), err
+func (s *Service) publicEndpoint() string {
+	d := s.store.DNS(nil)
+	return publicEndpointOf(d)
 }
 
 func publicEndpointOf(d cluster.DNS) string {
@@ -445,8 +433,8 @@ func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 // lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
 func (s *Service) lookupLoop(ctx context.Context) error {
 	for {
-		gateways, _ := s.store.Gateways() // other checks report store errors
-		public, _ := s.publicEndpoint()
+		gateways := s.store.Gateways()
+		public := s.publicEndpoint()
 		names := []string{hostNameOf(public)}
 		for _, g := range gateways {
 			names = append(names, hostNameOf(g.Public))
@@ -484,11 +472,10 @@ func (s *Service) checkHostNames() (all []api.Check) {
 		all = append(all, problem.NameUnresolved.If(s.hostNames.isUnknown(endpoint), hint,
 			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
 	}
-	gateways, _ := s.store.Gateways() // other checks report store errors
-	for _, g := range gateways {
+	for _, g := range s.store.Gateways() {
 		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
 	}
-	public, _ := s.publicEndpoint()
+	public := s.publicEndpoint()
 	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")
 	return all
 }
@@ -497,9 +484,9 @@ func (s *Service) checkHostNames() (all []api.Check) {
 // cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns an *api.Error if
 // all of them are unusable, because their names do not resolve.
 func (s *Service) newEndpoint(r *Running, gateways fileGateways, unusable func(endpoint string) bool) (string, gateway.ID, error) {
-	public, err := s.publicEndpoint()
-	if err != nil || (public != "" && !unusable(public)) {
-		return public, gateway.ID{}, err
+	public := s.publicEndpoint()
+	if public != "" && !unusable(public) {
+		return public, gateway.ID{}, nil
 	}
 	own, node := s.defaultEndpoint(r)
 	if !unusable(own) {

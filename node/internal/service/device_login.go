@@ -31,8 +31,8 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 	for _, to := range c.LoginPolicy.Destinations {
 		out.Destinations = append(out.Destinations, to.String())
 	}
-	out.URL, err = s.loginURL(c)
-	return out, err
+	out.URL = s.loginURL(c)
+	return out, nil
 }
 
 func describeRequirement(c *network.CompiledRules, r cluster.LoginRequirement) api.LoginRequirement {
@@ -111,8 +111,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	if described := describeRequirement(c, r); described.Ownerless > 0 {
 		return r, api.Errorf(api.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
 	}
-	page, err := s.loginURL(c)
-	if err == nil && page == "" {
+	page := s.loginURL(c)
+	if page == "" {
 		err = api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
 	}
 	return r, cmp.Or(ends.checkExists(devices, ", or add --force"), err)
@@ -122,15 +122,15 @@ const noLoginPage = "no gateway serves the web page at an address that devices c
 
 // loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
 // address that devices can reach.
-func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
-	gateways, err := s.store.Members()
+func (s *Service) loginURL(c *network.CompiledRules) string {
+	gateways := s.store.Members()
 	inner := c.InnerPage
 	if r := s.running.Load(); r != nil && r.Admin != nil {
 		if port := r.Admin(); port != nil && port.Proxied {
 			inner = netip.AddrPort{}
 		}
 	}
-	return chooseLoginURL(gateways, s.self, inner), err
+	return chooseLoginURL(gateways, s.self, inner)
 }
 
 // chooseLoginURL prefers a host name at the admin port, because a trusted certificate works only under that name. The next choice is
@@ -171,7 +171,7 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), hint)
 		}
 	}
-	if page, err := s.loginURL(c); err == nil && page == "" {
+	if page := s.loginURL(c); page == "" {
 		warn(noLoginPage, "start a gateway with --admin :7443")
 	}
 	return all
@@ -212,7 +212,7 @@ func (s *Service) loginWithURL(key cluster.Key) *api.DeviceLogin {
 	}
 	login := deviceLogin(c, key)
 	if login != nil {
-		login.URL, _ = s.loginURL(c) // "" after an error
+		login.URL = s.loginURL(c)
 	}
 	return login
 }
@@ -305,7 +305,7 @@ func (c *ClientConfigs) refreshLogins() (page string, err error) {
 	if len(rules.LoginPolicy.Requirements) == 0 {
 		return "", nil
 	}
-	return c.service.loginURL(rules)
+	return c.service.loginURL(rules), nil
 }
 
 // ChangedLogins returns the devices whose login state Refresh has changed since the last call.

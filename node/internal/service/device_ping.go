@@ -61,7 +61,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	} else {
 		result, err = kindPing.Call(ctx, s.running.Load().Mesh, owner, d.Key)
 	}
-	names, _ := s.store.GatewayNames() // gatewayName falls back to the ID
+	names := s.store.GatewayNames()
 	if err != nil {
 		return api.Ping{}, api.Errorf(api.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable.Text(err.Error()))
 	}

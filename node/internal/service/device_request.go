@@ -214,11 +214,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 
 // checkKeyProof refuses a request unless the sender proves possession of the device's private key.
 func (s *Service) checkKeyProof(r control.DeviceRequest) error {
-	keys, err := s.store.WireGuardKeys()
-	if err != nil {
-		return err
-	}
-	for _, k := range keys {
+	for _, k := range s.store.WireGuardKeys() {
 		if r.ProvesPrivateKey(k.Secret) {
 			return nil
 		}

@@ -53,9 +53,9 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 		connected = s.cfg.SessionStats.Connected()
 	}
 	inState, err1 := s.stateFilter(ctx, q.State, v, connected)
-	atGateway, err2 := s.gatewayFilter(q, v, connected)
-	wasSeen, err3 := s.seenFilter(q, connected)
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	atGateway := s.gatewayFilter(q, v, connected)
+	wasSeen, err2 := s.seenFilter(q, connected)
+	if err := cmp.Or(err1, err2); err != nil {
 		return nil, v, err
 	}
 	for _, d := range s.store.Devices() {
@@ -70,20 +70,16 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 // gatewayFilter returns a predicate for the fields Gateway and Site of q.
 func (s *Service) gatewayFilter(
 	q api.DeviceQuery, v deviceView, connected map[cluster.Key]placement.Session,
-) (func(*cluster.DeviceRecord) bool, error) {
+) func(*cluster.DeviceRecord) bool {
 	sites := map[gateway.ID]string{}
 	if q.Site != "" {
-		gateways, err := s.store.Gateways()
-		if err != nil {
-			return nil, err
-		}
-		for _, g := range gateways {
+		for _, g := range s.store.Gateways() {
 			sites[g.Node] = g.Site
 		}
 	}
 	return func(d *cluster.DeviceRecord) bool {
 		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && (q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
-	}, nil
+	}
 }
 
 // seenFilter returns a predicate for the fields Seen and NotSeen of q.

@@ -18,10 +18,7 @@ import (
 func (s *Service) checkSilence() (all []api.Check) {
 	report := s.cfg.Silence.Report()
 	if len(report.Outages) > 0 {
-		names, err := s.store.GatewayNames()
-		if err != nil {
-			return problem.Failed("silent devices", err)
-		}
+		names := s.store.GatewayNames()
 		for _, o := range report.Outages {
 			all = append(all, outageProblem(o, names))
 		}

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -36,11 +35,8 @@ func (s *Service) addTransitions(ctx context.Context, devices []api.Device) erro
 		return api.Errorf(api.Invalid, fmt.Sprintf("select at most %d devices", api.MaxTransitionDevices),
 			"cannot list the transitions of %d devices at once", len(devices))
 	}
-	names, err1 := s.store.GatewayNames()
-	members, err2 := s.store.AdmittedGateways()
-	if err := cmp.Or(err1, err2); err != nil {
-		return err
-	}
+	names := s.store.GatewayNames()
+	members := s.store.AdmittedGateways()
 	name := func(id gateway.ID) string { return gatewayName(id, names) }
 	keys := make([]cluster.Key, len(devices))
 	for i, d := range devices {
@@ -77,7 +73,7 @@ type deviceTransition struct {
 
 // lastTransitions returns this gateway's newest transitions of all devices, oldest first.
 func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
-	names, err := s.store.GatewayNames()
+	names := s.store.GatewayNames()
 	all := []deviceTransition{}
 	for _, t := range s.cfg.SessionStats.OwnTransitions(maxDiagnosticTransitions) {
 		device := cluster.KeyString(t.Device)
@@ -86,5 +82,5 @@ func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
 		}
 		all = append(all, deviceTransition{device, t.Describe(func(id gateway.ID) string { return gatewayName(id, names) })})
 	}
-	return all, err
+	return all, nil
 }

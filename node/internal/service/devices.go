@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -63,14 +62,14 @@ type deviceView struct {
 }
 
 func (s *Service) deviceView(stats sessionstats.Stats, conflicts conflictIndex) (deviceView, error) {
-	names, err1 := s.store.GatewayNames()
-	settings, err2 := s.fileSettings()
-	keys, err3 := s.store.WireGuardKeys()
+	names := s.store.GatewayNames()
+	settings, err := s.fileSettings()
+	keys := s.store.WireGuardKeys()
 	peers := func(*cluster.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
 	if rules, err := s.rules(); err == nil {
 		peers = rules.Peers()
 	}
-	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
+	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.byDevice, peers}, err
 }
 
 // devices returns the full API form of each device.
@@ -197,23 +196,22 @@ func (s *Service) parseDeviceKey(text string) (cluster.Key, error) {
 	if err != nil {
 		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
 	}
-	own, err := s.ownKeys()
-	return k, cmp.Or(err, own.check(k))
+	return k, s.ownKeys().check(k)
 }
 
 // ownKeys are the public WireGuard keys of the cluster and of its gateways.
 type ownKeys []cluster.Key
 
-func (s *Service) ownKeys() (own ownKeys, err error) {
-	keys, err1 := s.store.WireGuardKeys()
-	gateways, err2 := s.store.Gateways()
+func (s *Service) ownKeys() (own ownKeys) {
+	keys := s.store.WireGuardKeys()
+	gateways := s.store.Gateways()
 	for _, k := range keys {
 		own = append(own, k.Public)
 	}
 	for _, g := range gateways {
 		own = append(own, g.WireGuard)
 	}
-	return own, cmp.Or(err1, err2)
+	return own
 }
 
 // check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are easily copied by

@@ -73,10 +73,7 @@ func partAfterStart[T any](s *Service, name string, read func(context.Context) (
 func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.Archive, error) {
 	gateways := []diagnostics.Gateway{{Name: s.ownName()}}
 	if r := s.running.Load(); r != nil {
-		members, err := s.store.AdmittedGateways()
-		if err != nil {
-			return api.Archive{}, err
-		}
+		members := s.store.AdmittedGateways()
 		slices.SortFunc(members, func(a, b cluster.Gateway) int { return strings.Compare(a.Name, b.Name) })
 		for _, g := range members {
 			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
@@ -171,11 +168,11 @@ func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
 
 // knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format instead.
 func (s *Service) knownKeys(k *diagnostics.Known) error {
-	ring, err := s.store.Keyring()
+	ring := s.store.Keyring()
 	for _, key := range slices.Concat(ring.Keys, ring.Undeleted) {
 		k.Secrets = append(k.Secrets, string(key.Secret[:]))
 	}
-	return err
+	return nil
 }
 
 // knownPeople adds the names and secrets of users, active logins and directories.
@@ -248,27 +245,24 @@ func (s *Service) knownPlaces(k *diagnostics.Known) error {
 	hostname, _ := os.Hostname() // if this fails, the diagnostics cannot contain the hostname either
 	knownHosts(k, hostname)
 	knownHosts(k, s.cfg.Diagnostics.Hosts...)
-	gateways, err := s.store.Gateways()
-	for _, g := range gateways {
+	for _, g := range s.store.Gateways() {
 		k.Public = append(k.Public, g.Name, g.Site)
 		knownHosts(k, g.Hostname, g.Public)
 	}
-	networks, err2 := s.store.Networks()
+	networks, err := s.store.Networks()
 	for _, n := range networks {
 		k.Public = append(k.Public, n.Name)
 	}
 	for _, name := range []string{cluster.SettingAdminNames, cluster.SettingDeviceDNS, cluster.SettingDNSDomain, cluster.SettingDNSResolvers} {
-		value, _, failure := s.store.Setting(name)
+		value, _ := s.store.Setting(name)
 		knownHosts(k, strings.FieldsFunc(string(value), func(r rune) bool { return strings.ContainsRune(", =", r) })...)
-		err = errors.Join(err, failure)
 	}
-	return errors.Join(err, err2)
+	return err
 }
 
 // knownReceivers adds the alert receivers. A webhook's URL is a secret.
 func (s *Service) knownReceivers(k *diagnostics.Known) error {
-	stored, err := s.store.AlertSettings()
-	for name, setting := range stored {
+	for name, setting := range s.store.AlertSettings() {
 		var r api.NewReceiver
 		if !strings.HasPrefix(name, alert.ReceiverPrefix) || json.Unmarshal(setting.Settings, &r) != nil {
 			continue
@@ -285,7 +279,7 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 			}
 		}
 	}
-	return err
+	return nil
 }
 
 // knownHosts adds to k each host name that has no dot, because such names cannot be recognized by their format. Each of hosts

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -58,12 +57,12 @@ func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err err
 
 // currentKeyAndChain returns the cluster's current WireGuard key, and a chain that is at least as new.
 func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
-	keys, err := s.store.WireGuardKeys()
+	keys := s.store.WireGuardKeys()
 	if len(keys) == 0 {
-		return cluster.KeyPair{}, epoch.Chain{}, cmp.Or[error](err, errNoWireGuardKey)
+		return cluster.KeyPair{}, epoch.Chain{}, errNoWireGuardKey
 	}
-	epochs, err := s.store.Epochs()
-	return keys[0], epochs.Chain, err
+	epochs := s.store.Epochs()
+	return keys[0], epochs.Chain, nil
 }
 
 // KeySource returns what [control.KeysHandler] needs.
@@ -114,14 +113,8 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 			return nil, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--address %.80q is not HOST:PORT", address)
 		}
 	}
-	gateways, err := s.fileGateways()
-	if err != nil {
-		return nil, err
-	}
-	public, err := s.publicEndpoint()
-	if err != nil {
-		return nil, err
-	}
+	gateways := s.fileGateways()
+	public := s.publicEndpoint()
 	all := gateways.enrolAddresses(given, public)
 	if len(all) == 0 {
 		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
@@ -245,10 +238,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 	if len(w.lastSeen) == 0 {
 		return nil
 	}
-	gateways, err := s.fileGateways()
-	if err != nil {
-		return err
-	}
+	gateways := s.fileGateways()
 	connected := func(k cluster.Key) bool {
 		_, ok := s.cfg.SessionStats.ConnectedAt(k)
 		return ok

@@ -31,17 +31,17 @@ func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (
 	if err != nil {
 		return api.EpochDraft{}, epochError(err)
 	}
-	signing, err := s.signing()
+	signing := s.signing()
 	return api.EpochDraft{
 		Proposal: hex.EncodeToString(proposal.Encode()), Nonce: hex.EncodeToString(nonce[:]), OfflineKeys: signing.OfflineKeys,
-	}, err
+	}, nil
 }
 
 // epochRequest checks a change, and returns it in the store's form. It first waits until this gateway has entered the newest epoch.
 func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce string, signatures []string,
 ) (r cluster.EpochRequest, err error) {
 	for end := time.Now().Add(entryWait); time.Now().Before(end); {
-		if st, err := s.store.Epochs(); err != nil || len(st.Awaited) == 0 || loop.Sleep(ctx, entryPoll) != nil {
+		if st := s.store.Epochs(); len(st.Awaited) == 0 || loop.Sleep(ctx, entryPoll) != nil {
 			break
 		}
 	}
@@ -120,7 +120,7 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 	if err != nil || !r.Renew {
 		return ring, err
 	}
-	all, err := s.store.Renewals()
+	all := s.store.Renewals()
 	if i := slices.IndexFunc(all, func(v cluster.Eviction) bool { return v.Node.IsZero() && v.By == s.self }); i >= 0 {
 		ring.Review = new(api.Eviction)
 		*ring.Review, err = s.eviction(all[i])
@@ -129,23 +129,23 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 }
 
 // signing returns the state of the chain and of the signing key.
-func (s *Service) signing() (api.Signing, error) {
-	st, err := s.store.Epochs()
+func (s *Service) signing() api.Signing {
+	st := s.store.Epochs()
 	out := api.Signing{Epochs: len(st.Chain.All()), OfflineKeys: []string{}}
 	for _, k := range st.Chain.OfflineKeys() {
 		out.OfflineKeys = append(out.OfflineKeys, hex.EncodeToString(k[:]))
 	}
-	return out, err
+	return out
 }
 
 const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/theft.md"
 
 // checkEpochs reports that this gateway waits for the data of an epoch, or that gateways follow different epochs.
 func (s *Service) checkEpochs() (found []api.Check) {
-	st, err1 := s.store.Epochs()
-	ignored, err2 := s.store.Ignored()
-	names, err3 := s.store.GatewayNames()
-	if err := errors.Join(err1, err2, err3); err != nil {
+	st := s.store.Epochs()
+	ignored, err := s.store.Ignored()
+	names := s.store.GatewayNames()
+	if err != nil {
 		return problem.Failed("epochs", err)
 	}
 	if len(st.Awaited) > 0 {

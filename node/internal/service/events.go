@@ -191,17 +191,17 @@ func (s *Service) completeEvent(e *api.Event) (ok bool) {
 		if err != nil {
 			return false
 		}
-		a, admitted, err := s.store.Admitted(id)
+		a, admitted := s.store.Admitted(id)
 		e.Gateway = cmp.Or(e.Gateway, a.Name)
-		if err != nil || admitted {
-			return err == nil
+		if admitted {
+			return true
 		}
 		e.Kind = api.EventReset
-		if removed, err := s.store.Removals(); err == nil && !removed[id].IsZero() {
+		if removed := s.store.Removals(); !removed[id].IsZero() {
 			g, _ = s.store.Gateway(id) // on error, the name stays empty
 			e.Kind, e.Gateway = api.EventRemoved, g.Name
 		}
-		if v, evicted, err := s.store.Evicted(id); err == nil && evicted {
+		if v, evicted := s.store.Evicted(id); evicted {
 			e.Kind, e.Gateway = api.EventEvicted, cmp.Or(e.Gateway, v.Name)
 		}
 		return true

@@ -27,10 +27,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 	if err := s.store.BeginEpoch(ctx, r); err != nil && !errors.Is(err, cluster.ErrEvicted) { // by a concurrent request
 		return api.Eviction{}, epochError(err)
 	}
-	v, _, err := s.store.Evicted(r.Evict)
-	if err != nil {
-		return api.Eviction{}, err
-	}
+	v, _ := s.store.Evicted(r.Evict)
 	s.log.Warn("gateway evicted", "gateway", v.Name, "id", v.Node, "epoch", v.Epoch)
 	if err := s.revokeTokensOf(ctx, cluster.Gateway{Node: v.Node, Name: v.Name}); err != nil {
 		return api.Eviction{}, err
@@ -40,10 +37,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 
 // findEvictable returns the gateway that a name or an ID refers to, if this gateway can evict it.
 func (s *Service) findEvictable(ref string) (gateway.ID, error) {
-	all, err := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
-	if err != nil {
-		return gateway.ID{}, err
-	}
+	all := s.store.AdmittedGateways()
 	g, err := cluster.MatchGateway(all, ref)
 	if v, ok := s.findEvicted(ref); ok && errors.Is(err, cluster.ErrNotFound) {
 		return g.Node, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
@@ -58,10 +52,7 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 
 // findEvicted finds an eviction by the name or the ID of the gateway.
 func (s *Service) findEvicted(ref string) (cluster.Eviction, bool) {
-	all, err := s.store.Evictions()
-	if err != nil {
-		return cluster.Eviction{}, false
-	}
+	all := s.store.Evictions()
 	i := slices.IndexFunc(all, func(v cluster.Eviction) bool { return v.Name == ref || v.Node.String() == ref })
 	if i < 0 {
 		return cluster.Eviction{}, false
@@ -71,7 +62,7 @@ func (s *Service) findEvicted(ref string) (cluster.Eviction, bool) {
 
 // ListEvictions implements [api.ListEvictions].
 func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
-	all, err := s.store.Renewals()
+	all := s.store.Renewals()
 	out := make([]api.Eviction, 0, len(all))
 	for _, v := range all {
 		e, err := s.eviction(v)
@@ -80,15 +71,12 @@ func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
 		}
 		out = append(out, e)
 	}
-	return out, err
+	return out, nil
 }
 
 // eviction returns an eviction, or a replacement of all keys, with everything that an administrator should review after it.
 func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return api.Eviction{}, err
-	}
+	names := s.store.GatewayNames()
 	from := v.At.Add(-reviewPeriod)
 	if !v.Since.IsZero() && v.Since.Before(from) {
 		from = v.Since
@@ -105,15 +93,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if err != nil {
 		return api.Eviction{}, err
 	}
-	wireGuard, files, err := s.wireGuardExposure()
-	if err != nil {
-		return api.Eviction{}, err
-	}
-	directories, err1 := s.directoryExposure()
-	receivers, err2 := s.receiverExposure()
-	if err := cmp.Or(err1, err2); err != nil {
-		return api.Eviction{}, err
-	}
+	wireGuard, files := s.wireGuardExposure()
 	e := api.Eviction{
 		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
 		Written: written(review.Written, names), Late: written(review.Late, names), Groups: append([]string{}, review.Groups...),
@@ -123,7 +103,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if !v.Node.IsZero() {
 		e.ID = v.Node.String()
 	}
-	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(directories, receivers...)...)
+	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(s.directoryExposure(), s.receiverExposure()...)...)
 	for _, u := range users {
 		if u.Stale {
 			e.Passwords = append(e.Passwords, u.Name)
@@ -138,7 +118,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 		e.Since = new(v.Since.Truncate(time.Second))
 	}
 	e.APITokens, e.Invitations, e.RefreshTokens, err = s.cfg.Access.EndedByEviction()
-	err = cmp.Or(err, s.addGateways(&e, v.Node, names))
+	s.addGateways(&e, v.Node, names)
 	return e, err
 }
 
@@ -153,9 +133,9 @@ func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Wri
 }
 
 // addGateways adds the suspended gateways and the members to an eviction report.
-func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gateway.ID]string) error {
-	suspended, err1 := s.membership.Pending()
-	members, err2 := s.store.Admissions()
+func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gateway.ID]string) {
+	suspended := s.membership.Pending()
+	members := s.store.Admissions()
 	names[evicted] = e.Name
 	describe := func(admissions []cluster.Admission) []api.JoinedGateway {
 		all := []api.JoinedGateway{}
@@ -170,7 +150,6 @@ func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gat
 		return all
 	}
 	e.Suspended, e.Members = describe(suspended), describe(members)
-	return cmp.Or(err1, err2)
 }
 
 // exposedSecrets returns the secrets that every gateway knows, including an evicted one.
@@ -200,10 +179,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 
 // ReadmitGateway implements [api.ReadmitGateway].
 func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitted, error) {
-	suspended, err := s.membership.Pending()
-	if err != nil {
-		return api.Readmitted{}, err
-	}
+	suspended := s.membership.Pending()
 	a, err := findSuspended(suspended, ref)
 	id, malformed := gateway.ParseID(ref) // a gateway that awaits an epoch may never have heard of the other
 	if err == nil {
@@ -275,14 +251,8 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 // findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone ignores the
 // running one.
 func (s *Service) findGone(ref string) (cluster.Gateway, error) {
-	all, err := s.store.AdmittedGateways()
-	if err != nil {
-		return cluster.Gateway{}, err
-	}
-	removed, err := s.store.Removals()
-	if err != nil {
-		return cluster.Gateway{}, err
-	}
+	all := s.store.AdmittedGateways()
+	removed := s.store.Removals()
 	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool { _, ok := removed[g.Node]; return ok })
 	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return g.Node == s.self || s.peers.Of(g.Node).Alive() })
 	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, cluster.ErrNotFound) {

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -264,18 +263,18 @@ const strandedHint = "`gatemesh device list --state stranded` lists them; give e
 
 // findStranded returns the devices that know only former gateways, whether they are connected or not.
 func (s *Service) findStranded() (keys []cluster.Key, err error) {
-	gateways, err1 := s.fileGateways()
-	ever, err2 := s.store.AdmittedGateways()
-	evictions, err3 := s.store.Evictions()
-	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
-		return nil, err
+	gateways := s.fileGateways()
+	ever := s.store.AdmittedGateways()
+	evictions := s.store.Evictions()
+	if len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
+		return nil, nil
 	}
 	for _, d := range s.store.Devices() {
 		if f := d.File; s.isStranded(d, gateways) && (f.Client != nil || (gateways.problem(*f) == api.FileNamesFormer && !gateways.namesMember(*f))) {
 			keys = append(keys, d.Key)
 		}
 	}
-	return keys, err
+	return keys, nil
 }
 
 // hasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
@@ -302,10 +301,7 @@ func (s *Service) usesFile(d *cluster.DeviceRecord) bool {
 
 // checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway restarts.
 func (s *Service) checkFilePorts() []api.Check {
-	port, err := s.store.GatewayPort()
-	if err != nil {
-		return problem.Failed("files", err)
-	}
+	port := s.store.GatewayPort()
 	version, running := s.changes.read(), s.running.Load().Engine.Port()
 	pending := s.cfg.Listen == "" && running != port
 	state := version
@@ -313,13 +309,13 @@ func (s *Service) checkFilePorts() []api.Check {
 		state.devices = 0
 	}
 	n := len(s.oldPorts.of(state, version.devices, func() ([]cluster.Key, error) {
-		gateways, err1 := s.fileGateways()
-		names, err2 := s.store.DNS(nil)
+		gateways := s.fileGateways()
+		names := s.store.DNS(nil)
 		return s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
 			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.hasOldPort(*d.File, names, port)) && s.usesFile(d)
-		}), cmp.Or(err1, err2)
+		}), nil
 	}))
 	effect := "cannot connect"
 	if pending {
@@ -345,8 +341,8 @@ func (s *Service) portWarnings(changed map[string][]byte) []string {
 		"the old port (up to %d) until they get new files; `gatemesh doctor` counts them", n)}
 }
 
-func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {
-	names, err := s.store.GatewayNames()
+func (s *Service) virtualAddresses() []api.VirtualAddress {
+	names := s.store.GatewayNames()
 	out := []api.VirtualAddress{}
 	for _, v := range s.cfg.Virtual.All() {
 		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
@@ -358,7 +354,7 @@ func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {
 		}
 		out = append(out, a)
 	}
-	return out, err
+	return out
 }
 
 // heldBy returns the virtual addresses that a gateway holds.

@@ -37,8 +37,8 @@ type clusterRoutes struct {
 func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
 	pool, err1 := s.store.PoolInUse()
 	networks, err2 := s.store.NetworksWithoutRoutes()
-	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
-	summaryText, err4 := s.store.AdminSetting(cluster.SettingBranchSummary)
+	setting := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
+	summaryText := s.store.AdminSetting(cluster.SettingBranchSummary)
 	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
 	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting)
 	for _, n := range networks {
@@ -53,7 +53,7 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, reserved)
 	r.networks = append(r.networks, summary...)
 	r.addBranches(branches)
-	return r, cmp.Or(err1, err2, err3, err4)
+	return r, cmp.Or(err1, err2)
 }
 
 // addBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.

@@ -24,19 +24,19 @@ const defaultFlows = 100
 // ListFlows implements [api.ListFlows].
 func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows, error) {
 	if role := api.CallerOf(ctx).Role; role != "" { // "": the control socket
-		if may, err := s.store.MayReadFlowLog(role); !may {
-			return api.Flows{}, cmp.Or[error](err, api.Errorf(api.Forbidden, "an administrator can open it with the setting flow-log-roles",
-				"the role %s may not read the flow log", role))
+		if !s.store.MayReadFlowLog(role) {
+			return api.Flows{}, api.Errorf(api.Forbidden, "an administrator can open it with the setting flow-log-roles",
+				"the role %s may not read the flow log", role)
 		}
 	}
 	q, err := s.flowQuery(want)
 	if err != nil {
 		return api.Flows{}, err
 	}
-	r, err1 := s.started()
-	gateways, err2 := s.store.AdmittedGateways()
-	on, err3 := s.store.AdminSetting(cluster.SettingFlowLog)
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	r, err := s.started()
+	gateways := s.store.AdmittedGateways()
+	on := s.store.AdminSetting(cluster.SettingFlowLog)
+	if err != nil {
 		return api.Flows{}, err
 	}
 	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log

@@ -27,22 +27,10 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	known, err := s.store.Gateways()
-	if err != nil {
-		return nil, err
-	}
-	admissions, err := s.store.Admissions()
-	if err != nil {
-		return nil, err
-	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
-	suspended, err := s.store.Suspended()
-	if err != nil {
-		return nil, err
-	}
+	known := s.store.Gateways()
+	admissions := s.store.Admissions()
+	names := s.store.GatewayNames()
+	suspended := s.store.Suspended()
 	admitted := map[gateway.ID]cluster.Admission{}
 	for _, a := range admissions {
 		admitted[gateway.IDOf(a.Key)] = a
@@ -92,7 +80,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, peer peers.Gateway) api
 		out.Sessions, out.ReadOnly, out.Since = r.Engine.Count(), s.store.Room().ReadOnly, &s.cfg.Started
 		return out
 	}
-	if gone, err := s.store.Departed(g.Node); err == nil && gone {
+	if s.store.Departed(g.Node) {
 		out.State = api.Left
 		return out
 	}
@@ -210,11 +198,7 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 		if *c.Name == "" {
 			return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
 		}
-		all, err := s.store.Gateways()
-		if err != nil {
-			return err
-		}
-		for _, other := range all {
+		for _, other := range s.store.Gateways() {
 			if other.Node != g.Node && !other.Left && other.Name == *c.Name {
 				return api.Errorf(api.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
 					other.Node, other.Name)

@@ -31,10 +31,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	if err != nil {
 		return api.History{}, err
 	}
-	names, members, err := s.membersEver()
-	if err != nil {
-		return api.History{}, err
-	}
+	names, members := s.membersEver()
 	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{}}
 	if out.Device, err = s.historySubject(want.Of, names, &q); err != nil {
 		return api.History{}, err
@@ -132,14 +129,11 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 }
 
 // membersEver returns the names of all current and former gateways in the store, and their join, eviction and removal events.
-func (s *Service) membersEver() (names map[gateway.ID]string, events []history.Incident, err error) {
-	gateways, err1 := s.store.Gateways()
-	admissions, err2 := s.store.Admissions()
-	evictions, err3 := s.store.Evictions()
-	removals, err4 := s.store.Removals()
-	if err := errors.Join(err1, err2, err3, err4); err != nil {
-		return nil, nil, err
-	}
+func (s *Service) membersEver() (names map[gateway.ID]string, events []history.Incident) {
+	gateways := s.store.Gateways()
+	admissions := s.store.Admissions()
+	evictions := s.store.Evictions()
+	removals := s.store.Removals()
 	names = map[gateway.ID]string{}
 	add := func(kind string, at time.Time, n gateway.ID, by ...gateway.ID) {
 		events = append(events, history.Incident{Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n}, By: by})
@@ -158,7 +152,7 @@ func (s *Service) membersEver() (names map[gateway.ID]string, events []history.I
 	for _, g := range gateways {
 		names[g.Node] = cmp.Or(g.Name, names[g.Node])
 	}
-	return names, events, nil
+	return names, events
 }
 
 // namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the history.
@@ -193,7 +187,7 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 		}
 	}
 	if !onlyDevice {
-		members, _ := s.store.AdmittedGateways() // search the members first, because a replacement gateway reuses the old gateway's name
+		members := s.store.AdmittedGateways() // search the members first, because a replacement gateway reuses the old gateway's name
 		if g, noGateway = cluster.MatchGateway(members, ref); errors.Is(noGateway, cluster.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}

@@ -77,21 +77,18 @@ func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, erro
 	if err != nil {
 		return im, plan, err
 	}
-	d, err := s.store.DefaultsAfterImport()
+	d := s.store.DefaultsAfterImport()
 	if !d.Unset() {
 		plan.Warnings = append(plan.Warnings, fmt.Sprintf("this cluster keeps its rules and its defaults (between devices: %s; networks: %s): "+
 			"other hosts connect to clients only from a routed network or by a rule, and the gateways' mesh and admin ports are closed to clients",
 			d.Devices, d.Networks))
 	}
-	return im, plan, err
+	return im, plan, nil
 }
 
 // checkImport returns an error if the running cluster cannot import a server now.
 func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error {
-	last, err := s.store.ImportState()
-	if err != nil {
-		return err
-	}
+	last := s.store.ImportState()
 	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
 		return api.Errorf(api.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
 			"this server has been imported already")
@@ -99,10 +96,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 	if err := s.store.CheckImport(im); err != nil {
 		return importError(err)
 	}
-	offline, err := s.offlineMembers()
-	if err != nil {
-		return err
-	}
+	offline := s.offlineMembers()
 	if len(offline) > 0 {
 		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
@@ -152,11 +146,8 @@ func importError(err error) error {
 
 // checkImported reports an unfinished import.
 func (s *Service) checkImported() []api.Check {
-	last, err := s.store.ImportState()
-	switch {
-	case err != nil:
-		return problem.Failed("import", err)
-	case last.Done || last == cluster.ImportState{}:
+	last := s.store.ImportState()
+	if last.Done || last == (cluster.ImportState{}) {
 		return nil
 	}
 	return []api.Check{problem.Import.New("the import of a server has not finished, so its clients cannot reach anything",

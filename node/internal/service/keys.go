@@ -17,18 +17,9 @@ import (
 
 // KeyRing implements [api.ShowKeyRing].
 func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
-	r, err := s.store.Keyring()
-	if err != nil {
-		return api.KeyRing{}, err
-	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return api.KeyRing{}, err
-	}
-	members, err := s.membership.Members()
-	if err != nil {
-		return api.KeyRing{}, err
-	}
+	r := s.store.Keyring()
+	names := s.store.GatewayNames()
+	members := s.membership.Members()
 	view := s.peers.View()
 	online := func(id gateway.ID) bool { return id == s.self || view.Of(id).Alive() }
 	out := api.KeyRing{Gateway: s.membership.Self().Name, Keys: []api.Key{}, Status: []api.KeyStatus{}}
@@ -50,11 +41,9 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 			}
 		}
 	}
-	if out.Signing, err = s.signing(); err != nil {
-		return out, err
-	}
-	out.WireGuard, err = s.wireGuardKeys()
-	return out, err
+	out.Signing = s.signing()
+	out.WireGuard = s.wireGuardKeys()
+	return out, nil
 }
 
 func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []gateway.ID, names map[gateway.ID]string) api.Key {
@@ -92,10 +81,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	if len(q.OfflineKeys)+len(q.Signatures)+len(q.Nonce) > 0 || !q.Since.IsZero() {
 		return api.KeyRing{}, api.Errorf(api.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
 	}
-	members, err := s.membership.Members()
-	if err != nil {
-		return api.KeyRing{}, err
-	}
+	members := s.membership.Members()
 	var skip []gateway.ID
 	for _, ref := range q.Skip {
 		g, err := s.store.FindGateway(ref)
@@ -108,10 +94,8 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		}
 		skip = append(skip, g.Node)
 	}
-	r, err := s.store.Keyring()
-	if err != nil {
-		return api.KeyRing{}, err
-	}
+	var err error
+	r := s.store.Keyring()
 	if held := r.Of(k); len(skip) > 0 && len(held) > 1 {
 		err = s.store.SkipMembers(ctx, held[0].ID, skip...)
 	} else {
@@ -133,10 +117,7 @@ var errNoWireGuardKey = api.Errorf(api.Unavailable, "`gatemesh key rotate wiregu
 
 // currentKey returns the public key that new files get.
 func (s *Service) currentKey() (cluster.Key, error) {
-	keys, err := s.store.WireGuardKeys()
-	if err != nil {
-		return cluster.Key{}, err
-	}
+	keys := s.store.WireGuardKeys()
 	if len(keys) == 0 {
 		return cluster.Key{}, errNoWireGuardKey
 	}
@@ -154,15 +135,9 @@ func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
 }
 
 // wireGuardKeys returns the valid keys, the current one first. It reads all devices if there are old keys.
-func (s *Service) wireGuardKeys() ([]api.Key, error) {
-	keys, err := s.store.WireGuardKeys()
-	if err != nil {
-		return nil, err
-	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
+func (s *Service) wireGuardKeys() []api.Key {
+	keys := s.store.WireGuardKeys()
+	names := s.store.GatewayNames()
 	out := make([]api.Key, len(keys))
 	for i, k := range keys {
 		out[i] = showKey(k.SharedKey, api.KeyOld, nil, nil, names)
@@ -170,15 +145,14 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 		out[0].State = api.KeyInUse
 	}
 	if len(keys) < 2 {
-		return out, nil
+		return out
 	}
-	devices := s.store.Devices()
-	for _, d := range devices {
+	for _, d := range s.store.Devices() {
 		for _, i := range oldKeysOf(*d.File, keys) {
 			out[i].Devices = append(out[i].Devices, d.Name)
 		}
 	}
-	return out, nil
+	return out
 }
 
 // oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now. If a
@@ -195,17 +169,11 @@ func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 
 // RetireKey implements [api.RetireKey].
 func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) ([]api.Key, error) {
-	keys, err := s.wireGuardKeys()
+	keys, err := keysToRetire(s.wireGuardKeys(), ref)
 	if err != nil {
 		return nil, err
 	}
-	if keys, err = keysToRetire(keys, ref); err != nil {
-		return nil, err
-	}
-	offline, err := s.offlineMembers()
-	if err != nil {
-		return nil, err
-	}
+	offline := s.offlineMembers()
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
@@ -249,9 +217,7 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 
 // checkWireGuardKeys reports an unfinished key rotation.
 func (s *Service) checkWireGuardKeys() []api.Check {
-	switch keys, err := s.wireGuardKeys(); {
-	case err != nil:
-		return problem.Failed("keys", err)
+	switch keys := s.wireGuardKeys(); {
 	case len(keys) == 0:
 		return []api.Check{problem.NoWireGuardKey.New(errNoWireGuardKey.Message, errNoWireGuardKey.Hint)}
 	case len(keys) > 1 && keys[0].Exposed:
@@ -277,8 +243,8 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 
 // wireGuardExposure reports whether an evicted gateway knows a WireGuard private key of the cluster that is still valid. x tells
 // the administrator what remains to be done. files names the devices whose configuration files still need an exposed key.
-func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error) {
-	keys, err := s.wireGuardKeys()
+func (s *Service) wireGuardExposure() (x api.Exposure, files []string) {
+	keys := s.wireGuardKeys()
 	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })
 	x.What = "WireGuard private key of the cluster"
 	switch len(exposed) {
@@ -289,7 +255,7 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error
 	default:
 		x.Remedy = "replaced; the old key is valid until you run `gatemesh key retire wireguard`"
 	}
-	return x, api.DevicesOf(exposed), err
+	return x, api.DevicesOf(exposed)
 }
 
 // Authority implements [api.ShowAuthority].

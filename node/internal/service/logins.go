@@ -155,7 +155,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 		return list, err
 	}
 	s.describeOwnLogins(ctx, &list, own.Devices)
-	names, err := s.store.GatewayNames()
+	names := s.store.GatewayNames()
 	stats := s.cfg.SessionStats.Stats(ctx)
 	for _, d := range own.Devices {
 		shown := s.device(d, names, stats)
@@ -163,7 +163,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 		list.Devices = append(list.Devices, shown)
 	}
 	s.addTotals(ctx, list.Devices, stats)
-	return list, err
+	return list, nil
 }
 
 // AddOwnDevice implements [api.AddOwnDevice].
@@ -282,7 +282,7 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 
 // directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the evicted gateway may
 // have removed them itself, and their secrets may still be valid.
-func (s *Service) directoryExposure() (all []api.Exposure, err error) {
+func (s *Service) directoryExposure() (all []api.Exposure) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{
 			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
@@ -293,13 +293,9 @@ func (s *Service) directoryExposure() (all []api.Exposure, err error) {
 			"revoke all refresh tokens of this client and replace the secret at the provider, then enter all settings again with `gatemesh directory oidc`; until then its users cannot log in",
 		},
 	} {
-		_, written, err := s.store.Setting(x.setting)
-		if err != nil {
-			return nil, err
-		}
-		if written {
+		if _, written := s.store.Setting(x.setting); written {
 			all = append(all, api.Exposure{What: x.what, Remedy: x.remedy})
 		}
 	}
-	return all, nil
+	return all
 }

@@ -65,10 +65,10 @@ func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.M
 	if err != nil {
 		return out, deviceError("", err)
 	}
-	names, err := s.store.GatewayNames()
+	names := s.store.GatewayNames()
 	out.Secret = t.Secret.String()
 	out.Token, _ = s.membership.DescribeToken(t.Token, names)
-	return out, err
+	return out, nil
 }
 
 // ListTokens implements [api.ListTokens].
@@ -77,14 +77,14 @@ func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
 	if err != nil {
 		return nil, err
 	}
-	names, err := s.store.GatewayNames()
+	names := s.store.GatewayNames()
 	out := []api.Token{}
 	for _, t := range all {
 		if d, ok := s.membership.DescribeToken(t, names); ok {
 			out = append(out, d)
 		}
 	}
-	return out, err
+	return out, nil
 }
 
 // RevokeToken implements [api.RevokeToken].
@@ -101,9 +101,9 @@ func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.Token, e
 	if err != nil {
 		return out, err
 	}
-	names, err := s.store.GatewayNames()
+	names := s.store.GatewayNames()
 	out, _ = s.membership.DescribeToken(t, names)
-	return out, err
+	return out, nil
 }
 
 // findToken returns the join token whose ID begins with ref.

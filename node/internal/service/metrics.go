@@ -75,29 +75,26 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	for _, v := range s.cfg.Virtual.All() {
 		m.Virtual[v.Addr.String()] = v.Holder == s.self
 	}
-	var err1, err2, err3 error
-	m.Store, err1 = s.storeMetrics()
-	m.Peers, err2 = s.peerMetrics(r, m.Sessions.Losses)
-	m.Networks, err3 = s.describeNetworks(r)
-	return m, cmp.Or(err1, err2, err3)
+	var err1, err2 error
+	m.Store = s.storeMetrics()
+	m.Peers, err1 = s.peerMetrics(r, m.Sessions.Losses)
+	m.Networks, err2 = s.describeNetworks(r)
+	return m, cmp.Or(err1, err2)
 }
 
-func (s *Service) storeMetrics() (metrics.Store, error) {
-	keys, err := s.store.WireGuardKeys()
+func (s *Service) storeMetrics() metrics.Store {
+	keys := s.store.WireGuardKeys()
 	m := metrics.Store{Devices: s.store.CountDevices(), WireGuardKeys: len(keys), ReadOnly: s.store.Room().ReadOnly}
 	m.Size, m.Commits = s.store.Usage()
 	m.HistorySize = s.cfg.History.Size()
 	if free, size, err := cluster.MeasureDisk(s.cfg.Data); err == nil {
 		m.DiskFree, m.DiskSize = free, size
 	}
-	return m, err
+	return m
 }
 
 func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
-	gateways, err := s.store.AdmittedGateways()
-	if err != nil {
-		return nil, err
-	}
+	gateways := s.store.AdmittedGateways()
 	names, view := distinctNames(gateways), s.peers.View()
 	replicas, err := r.Replication.Peers(names)
 	for id, name := range names {

@@ -32,10 +32,7 @@ func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, er
 
 // AddNetwork implements [api.AddNetwork].
 func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return api.Network{}, err
-	}
+	gateways := s.store.Gateways()
 	n, err := parseNetwork(want, gateways)
 	if err = cmp.Or(err, checkModes(n, gateways)); err == nil {
 		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
@@ -49,10 +46,7 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 
 // ChangeNetwork implements [api.ChangeNetwork].
 func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return api.Network{}, err
-	}
+	gateways := s.store.Gateways()
 	edit := func(n *cluster.Network) (err error) {
 		want := definitionOf(*n, gateways)
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
@@ -150,13 +144,13 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 	if err != nil || len(networks) == 0 {
 		return []api.Network{}, err
 	}
-	gateways, err1 := s.store.Gateways()
-	pool, err2 := s.store.PoolInUse()
+	gateways := s.store.Gateways()
+	pool, err := s.store.PoolInUse()
 	devices := pool.All()
 	for _, b := range s.store.Branches() {
 		devices = append(devices, b.Prefixes...)
 	}
-	returns, err3 := s.store.AdminSetting(cluster.SettingReturnRoutes)
+	returns := s.store.AdminSetting(cluster.SettingReturnRoutes)
 	if returns != cluster.ReturnStatic { // there is no route to add, or its next hop is not known
 		devices = nil
 	}
@@ -170,7 +164,7 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
 		all[i] = d
 	}
-	return all, cmp.Or(err1, err2, err3)
+	return all, err
 }
 
 // lanRoutes returns the routes that a routed network needs to reach the devices.
@@ -287,10 +281,7 @@ func trunkOf(s vpn.TrunkStats) api.Trunk {
 // checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
 func (s *Service) checkTrunks() []api.Check {
 	r := s.running.Load()
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return problem.Failed("trunks", err)
-	}
+	gateways := s.store.Gateways()
 	var names []string
 	for _, g := range gateways {
 		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {

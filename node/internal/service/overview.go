@@ -39,12 +39,12 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	if o.Gateways, err = s.ListGateways(ctx); err != nil {
 		return o, err
 	}
-	names, err1 := s.store.GatewayNames()
-	absent, err2 := s.absentGateways(living)
-	conflicts, err3 := s.indexConflicts(ctx)
-	devices, err4 := s.deviceNeeds(ctx, living)
-	in, err5 := s.infrastructure(r)
-	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
+	names := s.store.GatewayNames()
+	absent := s.absentGateways(living)
+	conflicts, err1 := s.indexConflicts(ctx)
+	devices, err2 := s.deviceNeeds(ctx, living)
+	in, err3 := s.infrastructure(r)
+	if err := cmp.Or(err1, err2, err3); err != nil {
 		return o, err
 	}
 	name := func(n gateway.ID) string { return gatewayName(n, names) }
@@ -96,20 +96,20 @@ func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) 
 }
 
 // absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was listed.
-func (s *Service) absentGateways(living []session.Gateway) ([]peers.Gateway, error) {
-	missing, err := s.missingMembers(s.peers.View())
+func (s *Service) absentGateways(living []session.Gateway) []peers.Gateway {
+	missing := s.missingMembers(s.peers.View())
 	missing = slices.DeleteFunc(missing, func(g peers.Gateway) bool {
 		return slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID })
 	})
 	slices.SortFunc(missing, func(a, b peers.Gateway) int { return cmp.Compare(a.Name, b.Name) })
-	return missing, err
+	return missing
 }
 
 func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
-	gateways, err1 := s.fileGateways()
-	networks, err2 := s.store.Networks()
-	names, err3 := s.store.DNS(nil)
-	returns, err4 := s.store.AdminSetting(cluster.SettingReturnRoutes)
+	gateways := s.fileGateways()
+	networks, err := s.store.Networks()
+	names := s.store.DNS(nil)
+	returns := s.store.AdminSetting(cluster.SettingReturnRoutes)
 	in := verdict.Infrastructure{
 		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(), ReturnRoutesMove: returns != cluster.ReturnStatic,
 	}
@@ -119,7 +119,7 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 	for _, n := range networks {
 		in.Networks = append(in.Networks, verdict.Network{Network: n, Exits: r.Exits(n)})
 	}
-	return in, cmp.Or(err1, err2, err3, err4)
+	return in, err
 }
 
 // nameOfDevice returns a device's name, or its key if the device has just been removed.
@@ -261,10 +261,7 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 
 // Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
-	names, _, err := s.membersEver()
-	if err != nil {
-		return nil, err
-	}
+	names, _ := s.membersEver()
 	s.load.update(s.cfg.Now(), s.sessions.Gateways(), false)
 	s.load.mu.Lock()
 	samples := downsample(s.load.samples, maxLoadAnswer)

@@ -113,10 +113,7 @@ func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error
 
 // describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.
 func (s *Service) describeDevices(ctx context.Context, keys []cluster.Key) ([]api.Device, error) {
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return nil, err
-	}
+	names := s.store.GatewayNames()
 	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
 	for _, key := range keys {
 		if d, err := s.store.Device(key); err == nil {

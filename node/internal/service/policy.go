@@ -36,8 +36,8 @@ func (s *Service) ShowPolicy(ctx context.Context) (api.Policy, error) {
 	for _, name := range slices.Sorted(maps.Keys(sites)) {
 		out.Sites = append(out.Sites, api.Site{Name: name, Gateways: sites[name]})
 	}
-	out.Policy, err = s.store.AdminSetting(cluster.SettingPolicy)
-	return out, err
+	out.Policy = s.store.AdminSetting(cluster.SettingPolicy)
+	return out, nil
 }
 
 // memberGateways is like ListGateways, but omits the gateways that have left the cluster.
@@ -114,10 +114,7 @@ func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy
 
 // Prefer implements [api.Prefer].
 func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference) (api.Policy, error) {
-	members, err := s.store.Members()
-	if err != nil {
-		return api.Policy{}, err
-	}
+	members := s.store.Members()
 	if g, err := cluster.MatchGateway(members, want.Prefer); err == nil {
 		want.Prefer = g.Name
 	} else if !errors.Is(err, cluster.ErrNotFound) {

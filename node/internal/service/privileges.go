@@ -79,9 +79,9 @@ func (s *Service) privilegesOf(ctx context.Context) (*privileges, error) {
 		return nil, nil
 	}
 	c, err1 := s.rules()
-	text, err2 := s.store.AdminSetting(cluster.SettingTagRoles)
-	isNamed, err3 := s.store.NamedByRules()
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	text := s.store.AdminSetting(cluster.SettingTagRoles)
+	isNamed, err2 := s.store.NamedByRules()
+	if err := cmp.Or(err1, err2); err != nil {
 		return nil, err
 	}
 	tagRoles, err := cluster.ParseTagRoles(text)

@@ -56,12 +56,8 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 // checkGateways reports the members that are absent, and the live members whose problems are unknown.
 func (s *Service) checkGateways() (all []api.Check) {
 	living, others := s.sessions.Gateways(), s.cfg.Problems.Peers()
-	names, err1 := s.store.GatewayNames()
-	absent, err2 := s.absentGateways(living)
-	if err := cmp.Or(err1, err2); err != nil {
-		return problem.Failed("gateways", err)
-	}
-	for _, g := range absent {
+	names := s.store.GatewayNames()
+	for _, g := range s.absentGateways(living) {
 		all = append(all, absentProblem(g, s.membership.Self().Name))
 	}
 	for _, g := range living {

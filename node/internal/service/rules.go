@@ -413,18 +413,17 @@ func (e *ruleEnds) checkExists(end cluster.Selector, orForce string) error {
 
 // withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device has the
 // same name.
-func (s *Service) withGatewayAddress(to string) (string, error) {
+func (s *Service) withGatewayAddress(to string) string {
 	name, port, _ := strings.Cut(to, ":")
 	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {
-		return to, nil
+		return to
 	}
-	gateways, err := s.store.Gateways()
-	for _, g := range gateways {
+	for _, g := range s.store.Gateways() {
 		if g.Name == name && len(g.Mesh) > 0 {
-			return withPort(g.Mesh[0].Addr().WithZone(""), port), nil
+			return withPort(g.Mesh[0].Addr().WithZone(""), port)
 		}
 	}
-	return to, err
+	return to
 }
 
 func withPort(a netip.Addr, port string) string {
@@ -440,9 +439,7 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	if err != nil {
 		return v, err
 	}
-	if t.To, err = s.withGatewayAddress(t.To); err != nil {
-		return v, err
-	}
+	t.To = s.withGatewayAddress(t.To)
 	ends := s.ruleEnds(c)
 	from, to, err := ends.ofFlow(t.From, t.To)
 	if err = cmp.Or(err, ends.checkExists(from, "")); err != nil {

@@ -47,11 +47,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	for _, p := range pool.Prefixes[1:] {
 		out.EarlierPools = append(out.EarlierPools, p.String())
 	}
-	older, err := s.store.WithoutFormat(cluster.Format)
-	if err != nil {
-		return api.Status{}, err
-	}
-	for _, a := range older {
+	for _, a := range s.store.WithoutFormat(cluster.Format) {
 		out.Older = append(out.Older, a.Name)
 	}
 	view := s.peers.View()
@@ -59,10 +55,8 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		out.Gateways++
 		out.Sessions += g.Load.Sessions
 	}
-	if out.Virtual, err = s.virtualAddresses(); err != nil {
-		return api.Status{}, err
-	}
-	missing, err := s.missingMembers(view)
+	out.Virtual = s.virtualAddresses()
+	missing := s.missingMembers(view)
 	out.Failed, out.Stopped = []string{}, []string{}
 	for _, g := range missing {
 		if g.Presence == peers.Stopped {
@@ -71,7 +65,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 			out.Failed = append(out.Failed, g.Name)
 		}
 	}
-	return out, err
+	return out, nil
 }
 
 // privateEndpoint returns the value for [api.Status.PrivateEndpoint].
@@ -83,28 +77,24 @@ func (s *Service) privateEndpoint() string {
 }
 
 // missingMembers returns the other members that are not alive, with the names from the store.
-func (s *Service) missingMembers(view peers.View) (missing []peers.Gateway, err error) {
-	admissions, err := s.store.Admissions()
-	if err != nil {
-		return nil, err
-	}
-	names, err := s.store.GatewayNames()
+func (s *Service) missingMembers(view peers.View) (missing []peers.Gateway) {
+	admissions := s.store.Admissions()
+	names := s.store.GatewayNames()
 	for _, a := range admissions {
 		if g := view.Of(gateway.IDOf(a.Key)); g.ID != s.self && !g.Alive() {
 			g.Name = gatewayName(g.ID, names)
 			missing = append(missing, g)
 		}
 	}
-	return missing, err
+	return missing
 }
 
 // offlineMembers returns the names of the missing members.
-func (s *Service) offlineMembers() (names []string, err error) {
-	missing, err := s.missingMembers(s.peers.View())
-	for _, g := range missing {
+func (s *Service) offlineMembers() (names []string) {
+	for _, g := range s.missingMembers(s.peers.View()) {
 		names = append(names, g.Name)
 	}
-	return names, err
+	return names
 }
 
 // ClusterKey implements [api.ShowClusterKey].
@@ -177,10 +167,7 @@ func (s *Service) Stored(ctx context.Context, before any) (api.Stored, bool) {
 	if r == nil || before == any(mark) {
 		return api.Stored{}, false
 	}
-	admissions, err := s.store.Admissions()
-	if err != nil {
-		return api.Stored{}, false
-	}
+	admissions := s.store.Admissions()
 	of := max(len(admissions), 1)
 	for end := time.Now().Add(storedWait); ; {
 		on := 1 + r.Replication.Copies(mark)

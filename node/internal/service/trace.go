@@ -113,10 +113,10 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
 		}
 	}
-	var errs [3]error
+	var errs [2]error
 	t.files, errs[0] = s.fileSettings()
 	t.rules, errs[1] = s.rules()
-	t.names, errs[2] = s.store.GatewayNames()
+	t.names = s.store.GatewayNames()
 	return t, cmp.Or(errs[:]...)
 }
 
@@ -206,7 +206,7 @@ func (t *tracer) loginStep(o network.Outcome) api.Check {
 	case d.OwnerID == "":
 		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`", "%s is locked, and has no owner who could log in", d.Name)
 	}
-	page, _ := t.loginURL(t.rules) // the hint is useful without it
+	page := t.loginURL(t.rules) // the hint is useful without it
 	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"), "%s is locked until %s logs in", t.source.Name, t.source.Owner)
 }
 

@@ -44,10 +44,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 			}
 		}
 		slices.Sort(devices)
-		required, err := s.store.RequiresTOTP(u.Role)
-		if err != nil {
-			return nil, err
-		}
+		required := s.store.RequiresTOTP(u.Role)
 		out = append(out, api.User{
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
 			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),

@@ -128,10 +128,7 @@ func New(cfg Config) *Manager {
 	m.gate.suspended, _ = suspended()
 	m.conditions.set(Starting, true)
 	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
-	gateways, err := cfg.Store.Gateways()
-	if err != nil {
-		m.log.Error("read gateways", "err", err)
-	}
+	gateways := cfg.Store.Gateways()
 	m.core = core.New(core.Config{
 		Self: m.self, Table: m.table, Read: m.readers(), Peers: len(gateways) - 1, Seed: cfg.Store.Stamp(), Log: m.log,
 	}, time.Now())

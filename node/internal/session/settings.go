@@ -2,7 +2,6 @@ package session
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -34,16 +33,14 @@ func (m *Manager) refreshSettings() {
 }
 
 func (m *Manager) readSettings() error {
-	var errs []error
-	setting := func(name string) string {
-		value, err := m.store.AdminSetting(name)
-		errs = append(errs, err)
-		return value
+	setting := m.store.AdminSetting
+	members := m.store.Members()
+	admissions := m.store.Admissions()
+	preferences, err := m.store.Preferences()
+	if err != nil {
+		return err
 	}
-	members, err1 := m.store.Members()
-	admissions, err2 := m.store.Admissions()
-	preferences, err3 := m.store.Preferences()
-	names, err4 := m.store.DNS(nil)
+	names := m.store.DNS(nil)
 	next := &core.Settings{
 		Policy: setting(cluster.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
 		Rebalance:  setting(cluster.SettingRebalance) == "on",
@@ -53,9 +50,6 @@ func (m *Manager) readSettings() error {
 	}
 	next.ClientBalancers, _ = cluster.ParseBalancers(setting(cluster.SettingClientBalancers)) // checked when it was set
 	nat := setting(cluster.SettingGatewayNAT)
-	if err := errors.Join(append(errs, err1, err2, err3, err4)...); err != nil {
-		return err
-	}
 	for _, g := range members {
 		next.Members[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site, Public: g.Public}
 		if g.Node == m.self {

@@ -135,10 +135,7 @@ func (m *Manager) expired(g cluster.Grant) bool { return !m.cfg.Now().Before(g.E
 
 // intSetting returns the value of an integer setting.
 func (m *Manager) intSetting(setting string) (int, error) {
-	text, err := m.store.AdminSetting(setting)
-	if err != nil {
-		return 0, err
-	}
+	text := m.store.AdminSetting(setting)
 	return strconv.Atoi(text)
 }
 
@@ -331,11 +328,7 @@ func (m *Manager) OnContact(n gateway.ID, heard bool) {
 
 // followMembers updates the member list. A new member counts as unreachable from now on; former members are dropped.
 func (m *Manager) followMembers() {
-	all, err := m.store.Admissions()
-	if err != nil {
-		m.cfg.Log.Error("read admissions", "err", err)
-		return
-	}
+	all := m.store.Admissions()
 	c := &m.contacts
 	c.mu.Lock()
 	defer c.mu.Unlock()

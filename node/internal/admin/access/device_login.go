@@ -176,9 +176,9 @@ func loginDetails(p directory.Person) map[string]string {
 // maxProviderAge returns [directory.OpenID.MaxAge] for a new login. While any device needs a login, or any role needs one-time
 // codes, an old session at the provider must not be enough.
 func (m *Manager) maxProviderAge() time.Duration {
-	p, err1 := m.store.LoginPolicy()
-	roles, err2 := m.store.AdminSetting(cluster.SettingTOTPRoles)
-	if err1 == nil && err2 == nil && len(p.Requirements) == 0 && roles == "" {
+	p, err := m.store.LoginPolicy()
+	roles := m.store.AdminSetting(cluster.SettingTOTPRoles)
+	if err == nil && len(p.Requirements) == 0 && roles == "" {
 		return 0
 	}
 	return providerMaxAge

@@ -24,10 +24,7 @@ var directorySettings = map[string]string{api.ByLDAP: cluster.SettingLDAP, api.B
 // Directory returns the directory settings in effect, including their secrets.
 func (m *Manager) Directory() (d api.Directory, err error) {
 	for setting, into := range map[string]any{cluster.SettingLDAP: &d.LDAP, cluster.SettingOIDC: &d.OIDC} {
-		stored, err := m.store.Directory(setting)
-		if err != nil {
-			return api.Directory{}, err
-		}
+		stored := m.store.Directory(setting)
 		if len(stored.Settings) > 0 && json.Unmarshal(stored.Settings, into) != nil {
 			return api.Directory{}, fmt.Errorf("the setting %s is damaged", setting)
 		}
@@ -162,7 +159,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		fault := m.faults.byMethod[method]
 		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
-		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
+		if stored := m.store.Directory(directorySettings[method]); stored.Suspended {
 			text := fmt.Sprintf("the directory's settings are ignored, because they predate an eviction or a replacement of all keys, "+
 				"and a thief may have written them (%s); directory users cannot log in, and their accounts are not rechecked", stored.Summary)
 			checks = append(checks, problem.Directory.About(method, text, "use `gatemesh directory` to enter the settings again or to remove them"))
@@ -183,7 +180,7 @@ func (m *Manager) CheckSeparateCodes() (checks []api.Check) {
 	}
 	for _, role := range api.Roles {
 		gives := func(groups map[string]string) bool { return slices.Contains(slices.Collect(maps.Values(groups)), role) }
-		if required, _ := m.store.RequiresTOTP(role); required && gives(d.LDAP.Groups) && gives(d.OIDC.Groups) {
+		if m.store.RequiresTOTP(role) && gives(d.LDAP.Groups) && gives(d.OIDC.Groups) {
 			checks = append(checks, problem.SeparateCodes.About(role,
 				fmt.Sprintf("LDAP and OpenID both give the role %s; if they share passwords, a person's one-time codes protect only one of the two logins", role),
 				"give the role in only one of the directories: see `gatemesh directory`"))

@@ -54,7 +54,7 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	}
 	var methods errgroup.Group
 	for method, setting := range directorySettings {
-		if stored, err := m.store.Directory(setting); err != nil || stored.Suspended {
+		if stored := m.store.Directory(setting); stored.Suspended {
 			continue // as if the directory could not be reached: people keep their devices and groups
 		}
 		from, roles := m.serverOf(d, method)
@@ -516,8 +516,8 @@ func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]OwnedReso
 
 // ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login that predates an eviction.
 func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
-	evictions, err1 := m.store.Evictions()
-	owners, err2 := m.store.Owners()
+	evictions := m.store.Evictions()
+	owners, err := m.store.Owners()
 	for _, o := range owners {
 		s := ownerStateOf(o)
 		later := func(e cluster.Eviction) bool { return !e.At.Before(s.LoggedIn) }
@@ -525,7 +525,7 @@ func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 			names = append(names, o.Name)
 		}
 	}
-	return names, cmp.Or(err1, err2)
+	return names, err
 }
 
 // ownerWarnings returns a warning if any owners are in their grace period, and another warning if this gateway is not allowed to

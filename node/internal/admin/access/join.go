@@ -49,10 +49,7 @@ func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User
 	if err := permitted(); err != nil {
 		return err
 	}
-	required, err := m.store.RequiresTOTP(u.Role)
-	if err != nil {
-		return err
-	}
+	required := m.store.RequiresTOTP(u.Role)
 	if required && u.TOTP == "" {
 		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a join token: `gatemesh token create`",
 			"administrators must use one-time codes, and the user has none")

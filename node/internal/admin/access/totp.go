@@ -154,9 +154,9 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 	if seal != codes.Seal && !awaits {
 		return errEnded
 	}
-	required, err := m.store.RequiresTOTP(c.Role)
+	required := m.store.RequiresTOTP(c.Role)
 	c.TOTP, c.TOTPMissing, c.RecoveryCodes = codes.TOTP != "", awaits || (required && codes.TOTP == ""), codes.RecoveryCodes
-	return err
+	return nil
 }
 
 // ConfirmLogin implements [api.OpenIDLogins]. A browser becomes known only here, because the provider's login alone proves too little.

@@ -191,14 +191,8 @@ type names struct {
 // readNames returns the host names and addresses of the cluster. The own argument describes this gateway, and may be newer than
 // its entry in the store.
 func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
-	gateways, err := store.Gateways()
-	if err != nil {
-		return n, fmt.Errorf("read gateways: %w", err)
-	}
-	members, err := store.Admissions()
-	if err != nil {
-		return n, fmt.Errorf("read admissions: %w", err)
-	}
+	gateways := store.Gateways()
+	members := store.Admissions()
 	gateways = slices.DeleteFunc(gateways, func(g cluster.Gateway) bool { // an evicted gateway may have forged entries
 		return !slices.ContainsFunc(members, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node })
 	})
@@ -206,10 +200,7 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	if err != nil && !errors.Is(err, cluster.ErrNoPool) {
 		return n, fmt.Errorf("read pool: %w", err)
 	}
-	setting, err := store.AdminSetting(cluster.SettingAdminNames)
-	if err != nil {
-		return n, fmt.Errorf("read %s: %w", cluster.SettingAdminNames, err)
-	}
+	setting := store.AdminSetting(cluster.SettingAdminNames)
 	given, _ := cluster.ParseAdminNames(setting) // this version never stores an invalid value
 	for _, name := range given {
 		n.shared = append(n.shared, name, strings.TrimPrefix(name, "*."))

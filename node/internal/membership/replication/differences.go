@@ -40,11 +40,8 @@ func (m *Monitor) onDifferences(_ context.Context, _ gateway.ID, digest []byte) 
 }
 
 // NameObjects sets the fields Lacks and Has of the peers that Status has returned. It asks the connected peers that are ahead.
-func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) error {
-	names, err := m.cfg.Store.GatewayNames()
-	if err != nil {
-		return err
-	}
+func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) (err error) {
+	names := m.cfg.Store.GatewayNames()
 	ctx, cancel := context.WithTimeout(ctx, differencesWait)
 	defer cancel()
 	var g errgroup.Group

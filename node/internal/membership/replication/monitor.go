@@ -92,11 +92,7 @@ func (m *Monitor) watch(ctx context.Context) {
 
 // measure returns the lag of all other members, and resolves alerts about former members.
 func (m *Monitor) measure() map[gateway.ID]lag {
-	admissions, err := m.cfg.Store.Admissions()
-	if err != nil {
-		m.cfg.Log.Error("read admissions", "err", err)
-		return nil
-	}
+	admissions := m.cfg.Store.Admissions()
 	var others []gateway.ID
 	for _, a := range admissions {
 		if node := gateway.IDOf(a.Key); node != m.cfg.Self {
@@ -187,12 +183,9 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 
 // Status returns the lag of the other gateways, and the alerts that are active or were resolved within the last day. It does not
 // set the name of this gateway.
-func (m *Monitor) Status() (api.Sync, error) {
-	out := api.Sync{Peers: []api.SyncPeer{}, Alerts: []api.Alert{}}
-	names, err := m.cfg.Store.GatewayNames()
-	if err != nil {
-		return out, err
-	}
+func (m *Monitor) Status() (out api.Sync, err error) {
+	out = api.Sync{Peers: []api.SyncPeer{}, Alerts: []api.Alert{}}
+	names := m.cfg.Store.GatewayNames()
 	if out.Deletions, err = m.cfg.Store.CountTombstones(); err != nil {
 		return out, err
 	}

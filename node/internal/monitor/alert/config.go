@@ -16,10 +16,7 @@ import (
 // ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if there are
 // none. A suspended receiver has only its name.
 func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
-	s, err := readSettings(m.cfg.Store)
-	if err != nil {
-		return nil, err
-	}
+	s := readSettings(m.cfg.Store)
 	for _, r := range s.receivers {
 		if hasSecretURL(r.NewReceiver) {
 			r.URL = ""
@@ -68,10 +65,7 @@ func (m *Manager) LockSettings() (unlock func()) {
 // calls checkURL for each new URL.
 func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL func(string) error) (ReceiverPlan, error) {
 	plan := ReceiverPlan{Settings: map[string]cluster.Directory{}}
-	s, err := readSettings(m.cfg.Store)
-	if err != nil {
-		return plan, err
-	}
+	s := readSettings(m.cfg.Store)
 	count := len(s.receivers)
 	for _, w := range want {
 		old := receiver{Added: m.cfg.Now().UTC()}

@@ -267,10 +267,7 @@ func (m *Manager) Checks() (all []api.Check) {
 // Test implements [api.TestReceivers]. The test alert is resolved at once, so that no incident stays open. A receiver
 // that fails the test counts as failing until a message reaches it.
 func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
-	s, err := m.current()
-	if err != nil {
-		return nil, err
-	}
+	s := m.current()
 	all := slices.DeleteFunc(slices.Clone(s.receivers), func(r receiver) bool { return name != "" && r.Name != name })
 	if len(all) == 0 && name != "" {
 		return nil, s.noReceiver(name)

@@ -178,8 +178,7 @@ func (m *Manager) departed(id gateway.ID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
 	}
-	gone, err := m.cfg.Store.Departed(id)
-	return gone && err == nil
+	return m.cfg.Store.Departed(id)
 }
 
 // othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's own host. If

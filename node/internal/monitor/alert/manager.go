@@ -114,9 +114,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for loop.Wait(ctx, m.wakeup, timer.C) {
-		if _, err := m.current(); err != nil {
-			m.cfg.Log.Warn("cannot read the alert settings", "err", err)
-		}
+		m.current() // reads the settings again if they have changed
 		m.pollIfDue()
 		m.mu.Lock()
 		next := alarmClock{now: time.Now(), at: m.nextPoll}
@@ -183,9 +181,7 @@ func (m *Manager) Stats() Stats {
 
 // List implements [api.ListAlerts].
 func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
-	if _, err := m.current(); err != nil {
-		return nil, err
-	}
+	m.current() // reads the settings again if they have changed
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	all := []api.ClusterAlert{}

@@ -94,29 +94,22 @@ type settings struct {
 }
 
 // current returns the settings, and reads them again if they have changed.
-func (m *Manager) current() (*settings, error) {
+func (m *Manager) current() *settings {
 	m.reading.Lock()
 	defer m.reading.Unlock()
 	if m.stale.Swap(false) {
-		s, err := readSettings(m.cfg.Store)
-		if err != nil {
-			m.stale.Store(true)
-			return nil, err
-		}
+		s := readSettings(m.cfg.Store)
 		m.mu.Lock()
 		m.settings = s
 		m.mu.Unlock()
 	}
-	return m.settings, nil
+	return m.settings
 }
 
-func readSettings(store *cluster.Store) (*settings, error) {
-	admissions, err1 := store.Admissions()
-	names, err2 := store.GatewayNames()
-	stored, err3 := store.AlertSettings()
-	if err := cmp.Or(err1, err2, err3); err != nil {
-		return nil, err
-	}
+func readSettings(store *cluster.Store) *settings {
+	admissions := store.Admissions()
+	names := store.GatewayNames()
+	stored := store.AlertSettings()
 	s := &settings{members: map[gateway.ID]string{}, rules: slices.Clone(catalogue)}
 	for _, a := range admissions {
 		id := gateway.IDOf(a.Key)
@@ -145,7 +138,7 @@ func readSettings(store *cluster.Store) (*settings, error) {
 			s.suspended = append(s.suspended, name)
 		}
 	}
-	return s, nil
+	return s
 }
 
 // change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
@@ -166,10 +159,7 @@ func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]c
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.stale.Store(true) // force a reread: the store may not have signalled the previous change yet
-	s, err := m.current()
-	if err != nil {
-		return err
-	}
+	s := m.current()
 	values, err := f(s)
 	if err != nil {
 		return err
@@ -180,22 +170,16 @@ func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]c
 
 // Rules implements [api.ListAlertRules].
 func (m *Manager) Rules() (all []api.AlertRule, err error) {
-	s, err := m.current()
-	if err != nil {
-		return nil, err
-	}
+	s := m.current()
 	for _, r := range s.rules {
 		all = append(all, r.AlertRule)
 	}
 	return all, nil
 }
 
-// Threshold returns the threshold of a kind of problem. It returns false if the rule is off, or if the settings cannot be read.
+// Threshold returns the threshold of a kind of problem. It returns false if the rule is off.
 func (m *Manager) Threshold(k *problem.Kind) (int, bool) {
-	s, err := m.current()
-	if err != nil {
-		return 0, false
-	}
+	s := m.current()
 	r := s.rules.named(k.Code)
 	return r.Threshold, r.Enabled
 }
@@ -248,10 +232,7 @@ func unless[T comparable](v, usual T) *T {
 
 // Receivers implements [api.ListReceivers].
 func (m *Manager) Receivers() ([]api.Receiver, error) {
-	s, err := m.current()
-	if err != nil {
-		return nil, err
-	}
+	s := m.current()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	all := []api.Receiver{}
@@ -273,10 +254,7 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 
 // SyslogReceiver returns the syslog receiver with the given name, including its secrets.
 func (m *Manager) SyslogReceiver(name string) (api.NewReceiver, error) {
-	s, err := m.current()
-	if err != nil {
-		return api.NewReceiver{}, err
-	}
+	s := m.current()
 	for _, r := range s.receivers {
 		if r.Name == name && r.Kind == api.ToSyslog {
 			return r.NewReceiver, nil
@@ -369,10 +347,7 @@ func (s *settings) silencing(e *entry, now time.Time) string {
 
 // Silences implements [api.ListSilences].
 func (m *Manager) Silences() ([]api.Silence, error) {
-	s, err := m.current()
-	if err != nil {
-		return nil, err
-	}
+	s := m.current()
 	return s.lasting(m.cfg.Now()), nil
 }
 

@@ -26,7 +26,7 @@ const (
 // checkRefusals reports the mesh connections that either side has recently refused.
 func (d *Doctor) checkRefusals() (all []api.Check) {
 	for _, refusal := range d.mesh.Refusals() {
-		if time.Since(refusal.At) > refusalListed || d.departed(refusal.ID) {
+		if time.Since(refusal.At) > refusalListed || d.cfg.Store.Departed(refusal.ID) {
 			continue
 		}
 		who := "the gateway at"
@@ -64,12 +64,6 @@ func (d *Doctor) checkRelays() []api.Check {
 	}
 	return []api.Check{problem.GatewayRelayed.New("no direct connection to "+api.NameFew(relayed),
 		"the two gateways stay connected only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and start with --mesh-public")}
-}
-
-// departed reports whether a gateway is known to have left the cluster. Problems with such a gateway are not reported.
-func (d *Doctor) departed(id gateway.ID) bool {
-	gone, err := d.cfg.Store.Departed(id)
-	return gone && err == nil
 }
 
 func otherGateways(n int) string {
@@ -123,10 +117,7 @@ func (d *Doctor) checkClocks() []api.Check {
 }
 
 func (d *Doctor) checkVersions() []api.Check {
-	older, err := d.cfg.Store.WithoutFormat(cluster.Format)
-	if err != nil {
-		return problem.Failed("versions", err)
-	}
+	older := d.cfg.Store.WithoutFormat(cluster.Format)
 	if len(older) == 0 {
 		return []api.Check{problem.Passed("versions", "all gateways understand data format %d", cluster.Format)}
 	}
@@ -141,10 +132,7 @@ func (d *Doctor) checkVersions() []api.Check {
 // checkReplicas reports gateways whose data lags or differs. A gateway that is not connected always lags, and is a problem already.
 // It is reported only if it lacks a revocation.
 func (d *Doctor) checkReplicas() (all []api.Check) {
-	names, err := d.cfg.Store.GatewayNames()
-	if err != nil {
-		return problem.Failed("replication", err)
-	}
+	names := d.cfg.Store.GatewayNames()
 	linked := map[string]bool{}
 	for _, m := range d.cfg.Peers.View().Linked() {
 		linked[m.ID.String()] = true
@@ -212,15 +200,12 @@ func (d *Doctor) checkFlows() []api.Check {
 
 // checkSharedAddress warns if live gateways are configured with the same public address and no setting explains why.
 func (d *Doctor) checkSharedAddress() []api.Check {
-	setting, err := d.cfg.Store.AdminSetting(cluster.SettingLoadBalancer)
-	if err != nil || setting != "" || !d.cfg.Membership.PublicIsGiven() {
+	setting := d.cfg.Store.AdminSetting(cluster.SettingLoadBalancer)
+	if setting != "" || !d.cfg.Membership.PublicIsGiven() {
 		return nil
 	}
-	gateways, err1 := d.cfg.Store.AdmittedGateways()
-	names, err2 := d.cfg.Store.DNS(nil)
-	if err := cmp.Or(err1, err2); err != nil {
-		return problem.Failed("balancer", err)
-	}
+	gateways := d.cfg.Store.AdmittedGateways()
+	names := d.cfg.Store.DNS(nil)
 	public := d.cfg.Membership.Self().Public
 	host, _, _ := net.SplitHostPort(public)
 	ip, _ := netip.ParseAddr(host) // zero for a host name
@@ -238,10 +223,7 @@ func (d *Doctor) checkSharedAddress() []api.Check {
 // checkProxies warns of gateways to which this gateway cannot proxy packets. A gateway that has just come up has had no
 // time to answer a probe.
 func (d *Doctor) checkProxies() []api.Check {
-	gateways, err := d.cfg.Store.Gateways()
-	if err != nil {
-		return problem.Failed("proxies", err)
-	}
+	gateways := d.cfg.Store.Gateways()
 	var names []string
 	for _, g := range gateways {
 		p := d.cfg.Peers.Of(g.Node)
@@ -258,8 +240,8 @@ func (d *Doctor) checkProxies() []api.Check {
 
 // checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
 func (d *Doctor) checkSuspended() []api.Check {
-	all, err := d.cfg.Store.Suspended()
-	if err != nil || len(all) == 0 { // other checks report store errors
+	all := d.cfg.Store.Suspended()
+	if len(all) == 0 {
 		return nil
 	}
 	var names []string

@@ -213,14 +213,14 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 	others, foreign := map[gateway.ID]string{}, map[netip.AddrPort]bool{}
 	var duplicates []string
 	for _, g := range seen {
-		a, admitted, err := d.cfg.Store.Admitted(g.ID)
+		a, admitted := d.cfg.Store.Admitted(g.ID)
 		switch {
-		case !g.Ours || d.departed(g.ID):
+		case !g.Ours || d.cfg.Store.Departed(g.ID):
 			foreign[g.Addr] = true
 		case g.ID == d.cfg.Self:
-		case err == nil && admitted:
+		case admitted:
 			others[g.ID] = fmt.Sprintf("%s at %s", a.Name, g.Addr) // counted once, even if it is seen on several interfaces
-		case err == nil && g.Member && !slices.Contains(duplicates, g.Addr.String()):
+		case g.Member && !slices.Contains(duplicates, g.Addr.String()):
 			duplicates = append(duplicates, g.Addr.String())
 		}
 	}

@@ -214,9 +214,8 @@ func (m *Monitor) sightings() (all []sighting) {
 	if !slices.ContainsFunc(all, func(s sighting) bool { return !s.silent.IsZero() }) {
 		return nil
 	}
-	gateways, _ := m.cfg.Store.Gateways() // after an error, outages have no sites
 	sites := map[gateway.ID]string{}
-	for _, g := range gateways {
+	for _, g := range m.cfg.Store.Gateways() {
 		sites[g.Node] = g.Site
 	}
 	for i := range all {

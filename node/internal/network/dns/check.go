@@ -1,7 +1,6 @@
 package dns
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -20,10 +19,10 @@ import (
 
 // CheckSettings returns an *api.Error if the given setting changes would break the name servers.
 func (s *Server) CheckSettings(changes map[string][]byte) error {
-	next, err := s.cfg.Store.DNS(changes)
-	gateways, err2 := s.cfg.Store.Gateways()
-	pool, err3 := s.pool()
-	if err = cmp.Or(err, err2, err3); err != nil {
+	next := s.cfg.Store.DNS(changes)
+	gateways := s.cfg.Store.Gateways()
+	pool, err := s.pool()
+	if err != nil {
 		return err
 	}
 	changed := func(name string) bool { _, ok := changes[name]; return ok }

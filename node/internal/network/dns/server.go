@@ -11,7 +11,6 @@
 package dns
 
 import (
-	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -220,13 +219,12 @@ func (s *Server) pool() (cluster.Pool, error) {
 // readView rebuilds the view. It reads the devices only when the inside server has just been enabled.
 func (s *Server) readView() error {
 	store, old, v := s.cfg.Store, s.view.Load(), new(view)
-	var errs [4]error
-	var pool cluster.Pool
-	v.DNS, errs[0] = store.DNS(nil)
-	v.gateways, errs[1] = store.Gateways()
-	v.networks, errs[2] = store.Networks()
-	pool, errs[3] = s.pool()
-	if err := cmp.Or(errs[:]...); err != nil {
+	v.DNS, v.gateways = store.DNS(nil), store.Gateways()
+	pool, err := s.pool()
+	if err != nil {
+		return err
+	}
+	if v.networks, err = store.Networks(); err != nil {
 		return err
 	}
 	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS)}

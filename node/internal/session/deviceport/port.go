@@ -51,7 +51,7 @@ type Config struct {
 	// Wanted reports whether the port should be open. Run calls it on startup and after each call of Changed.
 	Wanted func() (bool, error)
 	// Secrets returns the cluster's valid private WireGuard keys, the current one first.
-	Secrets func() ([][32]byte, error)
+	Secrets func() [][32]byte
 	Log     *slog.Logger
 }
 
@@ -220,9 +220,9 @@ type keyring struct {
 
 // loadKeys replaces the keyring if the cluster's keys have changed.
 func (p *Port) loadKeys() error {
-	secrets, err := p.cfg.Secrets()
-	if err != nil || slices.Equal(secrets, p.keys.Load().secrets) {
-		return err
+	secrets := p.cfg.Secrets()
+	if slices.Equal(secrets, p.keys.Load().secrets) {
+		return nil
 	}
 	next := &keyring{secrets: secrets}
 	for _, secret := range secrets {
@@ -248,8 +248,8 @@ func (p *Port) certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 
 // Pin returns the pin of the current key, even while the port is closed. It returns zero if there is no valid key.
 func (p *Port) Pin() control.Pin {
-	secrets, err := p.cfg.Secrets()
-	if err != nil || len(secrets) == 0 {
+	secrets := p.cfg.Secrets()
+	if len(secrets) == 0 {
 		return control.Pin{}
 	}
 	return PinOf(secrets[0])

@@ -45,7 +45,7 @@ func withSite(t *testing.T, taken bool, test func(*site)) {
 				return gateway.Listen(":51820")
 			},
 			Wanted:  func() (bool, error) { return true, nil },
-			Secrets: func() ([][32]byte, error) { return [][32]byte{currentSecret, oldSecret}, nil },
+			Secrets: func() [][32]byte { return [][32]byte{currentSecret, oldSecret} },
 			Log:     slog.New(slog.DiscardHandler),
 		})
 		s.Handle("POST /echo", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -28,7 +28,7 @@ func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
 		network, at := meshtest.NewNetwork(1), netip.AddrPortFrom(meshtest.Addr(1), 443)
 		p := New(Config{
 			Listen: func() (net.Listener, error) { return network.Host(at.Addr()).Listen(":443") },
-			Wanted: func() (bool, error) { return true, nil }, Secrets: func() ([][32]byte, error) { return [][32]byte{{1}}, nil },
+			Wanted: func() (bool, error) { return true, nil }, Secrets: func() [][32]byte { return [][32]byte{{1}} },
 			Log: slog.New(slog.DiscardHandler),
 		})
 		opened := make(chan *fakeStream)

@@ -1,0 +1,114 @@
+package cluster
+
+import (
+	"errors"
+	"net/netip"
+	"reflect"
+	"sync/atomic"
+	"testing"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
+)
+
+// soundSnapshot fails unless the published snapshot is what Badger has.
+func soundSnapshot(t testing.TB, s *Store) {
+	t.Helper()
+	check(t, s.View(func(txn snapshot) error {
+		got := s.config.Load()
+		want, err := readConfigSnapshot(txn)
+		if err == nil && got.version <= want.version && !reflect.DeepEqual(got.entities, want.entities) { // else a commit came in between
+			t.Errorf("the snapshot of version %d differs from the store of version %d", got.version, want.version)
+		}
+		return err
+	}))
+}
+
+// The snapshot has an eviction before the subscribers hear of it, and so before the write or the merge returns.
+func TestEvictionIsPublishedFirst(t *testing.T) {
+	c := newCrew(t, 3)
+	issuer, other, evicted := c.all[0], c.all[1], memberNode(2)
+	var notified, stale atomic.Bool
+	issuer.Subscribe(func([]Ref) {
+		notified.Store(true)
+		if _, admitted := issuer.Admitted(evicted); admitted {
+			stale.Store(true)
+		}
+	})
+	check(t, issuer.Evict(t.Context(), evicted))
+	if !notified.Load() || stale.Load() {
+		t.Errorf("a subscriber was notified: %t, and read the old admission: %t", notified.Load(), stale.Load())
+	}
+	chain := issuer.Epochs().Chain.Encode()
+	check(t, other.Learn(issuer.node, chain))
+	if _, admitted := other.Admitted(evicted); admitted || !other.Departed(evicted) {
+		t.Error("the evicted gateway is a member after the merge has returned")
+	}
+}
+
+// A commit is visible in Badger before the committer learns that it has ended. Whoever reads it there must not get an older snapshot
+// afterwards, or a gateway could be sent what was written together with its exclusion.
+func TestSnapshotIsNeverBehindBadger(t *testing.T) {
+	s, err := Open(Config{Node: memberNode(0), Log: quiet})
+	check(t, err)
+	defer s.Close()
+	var delay atomic.Bool
+	sent, write, written, report := make(chan struct{}), make(chan struct{}), make(chan struct{}), make(chan struct{})
+	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
+		if !delay.Swap(false) {
+			done <- hooks(s).Overwrite(o)
+			return nil
+		}
+		go func() {
+			close(sent)
+			<-write
+			err := hooks(s).Overwrite(o)
+			close(written)
+			<-report
+			done <- err
+		}()
+		return nil
+	})
+	go s.Run(t.Context())
+	check(t, s.Admit(t.Context(), memberAdmission(1)))
+	departedAfterRead := func() bool {
+		check(t, s.View(func(snapshot) error { return nil }))
+		return s.Departed(memberNode(1))
+	}
+
+	delay.Store(true)
+	removed := make(chan error, 1)
+	go func() { removed <- s.RemoveGateway(t.Context(), memberNode(1)) }()
+	<-sent
+	if departedAfterRead() {
+		t.Error("the snapshot has a write that is not durable")
+	}
+	close(write)
+	<-written
+	if !departedAfterRead() {
+		t.Error("the snapshot lacks a write that was read from Badger")
+	}
+	close(report)
+	check(t, <-removed)
+	soundSnapshot(t, s)
+}
+
+func TestSnapshotIsNotChangedByItsReaders(t *testing.T) {
+	s, ctx := newCrew(t, 1).all[0], t.Context()
+	mesh, prefix := netip.MustParseAddrPort("192.0.2.1:7946"), netip.MustParsePrefix("172.16.0.0/24")
+	check(t, errors.Join(
+		s.PutGateway(ctx, Gateway{Node: s.node, Name: "a", Mesh: []netip.AddrPort{mesh}}),
+		s.AddNetwork(ctx, Network{Name: "servers", Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{s.node}}),
+	))
+	for range 2 {
+		gateways, members, networks := s.Gateways(), s.Members(), must(s.Networks())
+		pool, _ := s.Setting(SettingPool)
+		if gateways[0].Mesh[0] != mesh || members[0].Mesh[0] != mesh || networks[0].Via[0] != s.node || string(pool) != "10.0.0.0/24" {
+			t.Fatalf("read %v, %v, %v and %q", gateways, members, networks, pool)
+		}
+		clear(gateways[0].Mesh)
+		clear(members[0].Mesh)
+		clear(networks[0].Via)
+		clear(pool)
+	}
+}
