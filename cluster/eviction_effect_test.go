@@ -394,13 +394,17 @@ func TestUsersOfTheEvicted(t *testing.T) {
 	}
 }
 
-// A reader of a commit gets the effects of the evictions in it, even before the committer has processed it.
+// A reader of a commit gets the effects of the evictions in it, even before the committer has processed it. Otherwise the keys
+// of a renewal could be sent to the gateway that it evicts.
 func TestEffectsOfTheStateRead(t *testing.T) {
 	s, err := Open(Config{Node: memberNode(0), Identity: testSigner(0), Log: quiet})
 	check(t, err)
 	read, told := make(chan struct{}), make(chan struct{})
 	evicting := false
 	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
+		if evicting && s.Departed(memberNode(1)) {
+			t.Error("the eviction has effects before it is durable")
+		}
 		err := hooks(s).Overwrite(o)
 		if evicting {
 			close(read)
@@ -426,9 +430,10 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 		})
 	}()
 	<-read
+	parts(t, storeState{s}, openReplica(t, 2).Digest()) // reads the commit, to send it
 	admittedAt(t, map[int]bool{0: true, 1: false}, s)
 	if _, ok := s.Evicted(memberNode(1)); !ok {
-		t.Errorf("evicted: %v, %v", ok, err)
+		t.Error("the gateway is not evicted")
 	}
 	close(told)
 	check(t, <-done)

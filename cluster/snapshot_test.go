@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
 )
 
@@ -44,53 +43,6 @@ func TestEvictionIsPublishedFirst(t *testing.T) {
 	if _, admitted := other.Admitted(evicted); admitted || !other.Departed(evicted) {
 		t.Error("the evicted gateway is a member after the merge has returned")
 	}
-}
-
-// A commit is visible in Badger before the committer learns that it has ended. Whoever reads it there must not get an older snapshot
-// afterwards, or a gateway could be sent what was written together with its exclusion.
-func TestSnapshotIsNeverBehindBadger(t *testing.T) {
-	s, err := Open(Config{Node: memberNode(0), Log: quiet})
-	check(t, err)
-	defer s.Close()
-	var delay atomic.Bool
-	sent, write, written, report := make(chan struct{}), make(chan struct{}), make(chan struct{}), make(chan struct{})
-	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
-		if !delay.Swap(false) {
-			done <- hooks(s).Overwrite(o)
-			return nil
-		}
-		go func() {
-			close(sent)
-			<-write
-			err := hooks(s).Overwrite(o)
-			close(written)
-			<-report
-			done <- err
-		}()
-		return nil
-	})
-	go s.Run(t.Context())
-	check(t, s.Admit(t.Context(), memberAdmission(1)))
-	departedAfterRead := func() bool {
-		check(t, s.View(func(snapshot) error { return nil }))
-		return s.Departed(memberNode(1))
-	}
-
-	delay.Store(true)
-	removed := make(chan error, 1)
-	go func() { removed <- s.RemoveGateway(t.Context(), memberNode(1)) }()
-	<-sent
-	if departedAfterRead() {
-		t.Error("the snapshot has a write that is not durable")
-	}
-	close(write)
-	<-written
-	if !departedAfterRead() {
-		t.Error("the snapshot lacks a write that was read from Badger")
-	}
-	close(report)
-	check(t, <-removed)
-	soundSnapshot(t, s)
 }
 
 func TestSnapshotIsNotChangedByItsReaders(t *testing.T) {

@@ -85,6 +85,11 @@ var mutations = []mutation{
 		pkg:   "./cluster", test: "TestAcknowledgedWriteIsOnDisk", failure: `acknowledged while .* not on the disk`,
 	},
 	{
+		name:  "read a commit before its snapshot is published",
+		edits: []sourceEdit{{"cluster/snapshot.go", "version <= s.config.Load().version {", "version >= 0 {"}},
+		pkg:   "./cluster", test: "TestEffectsOfTheStateRead", failure: `1 admitted: true`,
+	},
+	{
 		name:  "never start gossip",
 		edits: []sourceEdit{{"mesh/gossip.go", "loop.Wait(ctx, m.SingleGatewayEnded(), nil)", "loop.Wait(ctx, nil, nil)"}},
 		pkg:   "./mesh", test: "TestGossipIntroducesMembers", failure: `the ends of the chain are linked`,
