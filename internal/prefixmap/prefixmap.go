@@ -75,7 +75,8 @@ type trie struct {
 // empty is never modified.
 var empty bart.Table[any]
 
-func (t trie) read() *bart.Table[any] {
+// tableOf is not a method, because importers instantiate the types in the signatures of all methods.
+func tableOf(t trie) *bart.Table[any] {
 	if table, ok := t.table.(*bart.Table[any]); ok {
 		return table
 	}
@@ -87,35 +88,35 @@ func (t *trie) insert(p netip.Prefix, v any) {
 	if t.table == nil {
 		t.table = new(bart.Table[any])
 	}
-	t.read().Insert(p, v)
+	tableOf(*t).Insert(p, v)
 }
 
 //go:noinline
-func (t trie) with(p netip.Prefix, v any) trie { return trie{t.read().InsertPersist(p, v)} }
+func (t trie) with(p netip.Prefix, v any) trie { return trie{tableOf(t).InsertPersist(p, v)} }
 
 //go:noinline
-func (t trie) without(p netip.Prefix) trie { return trie{t.read().DeletePersist(p)} }
+func (t trie) without(p netip.Prefix) trie { return trie{tableOf(t).DeletePersist(p)} }
 
 //go:noinline
 func (t trie) get(p netip.Prefix) any {
-	v, _ := t.read().Get(p)
+	v, _ := tableOf(t).Get(p)
 	return v
 }
 
 //go:noinline
 func (t trie) lookup(a netip.Addr) any {
-	v, _ := t.read().Lookup(a)
+	v, _ := tableOf(t).Lookup(a)
 	return v
 }
 
 //go:noinline
 func (t trie) lookupPrefix(p netip.Prefix) any {
-	v, _ := t.read().LookupPrefix(p)
+	v, _ := tableOf(t).LookupPrefix(p)
 	return v
 }
 
 //go:noinline
-func (t trie) overlaps(p netip.Prefix) bool { return t.read().OverlapsPrefix(p) }
+func (t trie) overlaps(p netip.Prefix) bool { return tableOf(t).OverlapsPrefix(p) }
 
 //go:noinline
-func (t trie) subnets(p netip.Prefix, yield func(netip.Prefix, any) bool) { t.read().Subnets(p)(yield) }
+func (t trie) subnets(p netip.Prefix, yield func(netip.Prefix, any) bool) { tableOf(t).Subnets(p)(yield) }
