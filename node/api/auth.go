@@ -139,7 +139,7 @@ func authorize(op *Operation, next http.Handler, a Authenticator, identify func(
 			}
 			c, err := a.Authenticate(r.Context(), TokenOf(r))
 			if err == nil && !op.Audience.Has(c.Role) {
-				err = op.forbidden(c.Role)
+				err = forbidden(op, c.Role)
 			}
 			if err == nil && c.TOTPMissing && !op.forTOTPSetup {
 				err = c.CodeError()
@@ -196,7 +196,7 @@ func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 	}
 }
 
-func (op *Operation) forbidden(role string) error {
+func forbidden(op *Operation, role string) error {
 	may := slices.DeleteFunc(slices.Clone(Roles), func(r string) bool { return !op.Audience.Has(r) })
 	if len(may) == 0 {
 		return Errorf(Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")

@@ -29,7 +29,7 @@ const decodingOverhead = 5
 
 // Service implements the operations.
 type Service interface {
-	// Routes registers the handler of each operation, mostly with [Op.Serve].
+	// Routes registers the handler of each operation, mostly with [Serve].
 	Routes(*Router)
 }
 
@@ -87,7 +87,7 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 	if w, ok := m.service.(Writes); ok && op.Out != rawBytes && !op.readOnly {
 		h = withStoredHeader(w, h)
 	}
-	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent() {
+	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent {
 		h = idempotent(h, cache, m.log)
 	}
 	dropped := m.log

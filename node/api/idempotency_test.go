@@ -23,8 +23,8 @@ type counting struct {
 }
 
 func (c *counting) Routes(r *api.Router) {
-	api.AddDevice.Serve(r, c.AddDevice)
-	api.ApplyConfig.Serve(r, c.ApplyConfig)
+	api.Serve(r, api.AddDevice, c.AddDevice)
+	api.Serve(r, api.ApplyConfig, c.ApplyConfig)
 }
 
 func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {

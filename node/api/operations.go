@@ -67,6 +67,8 @@ type Operation struct {
 	Audience     Audience
 	Query        []reflect.StructField // the URL's parameters, named by the tag "query"
 	In, Out      reflect.Type          // body types; []byte: not JSON; nil: no body (for Out: a redirect)
+	HasRef       bool                  // the path names an object
+	Idempotent   bool                  // the operation honours an IdempotencyHeader
 	Paged        bool                  // the response has a TotalHeader
 	Stream       bool                  // the response is an endless stream of Out values
 
@@ -80,12 +82,9 @@ type Operation struct {
 // String returns the pattern, such as "GET /v1/devices/{ref}".
 func (op *Operation) String() string { return op.Method + " " + op.Path }
 
-// HasRef reports whether the path names an object.
-func (op *Operation) HasRef() bool { return strings.Contains(op.Path, "{ref}") }
-
-// Idempotent reports whether op honours an [IdempotencyHeader]. All changes do, except for logins, file transfers, and operations
+// isIdempotent reports whether op honours an [IdempotencyHeader]. All changes do, except for logins, file transfers, and operations
 // whose response contains a secret that may be stored only as a hash.
-func (op *Operation) Idempotent() bool {
+func isIdempotent(op *Operation) bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
 	return op.Method != http.MethodGet && !op.readOnly && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
 }
@@ -140,7 +139,8 @@ var rawBytes = reflect.TypeFor[[]byte]()
 // input as a JSON body, except that an [io.Reader] is sent unchanged.
 //
 // Generic code is compiled again for each operation, in each package that uses the operation. So the generic functions of this package
-// only convert types, and call a function that is not generic.
+// only convert types, and call a function that is not generic. Methods are compiled even if
+// they are never called, so Op and Operation have few of them.
 type Op[In, Out any] struct{ *Operation }
 
 // op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
@@ -168,19 +168,20 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 	for _, set := range options {
 		set(o)
 	}
+	o.HasRef, o.Idempotent = strings.Contains(o.Path, "{ref}"), isIdempotent(o)
 	All = append(All, o)
 	return o
 }
 
-// Serve registers f as the operation's handler. f gets the path's {ref}, or "" if the path has none.
-func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, in In) (Out, error)) {
+// Serve registers f as the handler of an operation. f gets the path's {ref}, or "" if the path has none.
+func Serve[In, Out any](mux *Router, o Op[In, Out], f func(ctx context.Context, ref string, in In) (Out, error)) {
 	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
 }
 
 // untypedHandler implements an operation. The parameter in points to the input.
 type untypedHandler func(ctx context.Context, ref string, in any) (out any, err error)
 
-// serve is the body of [Op.Serve].
+// serve is the body of [Serve].
 func (m *Router) serve(op *Operation, f untypedHandler) {
 	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
 		in, err := readInput(op, w, r)

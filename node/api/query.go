@@ -36,7 +36,7 @@ func (p Page) Bounds(n int) (from, to int) {
 	return from, from + min(p.Limit, n-from)
 }
 
-// ServePage is like [Op.Serve], for a function that applies the [Page] itself and also returns the total number of matches.
+// ServePage is like [Serve], for a function that applies the [Page] itself and also returns the total number of matches.
 func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		q, err := readInput(o.Operation, w, r)
@@ -191,7 +191,7 @@ type StaleField struct {
 	Current  any    `json:"current"`
 }
 
-// ServeEdit is like [Op.Serve], for a change that may have an expectQuery. The read function returns the object's current state.
+// ServeEdit is like [Serve], for a change that may have an expectQuery. The read function returns the object's current state.
 // Concurrent edits at different gateways are not detected here, and become a [Conflict].
 func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),

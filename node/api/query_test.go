@@ -29,9 +29,9 @@ func newThreeUsers() *threeUsers {
 }
 
 func (s *threeUsers) Routes(r *Router) {
-	ListUsers.Serve(r, s.ListUsers)
+	Serve(r, ListUsers, s.ListUsers)
 	ServeEdit(r, ChangeUser, s.ChangeUser, func(context.Context, string) (User, error) { return s.all[0], nil })
-	AddDevice.Serve(r, nil) // gets only malformed requests
+	Serve(r, AddDevice, nil) // gets only malformed requests
 }
 
 func (s *threeUsers) ListUsers(context.Context, string, None) ([]User, error) {

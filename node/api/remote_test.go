@@ -26,7 +26,7 @@ func (s *oneLogin) Authenticate(context.Context, string) (Caller, error) {
 }
 
 func (s *oneLogin) Routes(r *Router) {
-	AddUser.Serve(r, s.AddUser)
+	Serve(r, AddUser, s.AddUser)
 	ServeLogins(r, s)
 	ServeOpenID(r, s)
 }

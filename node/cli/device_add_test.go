@@ -64,10 +64,10 @@ type failingGateway struct {
 }
 
 func (g *failingGateway) Routes(r *api.Router) {
-	api.ShowStatus.Serve(r, g.Status)
-	api.PlanDevices.Serve(r, g.PlanDevices)
-	api.AddDevices.Serve(r, g.AddDevices)
-	api.ListDevices.Serve(r, g.ListDevices)
+	api.Serve(r, api.ShowStatus, g.Status)
+	api.Serve(r, api.PlanDevices, g.PlanDevices)
+	api.Serve(r, api.AddDevices, g.AddDevices)
+	api.Serve(r, api.ListDevices, g.ListDevices)
 }
 
 func (g *failingGateway) Status(context.Context, string, api.None) (api.Status, error) {

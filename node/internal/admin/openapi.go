@@ -87,10 +87,10 @@ var paramDescriptions = map[string]string{
 
 func parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param) {
 	text := &huma.Schema{Type: huma.TypeString}
-	if op.HasRef() {
+	if op.HasRef {
 		all = append(all, &huma.Param{Name: "ref", In: "path", Required: true, Description: "name or ID", Schema: text})
 	}
-	if op.Idempotent() {
+	if op.Idempotent {
 		all = append(all, &huma.Param{
 			Name: api.IdempotencyHeader, In: "header", Schema: text,
 			Description: "up to 64 bytes; a retry at the same gateway within a day gets the first response and changes nothing",

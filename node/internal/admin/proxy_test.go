@@ -51,7 +51,7 @@ func FuzzProxyClient(f *testing.F) {
 type proxiedService struct{ api.OpenIDLogins }
 
 func (s proxiedService) Routes(r *api.Router) {
-	api.ShowCaller.Serve(r, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
+	api.Serve(r, api.ShowCaller, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
 	api.Watch.Serve(r, s.Watch)
 	api.ServeOpenID(r, s)
 }

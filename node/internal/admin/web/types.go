@@ -80,7 +80,7 @@ type declarations map[string]string
 // operation does not have are omitted.
 func (d declarations) arguments(op *api.Operation) string {
 	var args, query []string
-	if op.HasRef() {
+	if op.HasRef {
 		args = append(args, "ref: string")
 	}
 	if op.In != nil {
