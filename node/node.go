@@ -208,6 +208,24 @@ func (n *Node) Close() error {
 // Service returns the service that handles administrators' requests. It can be used before Run.
 func (n *Node) Service() *service.Service { return n.service }
 
+// Components holds the parts of a Node that tests inspect.
+type Components struct {
+	Store      *cluster.Store
+	Membership *membership.Manager
+	Sessions   *session.Manager
+	Engine     *vpn.Gateway // nil until the gateway has started
+	Log        *slog.Logger
+}
+
+// Components returns the parts of the gateway, also after Run has returned. It is for tests.
+func (n *Node) Components() Components {
+	c := Components{Store: n.store, Membership: n.membership, Sessions: n.sessions, Log: n.log}
+	if n.connected.Load() {
+		c.Engine = n.plane.engine.Load()
+	}
+	return c
+}
+
 // Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns nil. If
 // a component fails, Run returns its error. Run returns [ErrRestart] if the gateway must restart, [membership.ErrReset] if it
 // must restart in another cluster, and [membership.ErrStartAnew] if it must restart as a new gateway. It returns

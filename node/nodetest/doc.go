@@ -7,4 +7,6 @@
 //	device ──┘                     └── gateway ──┘
 //
 // Host i has the address meshtest.Addr(i) on both networks.
+//
+// Most tests begin with [WithFleet], or with [New] and [Three]. The tests of node/tests are the examples.
 package nodetest

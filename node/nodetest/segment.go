@@ -3,6 +3,7 @@ package nodetest
 import (
 	"context"
 	"net/netip"
+	"slices"
 	"sync"
 
 	"gatemesh/node"
@@ -54,4 +55,14 @@ func (p *port) Send(kind vip.Kind) error {
 		}
 	}
 	return nil
+}
+
+// Holder returns the gateway that has the address [Virtual], and ends the test unless there is exactly one.
+func (f *Fleet) Holder() *Gateway {
+	f.T.Helper()
+	have := slices.DeleteFunc(slices.Clone(f.Gateways), func(g *Gateway) bool { return !g.HasVirtual() })
+	if len(have) != 1 {
+		f.T.Fatalf("%d gateways have the virtual address", len(have))
+	}
+	return have[0]
 }

@@ -14,6 +14,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
@@ -107,6 +109,15 @@ func (w *World) Gateway(i int, name string) *Gateway {
 
 // Dir returns its data directory.
 func (g *Gateway) Dir() string { return g.dir }
+
+// Store returns the store of the gateway's last start.
+func (g *Gateway) Store() *cluster.Store { return g.Node.Components().Store }
+
+// Row returns the latest row of a device in the gateway's session table; the zero value if there is none.
+func (g *Gateway) Row(device cluster.Key) placement.Session {
+	row, _ := g.Node.Components().Sessions.Table().Latest(device)
+	return row
+}
 
 // Skew offsets the gateway's wall clock by d. It may be called while the gateway runs.
 func (g *Gateway) Skew(d time.Duration) { g.skew.Store(int64(d)) }

@@ -23,11 +23,11 @@ var mayImport = map[string][]string{
 	"node/cli":     {"node/internal/clientkind", "node/internal/problem", "bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/problem", "node/internal/monitor/doctor", "node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
-		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
+		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/offload", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
 		"node/internal/monitor/flowlog",
 		"node/internal/peers", "node/internal/session/follow", "node/internal/session/deviceport", "vpn/agent/control",
-		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/internal/clientkind", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
+		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound",
 	},
 	"node/internal/service": {
 		"node/internal/expiry", "node/internal/monitor/assessment", "node/internal/monitor/sessionstats", "node/internal/monitor/silence", "node/internal/session/core", "node/internal/clientkind", "node/internal/monitor/verdict", "node/internal/problem", "node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
@@ -90,7 +90,11 @@ var mayImport = map[string][]string{
 	"node/internal/admin/directory/directorytest": {"node/api"},
 
 	"node/internal/membership": {"node/internal/peers", "node/internal/problem", "node/api", "node/internal/admin/access", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
-	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/meshtest", "vpn/vpntest"},
+	"node/nodetest": {
+		"cluster", "cluster/placement", "mesh/meshtest", "node", "node/api", "node/api/agefile",
+		"node/internal/admin/access", "node/internal/membership", "node/internal/membership/datadir",
+		"node/internal/service", "node/internal/session/vip", "vpn/agent/control", "vpn/filter", "vpn/vpntest",
+	},
 	"node/api/agefile":         {"node/api"},
 	"node/api/wgquick":         {"node/api", "node/internal/clientkind"},
 	"node/internal/clientkind": {},
@@ -124,6 +128,24 @@ var mayImport = map[string][]string{
 	"vpn/vpntest":              {"vpn/client"},
 	"bench":                    {"node/api", "vpn/client", "+node", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 
+	"node/tests/admin": {
+		"+cluster", "+mesh/meshtest", "+node", "+node/api", "+node/api/agefile",
+		"+node/internal/admin/directory/directorytest", "+node/internal/membership",
+		"+node/internal/membership/datadir", "+node/internal/monitor/alert/notify", "+node/internal/problem",
+		"+node/internal/service", "+node/nodetest", "+vpn/agent/control", "+vpn/vpntest",
+	},
+	"node/tests/failover": {
+		"+cluster", "+cluster/placement", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/membership",
+		"+node/internal/problem", "+node/nodetest", "+vpn/vpntest",
+	},
+	"node/tests/members": {
+		"+cluster", "+mesh", "+node", "+node/api", "+node/internal/membership", "+node/internal/membership/datadir",
+		"+node/nodetest", "+vpn/vpntest",
+	},
+	"node/tests/traffic": {
+		"+cluster", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/clientkind",
+		"+node/internal/problem", "+node/nodetest", "+vpn/agent/control", "+vpn/conntrack", "+vpn/vpntest",
+	},
 	"node/agenttest": {"+vpn/agent/identity", "+vpn/client", "+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
 
 	"vpn/agent/control":  {},

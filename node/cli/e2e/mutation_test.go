@@ -72,7 +72,7 @@ var mutations = []mutation{
 	{
 		name:  "let a disabled device in",
 		edits: []sourceEdit{{"node/internal/session/engine.go", "if !a.Enabled || m.cfg.Expired(", "if m.cfg.Expired("}},
-		pkg:   "./node", test: "TestDisable", failure: `a counts 1 sessions`,
+		pkg:   "./node/tests/failover", test: "TestDisable", failure: `a counts 1 sessions`,
 	},
 	{
 		name:  "pass a forbidden packet",
@@ -97,7 +97,7 @@ var mutations = []mutation{
 	{
 		name:  "gossip only the first load",
 		edits: []sourceEdit{{"node/internal/session/heartbeat.go", "m.mesh.SetTags(load.Tags())", "m.mesh.SetTags(peers.Load{Capacity: load.Capacity, Version: 1}.Tags())"}},
-		pkg:   "./node", test: "TestGossipAloneSpreadsDevices", failure: `the devices are not spread`,
+		pkg:   "./node/tests/failover", test: "TestGossipAloneSpreadsDevices", failure: `the devices are not spread`,
 	},
 
 	// The design of the replication rules these mistakes out.

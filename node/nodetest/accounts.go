@@ -1,0 +1,91 @@
+package nodetest
+
+import (
+	"crypto/ecdh"
+	"crypto/rand"
+	"errors"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+)
+
+// WantAuthenticated checks that g accepts a secret if orSays is empty, and otherwise that g refuses the secret with that text.
+func WantAuthenticated(t *testing.T, g *Gateway, secret, orSays string) {
+	t.Helper()
+	if _, err := g.Authenticate(t.Context(), secret); (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {
+		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
+	}
+}
+
+// WithAnna runs a test on the fake clock with two gateways and their administrator anna, who is logged in at a.
+func WithAnna(t *testing.T, test func(t *testing.T, w *World, a, b *Gateway, l api.NewLogin)) {
+	synctest.Test(t, func(t *testing.T) {
+		w := New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		b.Start()
+		w.WaitReady(15*time.Second, a, b)
+		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
+			t.Fatal(err)
+		}
+		test(t, w, a, b, AnnaAt(t, a))
+	})
+}
+
+// AnnaAt logs the user anna in at g.
+func AnnaAt(t *testing.T, g *Gateway) api.NewLogin {
+	t.Helper()
+	l, err := g.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+// AddOwnDevice adds a device of the person who has a login.
+func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (private [32]byte, e api.Enrolment) {
+	t.Helper()
+	key, err := ecdh.X25519().GenerateKey(rand.Reader)
+	NoError(t, err)
+	public := cluster.KeyString(cluster.Key(key.PublicKey().Bytes()))
+	e, err = g.AddOwnDevice(api.WithCaller(t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: public})
+	NoError(t, err)
+	return [32]byte(key.Bytes()), e
+}
+
+// A Person answers the questions of a gateway that joins with a password.
+type Person struct {
+	User, Password string
+	Distrusts      bool
+	Shown          string // fingerprint
+	Typed          int
+}
+
+// Login returns a value for [node.Config.Login].
+func (p *Person) Login() *membership.Login {
+	return &membership.Login{
+		User: p.User,
+		Trust: func(_ netip.AddrPort, fingerprint string) error {
+			p.Shown = fingerprint
+			if p.Distrusts {
+				return ErrDistrust
+			}
+			return nil
+		},
+		Password: func() (string, error) { p.Typed++; return p.Password, nil },
+	}
+}
+
+// JoinByLogin starts gateway g, which logs in at a member as p.
+func JoinByLogin(g, at *Gateway, p *Person) {
+	g.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, at.Addr.String(), p.Login() })
+}
+
+// ErrDistrust is the answer of a [Person] who distrusts the fingerprint.
+var ErrDistrust = errors.New("that is not the one")

@@ -1,0 +1,80 @@
+package nodetest
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+// Must returns v, and panics if err is not nil.
+func Must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// ErrorOf returns the error of a call that has two results.
+func ErrorOf[T any](_ T, err error) error { return err }
+
+// NoError ends the test if err is not nil.
+func NoError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Refused reports whether err is an *api.Error with a hint, whose message contains part.
+func Refused(err error, part string) bool {
+	var e *api.Error
+	return errors.As(err, &e) && strings.Contains(e.Message, part) && e.Hint != ""
+}
+
+// OK ends the test if err is not nil.
+func (f *Fleet) OK(err error) {
+	f.T.Helper()
+	if err != nil {
+		f.T.Fatal(err)
+	}
+}
+
+// WantRefusal fails the test unless err is an API error with a hint whose message contains the text.
+func (f *Fleet) WantRefusal(err error, text string) {
+	f.T.Helper()
+	if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Message, text) || e.Hint == "" {
+		f.T.Errorf("got the error %v, want %q", err, text)
+	}
+}
+
+// WantAssessment checks whether the gateways say that any one of them can be lost, and why. Without gateways, it asks all.
+func (f *Fleet) WantAssessment(yes bool, because string, at ...*Gateway) {
+	f.T.Helper()
+	if len(at) == 0 {
+		at = f.Gateways
+	}
+	for _, g := range at {
+		if o := f.Overview(g); o.CanLoseOne != yes || !strings.Contains(o.Because, because) || yes != (o.Hint == "") {
+			f.T.Errorf("%s says %v, because %q, hint %q; want %v, because %q", g.Name, o.CanLoseOne, o.Because, o.Hint, yes, because)
+		}
+	}
+}
+
+// WantMark checks whether the last gateway lists a mark among the problems of a device. The failure begins with when.
+func (f *Fleet) WantMark(when, device, mark string, want bool) {
+	f.T.Helper()
+	if d := Must(f.Last().ShowDevice(f.T.Context(), device)); slices.Contains(d.Problems, mark) != want {
+		f.T.Errorf("%s: %s has the problems %q; want %q: %v", when, device, d.Problems, mark, want)
+	}
+}
+
+// WantSessions checks how many devices each gateway serves.
+func (f *Fleet) WantSessions(want ...int) {
+	f.T.Helper()
+	if got := f.Sessions(); !slices.Equal(got, want) {
+		f.T.Errorf("the gateways serve %v devices, want %v", got, want)
+	}
+}

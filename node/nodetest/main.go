@@ -1,0 +1,24 @@
+package nodetest
+
+import (
+	"flag"
+	"runtime/debug"
+	"strconv"
+	"testing"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node/api/agefile"
+	"gatemesh/node/internal/admin/access"
+)
+
+// Main is the TestMain of a package that starts whole gateways. It makes the derivation of keys from passwords cheap. The tests
+// of the program use the real cost in a long run.
+func Main(m *testing.M) {
+	access.PasswordMemory, agefile.WorkFactor = 64, 10
+	testenv.Oversubscribe()
+	if strconv.IntSize == 32 { // each store takes 64 MB to write a table, so many clusters at once exhaust the address space
+		_ = flag.Set("test.parallel", "2") // cannot fail
+		debug.SetMemoryLimit(2 << 30)
+	}
+	m.Run()
+}

@@ -1,0 +1,252 @@
+package nodetest
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+)
+
+// IDOf returns the ID of a running gateway.
+func IDOf(g *Gateway) gateway.ID {
+	s, _ := g.Status(context.Background())
+	id, _ := gateway.ParseID(s.ID)
+	return id
+}
+
+// Status returns the status of g.
+func Status(t *testing.T, g *Gateway) api.Status {
+	t.Helper()
+	s, err := g.Status(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// Set changes one setting of the cluster at g, and returns at once.
+func Set(t *testing.T, g *Gateway, name, value string) {
+	t.Helper()
+	if _, err := g.ChangeSettings(t.Context(), map[string]string{name: value}); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// ChangeSettings changes settings of the cluster at g, and waits until the change has been replicated.
+func ChangeSettings(t *testing.T, g *Gateway, values map[string]string) {
+	t.Helper()
+	if _, err := g.ChangeSettings(t.Context(), values); err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(100 * time.Millisecond)
+}
+
+// SteerToAnyAddress lets gateways send directly to devices whose files do not name them.
+func (f *Fleet) SteerToAnyAddress() {
+	ChangeSettings(f.T, f.Last(), map[string]string{cluster.SettingSteeringAddresses: cluster.AnyAddress})
+}
+
+// ChangeRules changes the rules at a gateway, and returns at once.
+func (f *Fleet) ChangeRules(at *Gateway, c api.RuleChange) api.RulesChanged {
+	f.T.Helper()
+	out, err := at.ChangeRules(f.T.Context(), c)
+	if err != nil {
+		f.T.Fatal(err)
+	}
+	return out
+}
+
+// ChangeGateway changes the entry of g at g, and waits until the change has taken effect.
+func (f *Fleet) ChangeGateway(g *Gateway, c api.GatewayChange) {
+	f.T.Helper()
+	if _, err := g.ChangeGateway(f.T.Context(), g.Name, c); err != nil {
+		f.T.Fatal(err)
+	}
+	time.Sleep(500 * time.Millisecond)
+}
+
+// Overview returns the overview of a gateway.
+func (f *Fleet) Overview(at *Gateway) api.Overview {
+	f.T.Helper()
+	o, err := at.Overview(f.T.Context())
+	if err != nil {
+		f.T.Fatal(err)
+	}
+	return o
+}
+
+// History returns the history of a device or gateway, or of the cluster if of is empty. A warning ends the test.
+func (f *Fleet) History(at *Gateway, of string) api.History {
+	f.T.Helper()
+	h, err := at.History(context.Background(), api.HistoryQuery{Of: of})
+	if err != nil || h.Warning != "" {
+		f.T.Fatalf("history of %q at %s: %v %s", of, at.Name, err, h.Warning)
+	}
+	return h
+}
+
+// Shown returns what a gateway says about a connected device.
+func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
+	f.T.Helper()
+	shown, err := at.ShowDevice(f.T.Context(), d.Name)
+	if err != nil || shown.Reach == nil {
+		f.T.Fatalf("%s at %s: %+v, %v", d.Name, at.Name, shown, err)
+	}
+	return shown
+}
+
+// Search returns the names that a query finds, separated by spaces.
+func (f *Fleet) Search(at *Gateway, q api.DeviceQuery) string {
+	f.T.Helper()
+	page, total, err := at.SearchDevices(f.T.Context(), q)
+	if err != nil || (q.Limit == 0 && total != len(page)) {
+		f.T.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
+	}
+	var names []string
+	for _, d := range page {
+		names = append(names, d.Name)
+	}
+	return strings.Join(names, " ")
+}
+
+// Sessions returns how many devices each gateway serves.
+func (f *Fleet) Sessions() []int {
+	counts := make([]int, len(f.Gateways))
+	for i, g := range f.Gateways {
+		id := IDOf(g)
+		for _, d := range f.Devices {
+			if f.Row(d).Owner == id {
+				counts[i]++
+			}
+		}
+	}
+	return counts
+}
+
+// ProblemNamed returns the text of a problem in a gateway's status; "" if it has none of that name.
+func (f *Fleet) ProblemNamed(g *Gateway, name string) string {
+	for _, c := range Status(f.T, g).Problems {
+		if c.Name == name {
+			return c.Text
+		}
+	}
+	return ""
+}
+
+// FailoverWarning returns the text of the problem devices-dependent at g; "" if g does not have that problem.
+func FailoverWarning(t *testing.T, g *Gateway) string {
+	for _, c := range Status(t, g).Problems {
+		if c.Name == "devices-dependent" {
+			return c.Text
+		}
+	}
+	return ""
+}
+
+// Warning counts the gateways whose status has a problem with all those words.
+func Warning(t *testing.T, gateways []*Gateway, words ...string) (n int) {
+	for _, g := range gateways {
+		if slices.ContainsFunc(Status(t, g).Problems, func(c api.Check) bool {
+			return !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(c.Text+c.Hint, w) })
+		}) {
+			n++
+		}
+	}
+	return n
+}
+
+// WaitWarning lets whole seconds pass until n gateways warn.
+func WaitWarning(t *testing.T, limit time.Duration, n int, gateways []*Gateway, words ...string) {
+	t.Helper()
+	begin := time.Now()
+	for ; Warning(t, gateways, words...) != n; time.Sleep(time.Second) {
+		if time.Since(begin) > limit {
+			t.Fatalf("after %v %d gateways warn of %q, want %d", limit, Warning(t, gateways, words...), words, n)
+		}
+	}
+	t.Logf("after %v: %v", time.Since(begin), Status(t, gateways[0]).Problems)
+}
+
+// Checked returns the check of a name at a gateway; the zero Check if there is none.
+func Checked(t *testing.T, g *Gateway, name string) api.Check {
+	t.Helper()
+	all, err := g.Doctor(context.Background())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range all {
+		if c.Name == name {
+			return c
+		}
+	}
+	return api.Check{}
+}
+
+// Metric returns the sum of the series that begin with a prefix, over gateways, and their number.
+func Metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*Gateway) (sum float64, series int) {
+	t.Helper()
+	for _, g := range gateways {
+		var text strings.Builder
+		if err := g.Metrics(t.Context(), q, &text); err != nil {
+			t.Fatal(err)
+		}
+		for line := range strings.Lines(text.String()) {
+			if words := strings.Fields(line); strings.HasPrefix(line, "gatemesh_"+prefix) {
+				v, _ := strconv.ParseFloat(words[len(words)-1], 64)
+				sum, series = sum+v, series+1
+			}
+		}
+	}
+	return sum, series
+}
+
+// NamesAt returns the names of the devices that a gateway knows.
+func NamesAt(t *testing.T, g *Gateway) string {
+	t.Helper()
+	cfg, err := g.Config(t.Context(), false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var names []string
+	for _, d := range cfg.Devices {
+		names = append(names, d.Name)
+	}
+	return strings.Join(names, " ")
+}
+
+// ClusterKey returns the current cluster key of g.
+func ClusterKey(t *testing.T, g *Gateway) membership.ClusterKey {
+	t.Helper()
+	k, err := g.ClusterKey(context.Background())
+	if err != nil {
+		t.Fatal(err)
+	}
+	key, err := membership.ParseClusterKey(k.Key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return key
+}
+
+// Listed returns the entry for a name in a gateway's list of gateways.
+func Listed(t *testing.T, at *Gateway, name string) api.Gateway {
+	t.Helper()
+	all, err := at.ListGateways(context.Background())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, g := range all {
+		if g.Name == name {
+			return g
+		}
+	}
+	t.Fatalf("%s does not list %s", at.Name, name)
+	return api.Gateway{}
+}

@@ -1,0 +1,192 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// A login is good everywhere at once, and ends everywhere: within a second, or after ten minutes without contact.
+func TestLoginAcrossGateways(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		nodetest.WantAuthenticated(t, b, l.Token, "")
+		if err := b.RevokeLogin(ctx, l.Login); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		nodetest.WantAuthenticated(t, a, l.Token, "has ended")
+
+		before := nodetest.AnnaAt(t, a)
+		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer})
+		link, err2 := a.CreateInvitation(api.WithCaller(ctx, api.Caller{Origin: "https://a"}), api.NewInvitation{Device: "guest"})
+		if err := errors.Join(err, err2); err != nil {
+			t.Fatal(err)
+		}
+		b.Disconnect()
+		time.Sleep(5 * time.Second)
+		during := nodetest.AnnaAt(t, b)
+		code := api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}
+		first, err := a.LoginWithCode(ctx, code)
+		time.Sleep(time.Second)
+		second, err2 := b.LoginWithCode(ctx, code)
+		if err := errors.Join(err, err2); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(9 * time.Minute)
+		nodetest.WantAuthenticated(t, b, before.Token, "")
+		time.Sleep(time.Minute)
+		nodetest.WantAuthenticated(t, b, before.Token, "has been unreachable for 10 minutes")
+		nodetest.WantAuthenticated(t, b, during.Token, "")
+		nodetest.WantAuthenticated(t, b, token.Secret, "")
+
+		b.Reconnect()
+		w.WaitReady(time.Minute, a, b)
+		time.Sleep(time.Second)
+		for _, g := range []*nodetest.Gateway{a, b} {
+			nodetest.WantAuthenticated(t, g, before.Token, "")
+			nodetest.WantAuthenticated(t, g, first.Token, "has ended")
+			nodetest.WantAuthenticated(t, g, second.Token, "")
+		}
+		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+			t.Errorf("%+v, %v", all, err)
+		}
+
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		nodetest.WantAuthenticated(t, a, before.Token, "evicted")
+		if _, err := a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !strings.Contains(fmt.Sprint(err), "older than") {
+			t.Errorf("a password that the evicted gateway may know: %v", err)
+		}
+		if err := a.SetPassword(ctx, "anna", api.Password{Password: "korrekt pferd"}); err != nil {
+			t.Fatal(err)
+		}
+		nodetest.WantAuthenticated(t, a, nodetest.AnnaAt(t, a).Token, "")
+		nodetest.WantAuthenticated(t, a, token.Secret, "suspended")
+	})
+}
+
+// A password alone adds no gateway for a user who has one-time codes.
+func TestJoinNeedsOneTimeCode(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		anna := api.WithCaller(t.Context(), l.Caller)
+		s, err := b.NewTOTP(anna)
+		used, err2 := totp.GenerateCode(s.Secret, time.Now())
+		_, err3 := b.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})
+		if err := errors.Join(err, err2, err3); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		x := w.Gateway(3, "x")
+		join := func(code string) {
+			login := (&nodetest.Person{User: "anna", Password: "korrekt pferd"}).Login()
+			login.Code = func() (string, error) { return code, nil }
+			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
+		}
+		for code, says := range map[string]string{"": "needs a one-time code", "x": "code is wrong", used: "used before"} {
+			join(code)
+			if err := x.Ended(time.Minute); !nodetest.Refused(err, says) {
+				t.Errorf("%q: %v", code, err)
+			}
+		}
+		next, _ := totp.GenerateCode(s.Secret, time.Now().Add(30*time.Second))
+		join(next)
+		w.WaitReady(15*time.Second, a, b, x)
+	})
+}
+
+// A password adds no gateway for a disabled user, nor without the one-time codes that the role requires. A recovery code does.
+func TestJoinFollowsTheAccount(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, _ api.NewLogin) {
+		ctx, x := t.Context(), w.Gateway(3, "x")
+		join := func(code string) {
+			login := (&nodetest.Person{User: "anna", Password: "korrekt pferd"}).Login()
+			login.Code = func() (string, error) { return code, nil }
+			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
+		}
+		_, err := a.ChangeSettings(ctx, map[string]string{"totp-roles": "admin"})
+		nodetest.NoError(t, err)
+		for _, disabled := range []bool{true, false} {
+			_, err := a.ChangeUser(ctx, "anna", api.UserChange{Disabled: &disabled})
+			nodetest.NoError(t, err)
+			join("")
+			want := map[bool]string{true: "wrong user name or password", false: "must use one-time codes"}[disabled]
+			if err := x.Ended(time.Minute); !nodetest.Refused(err, want) {
+				t.Errorf("%v, want %q", err, want)
+			}
+		}
+		anna := api.WithCaller(ctx, nodetest.AnnaAt(t, a).Caller)
+		s, err := a.NewTOTP(anna)
+		code, err2 := totp.GenerateCode(s.Secret, time.Now())
+		recovery, err3 := a.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: code})
+		nodetest.NoError(t, errors.Join(err, err2, err3))
+
+		// Refused logins do not spend the code.
+		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "off"})
+		nodetest.NoError(t, err)
+		join(recovery.Codes[0])
+		if err := x.Ended(time.Minute); !nodetest.Refused(err, "switched off") {
+			t.Error(err)
+		}
+		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "on"})
+		nodetest.NoError(t, err)
+		join(recovery.Codes[0])
+		w.WaitReady(15*time.Second, a, b, x)
+		_, err = a.EvictGateway(ctx, "b", api.EvictOptions{})
+		nodetest.NoError(t, err)
+		_, err = a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
+		if users, _ := a.ListUsers(ctx); !nodetest.Refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
+			t.Errorf("%+v, %v", users, err)
+		}
+	})
+}
+
+func TestPeopleKeepToTheirOwn(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
+		_, err := a.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
+		if !nodetest.Refused(err, "last administrator") || !nodetest.Refused(a.RemoveUser(anna, "anna"), "last administrator") {
+			t.Errorf("over HTTPS: %v", err)
+		}
+		if u, err := a.ChangeUser(context.Background(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
+			t.Errorf("at the socket: %+v, %v", u, err)
+		}
+
+		_, others := w.Enrol(a, "server")
+		nodetest.Must(a.ChangeSettings(context.Background(), map[string]string{"device-allowed-ips": "cluster"}))
+		e, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
+		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
+			t.Fatalf("%+v, %v", e.Device, err)
+		}
+		if !e.FollowsNetworks || len(e.Omitted) > 0 {
+			t.Errorf("the file follows the networks: %v; it names the addresses of the gateways: %v", e.FollowsNetworks, e.Omitted)
+		}
+		time.Sleep(time.Second)
+		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
+			if err := b.RemoveOwnDevice(anna, ref); !nodetest.Refused(err, "no device of yours") {
+				t.Errorf("%s: %v", ref, err)
+			}
+		}
+		if own, err := b.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
+			t.Errorf("%+v, %v", own, err)
+		}
+		err = b.RemoveOwnDevice(anna, e.Device.ID)
+		if all, _ := b.ListDevices(anna); err != nil || len(all) != 1 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}

@@ -1,0 +1,207 @@
+package admin
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"filippo.io/age"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
+	"gatemesh/node/nodetest"
+)
+
+func TestFileAsText(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "one and many", 1, 0, func(f *nodetest.Fleet) {
+		ctx, a := context.Background(), f.Last()
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "laptop", PublicKey: nodetest.NewPublicKey()}}, Texts: true}
+		plan := nodetest.Must(a.PlanDevices(ctx, batch))
+		added := nodetest.Must(a.AddDevice(ctx, api.NewDevice{Name: "laptop", PublicKey: batch.Devices[0].PublicKey}))
+		renewed := nodetest.Must(a.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
+		rekeyed := nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: nodetest.NewPublicKey()}))
+		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
+		samePSK := strings.NewReplacer(plan.Enrolment(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
+		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
+			if text != added.Text || !strings.Contains(text, want) {
+				f.T.Errorf("got\n%s\nwant\n%s", text, added.Text)
+			}
+		}
+		name := "other"
+		if _, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
+			f.T.Error("a malformed detail was taken")
+		}
+		if d, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
+			f.T.Errorf("%+v, %v", d, err)
+		}
+	})
+}
+
+func TestRestoreDevice(t *testing.T) {
+	t.Parallel()
+	ctx := context.Background()
+	remove := func(f *nodetest.Fleet, name string) {
+		if err := f.Last().RemoveDevice(ctx, name); err != nil {
+			f.T.Fatal(err)
+		}
+		time.Sleep(time.Second)
+	}
+	nodetest.WithFleet(t, "its file works again", 2, 1, func(f *nodetest.Fleet) {
+		d := f.Devices[0]
+		if remove(f, d.Name); d.Ping(nodetest.Inner, time.Second) {
+			f.T.Fatal("a removed device is served")
+		}
+		nodetest.Must(f.Gateways[0].RestoreDevice(ctx, d.ID))
+		f.Wait("the device is back", time.Minute, func() bool { return d.Ping(nodetest.Inner, time.Second) })
+	})
+	nodetest.WithFleet(t, "it is what it was", 2, 0, func(f *nodetest.Fleet) {
+		a, b, off, psk, mtu := f.Gateways[0], f.Last(), false, nodetest.NewPublicKey(), 1300
+		nodetest.Must(b.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{
+			Name: "router", Key: nodetest.NewPublicKey(), Enabled: &off, PresharedKey: &psk, Networks: nodetest.BranchNetworks(netip.MustParsePrefix("192.168.7.0/24")),
+			Addresses: []string{"100.64.7.7"}, Details: api.Details{Note: new("branch"), Expires: new("2040-01-01T00:00:00Z")},
+		}}}}))
+		file := nodetest.Must(b.RenewDeviceFile(ctx, "router", api.FileOptions{MTU: &mtu}))
+		was := nodetest.Must(b.ShowDevice(ctx, "router"))
+		remove(f, "router")
+		nodetest.Must(b.RestoreDevice(ctx, "router"))
+		time.Sleep(time.Second)
+		if is := nodetest.Must(a.ShowDevice(ctx, "router")); !reflect.DeepEqual(is, was) || len(is.Networks) != 1 || is.Enabled {
+			f.T.Errorf("is %+v, was %+v", is, was)
+		}
+		if is := nodetest.Must(a.RenewDeviceFile(ctx, "router", api.FileOptions{})); is.Text != file.Text || is.PresharedKey != psk {
+			f.T.Errorf("is\n%s\nwas\n%s", is.Text, file.Text)
+		}
+	})
+	nodetest.WithFleet(t, "refusals", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		isRefused := func(part string) {
+			if _, err := a.RestoreDevice(ctx, "phone"); !nodetest.Refused(err, part) {
+				f.T.Errorf("got %v, want %q", err, part)
+			}
+		}
+		_, e := f.Enrol(a, "phone")
+		remove(f, "phone")
+		other := api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{Name: "phone", Key: nodetest.NewPublicKey(), Addresses: e.Device.Addresses}}}}
+		nodetest.Must(a.ApplyConfig(ctx, other))
+		isRefused("has its name")
+		other.Config.Devices[0].Name = "tablet"
+		nodetest.Must(a.ApplyConfig(ctx, other))
+		isRefused("belongs to another device")
+		remove(f, "tablet")
+		nodetest.Must(a.RestoreDevice(ctx, "phone"))
+		isRefused("no removed device is called")
+	})
+}
+
+func TestDrainAnother(t *testing.T) {
+	t.Parallel()
+	ctx := cluster.WithActor(context.Background(), cluster.Actor{Name: "ann", Source: "password from 192.0.2.7"})
+	nodetest.WithFleet(t, "in turn, without a pause", 2, 4, func(f *nodetest.Fleet) {
+		for i := range 4 {
+			g := f.Gateways[i%2]
+			if out, err := g.Drain(ctx, api.Drain{}); err != nil || out.Left != 0 {
+				f.T.Fatalf("drain %d: %+v, %v", i+1, out, err)
+			}
+			time.Sleep(2*time.Second + time.Duration(i)*50*time.Millisecond) // at any time between two heartbeats
+			nodetest.Must(g.Drain(ctx, api.Drain{Undo: true}))
+			time.Sleep(20 * time.Millisecond) // as long as a command takes to start
+		}
+	})
+	nodetest.WithFleet(t, "and undo it", 2, 4, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Last()
+		had := len(nodetest.ServedBy(f.T, f.Devices, b, a, b))
+		if out, err := a.Drain(ctx, api.Drain{Gateway: "b"}); err != nil || had == 0 || out.Moved != had || out.Left != 0 {
+			f.T.Errorf("%+v, %v; it had %d", out, err, had)
+		}
+		time.Sleep(time.Second)
+		if _, err := b.Drain(ctx, api.Drain{Gateway: "a"}); !nodetest.Refused(err, "gateway a: no other gateway can take") {
+			f.T.Errorf("the last one: %v", err)
+		}
+		nodetest.Must(a.Drain(ctx, api.Drain{Gateway: "b", Undo: true}))
+		if s := nodetest.Must(b.Status(ctx)); !s.Ready {
+			f.T.Errorf("%+v", s)
+		}
+		time.Sleep(time.Second)
+		var logged []string
+		for _, r := range nodetest.Must(a.ListAudit(ctx, api.AuditQuery{})) {
+			if r.Actor == "ann" && r.Source == "password from 192.0.2.7" && strings.HasPrefix(r.Object, "gateway b ") {
+				logged = append(logged, r.Action)
+			}
+		}
+		if slices.Sort(logged); !slices.Equal(logged, []string{"drain", "undrain"}) {
+			f.T.Errorf("audit log: %q", logged)
+		}
+		b.Kill()
+		if _, err := a.Drain(ctx, api.Drain{Gateway: "b"}); !nodetest.Refused(err, "gateway b is not connected") {
+			f.T.Errorf("a dead one: %v", err)
+		}
+	})
+	nodetest.WithFleet(t, "it goes on alone", 3, 6, func(f *nodetest.Fleet) {
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Last()
+		f.Net.Latency(20*time.Millisecond, 0)
+		short, cancel := context.WithTimeout(ctx, 30*time.Millisecond)
+		defer cancel()
+		if _, err := a.Drain(short, api.Drain{Gateway: "c"}); err == nil {
+			f.T.Fatal("the caller has not gone before the result")
+		}
+		a.Kill()
+		f.Wait("all devices are at b", time.Minute, func() bool {
+			return !slices.ContainsFunc(f.Devices, func(d *nodetest.Device) bool {
+				return !d.Ping(nodetest.Inner, time.Second) || d.At(f.T, b, c) != b
+			})
+		})
+	})
+}
+
+func TestEncryptedBackup(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "made and restored", 1, 0, func(f *nodetest.Fleet) {
+		ctx, a, other := context.Background(), f.Last(), nodetest.Alone(f.World, 9, "other")
+		f.Enrol(a, "phone")
+		var made, plain, foreign bytes.Buffer
+		if err := a.EncryptedBackup(ctx, api.Passphrase{}, &made); !nodetest.Refused(err, "passphrase is empty") || made.Len() > 0 {
+			f.T.Errorf("without a passphrase: %v", err)
+		}
+		if err := cmp.Or(a.EncryptedBackup(ctx, api.Passphrase{Passphrase: "right"}, &made), a.Backup(ctx, &plain), other.Backup(ctx, &foreign)); err != nil {
+			f.T.Fatal(err)
+		}
+		quick := nodetest.Must(agefile.PassphraseRecipient("right"))
+		encrypt := func(plain []byte, to age.Recipient) []byte {
+			var b bytes.Buffer
+			w := nodetest.Must(age.Encrypt(&b, to))
+			nodetest.Must(w.Write(plain))
+			return nodetest.Must(&b, w.Close()).Bytes()
+		}
+		good := encrypt(plain.Bytes(), quick)
+		for want, q := range map[string]api.EncryptedRestore{
+			"wrong passphrase":         {File: good, Passphrase: "wrong"},
+			"is not a backup":          {File: []byte("PrivateKey = secret\n")},
+			"or it is damaged":         {File: good[:len(good)-1]},
+			"encrypted for recipients": {File: encrypt(plain.Bytes(), nodetest.Must(age.GenerateHybridIdentity()).Recipient())},
+			"too much memory":          {File: bytes.Replace(good, []byte(" 10\n"), []byte(" 19\n"), 1)},
+			"backup is from cluster":   {File: encrypt(foreign.Bytes(), quick)},
+			"backup":                   {File: encrypt([]byte("a letter"), quick)},
+		} {
+			q.Passphrase = cmp.Or(q.Passphrase, "right")
+			if _, err := a.RestoreEncrypted(ctx, q); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "secret") {
+				f.T.Errorf("got %v, want %q", err, want)
+			}
+		}
+		for restores, q := range []api.EncryptedRestore{{File: good, DryRun: true}, {File: made.Bytes()}} {
+			q.Passphrase = "right"
+			out, err := a.RestoreEncrypted(cluster.WithActor(ctx, cluster.Actor{Name: "ann"}), q)
+			logged := slices.DeleteFunc(nodetest.Must(a.ListAudit(ctx, api.AuditQuery{})), func(r api.AuditRecord) bool { return r.Action != "restore" })
+			if err != nil || out.Devices != 1 || len(logged) != restores {
+				f.T.Errorf("dry run %t: %+v, %v; logged %+v", q.DryRun, out, err, logged)
+			}
+		}
+	})
+}

@@ -1,0 +1,466 @@
+package admin
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/nodetest"
+)
+
+// alerted is a fleet whose gateways send to webhooks in memory.
+type alerted struct {
+	*nodetest.Fleet
+
+	mu      sync.Mutex
+	got     map[string][]notify.Message // by host
+	tries   map[string]int
+	answers map[string]int  // status by host; 0: 200; -1: none
+	cut     map[string]bool // gateways that reach no webhook
+}
+
+const hookSecret = "T0PSECRET"
+
+func withAlerts(t *testing.T, name string, gateways int, test func(*alerted)) {
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		synctest.Test(t, func(t *testing.T) {
+			a := &alerted{
+				Fleet: &nodetest.Fleet{World: nodetest.New(t, 17), T: t},
+				got:   map[string][]notify.Message{}, tries: map[string]int{}, answers: map[string]int{}, cut: map[string]bool{},
+			}
+			for i := range gateways {
+				a.Gateways = append(a.Gateways, a.Gateway(i+1, string(rune('a'+i))))
+			}
+			a.start(a.Gateways...)
+			slices.SortFunc(a.Gateways, func(x, y *nodetest.Gateway) int { return nodetest.IDOf(x).Compare(nodetest.IDOf(y)) }) // the sender first
+			a.addHook("hook")
+			test(a)
+		})
+	})
+}
+
+func (a *alerted) with(f func()) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	f()
+}
+
+func (a *alerted) must(_ any, err error) {
+	a.T.Helper()
+	if err != nil {
+		a.T.Fatal(err)
+	}
+}
+
+func (a *alerted) addHook(host string) {
+	a.must(a.Last().AddReceiver(a.T.Context(), api.NewReceiver{Name: host, Kind: api.ToWebhook, URL: "http://" + host + "/" + hookSecret}))
+	time.Sleep(time.Second)
+}
+
+func (a *alerted) start(some ...*nodetest.Gateway) {
+	a.launch(some...)
+	a.WaitReady(15*time.Second, a.Gateways...)
+}
+
+// launch starts gateways without waiting for the cluster to be whole.
+func (a *alerted) launch(some ...*nodetest.Gateway) {
+	for _, g := range some {
+		a.with(func() { a.cut[g.Name] = false })
+		g.Start(func(c *node.Config) {
+			c.Health, c.HealthMetrics = ":8080", true
+			c.DialAlerts = func(_ context.Context, _, address string) (net.Conn, error) { return a.dial(g.Name, address) }
+		})
+	}
+}
+
+func (a *alerted) kill(g *nodetest.Gateway) {
+	a.with(func() { a.cut[g.Name] = true })
+	g.Kill()
+}
+
+func (a *alerted) dial(from, address string) (net.Conn, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.cut[from] {
+		return nil, errors.New("no route to host")
+	}
+	host, _, _ := net.SplitHostPort(address)
+	status := a.answers[host]
+	a.tries[host]++
+	client, server := net.Pipe()
+	go func() {
+		defer server.Close()
+		var m notify.Message
+		r, err := http.ReadRequest(bufio.NewReader(server))
+		if err == nil && json.NewDecoder(r.Body).Decode(&m) == nil && status >= 0 {
+			if status == 0 {
+				a.with(func() { a.got[host], status = append(a.got[host], m), http.StatusOK })
+			}
+			fmt.Fprintf(server, "HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n", status)
+		}
+		_, _ = io.Copy(io.Discard, server)
+	}()
+	return client, nil
+}
+
+// want waits, and fails unless exactly these messages have come to "hook" since the last call, in any order.
+func (a *alerted) want(wait time.Duration, want ...string) (all []notify.Message) {
+	a.T.Helper()
+	time.Sleep(wait)
+	a.with(func() { all, a.got["hook"] = a.got["hook"], nil })
+	var got []string
+	for _, m := range all {
+		got = append(got, about(m.Status, m.Alerts[0].Rule, gatewaysIn(m)...))
+	}
+	slices.Sort(got)
+	if slices.Sort(want); !slices.Equal(got, want) {
+		a.T.Fatalf("got %q, want %q\n%+v", got, want, all)
+	}
+	return all
+}
+
+func gatewaysIn(m notify.Message) (names []string) {
+	for _, x := range m.Alerts {
+		names = append(names, x.Gateway)
+	}
+	return names
+}
+
+func about(status, rule string, gateways ...string) string {
+	return fmt.Sprint(status, " ", rule, " ", slices.Sorted(slices.Values(gateways)))
+}
+
+func down(names ...string) string { return about(notify.Firing, "gateway-down", names...) }
+func back(names ...string) string { return about(notify.Resolved, "gateway-down", names...) }
+
+func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
+	all, err := at.ListAlerts(a.T.Context(), api.AlertQuery{})
+	a.must(all, err)
+	return all
+}
+
+func TestAlertOnce(t *testing.T) {
+	t.Parallel()
+	if testenv.Long() {
+		withAlerts(t, "each gateway dies in turn", 3, func(a *alerted) {
+			a.Devices = nodetest.Connected(a.T, a.World, 3, a.Last())
+			ids := map[string]bool{}
+			for _, g := range a.Gateways {
+				status, _ := g.Status(a.T.Context())
+				a.kill(g)
+				m := a.want(3*time.Second, down(g.Name))[0]
+				a.start(g)
+				if resolved := a.want(15*time.Second, back(g.Name))[0]; resolved.ID != m.ID || ids[m.ID] {
+					a.T.Errorf("IDs: %s, then %s, after %v", m.ID, resolved.ID, ids)
+				}
+				if ids[m.ID] = true; len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
+					a.T.Errorf("no word of the devices among %d: %+v", status.Sessions, m)
+				}
+			}
+		})
+		withAlerts(t, "the sender dies before it has sent", 3, func(a *alerted) {
+			sender, victim := a.Gateways[0], a.Gateways[2]
+			a.kill(victim)
+			a.Wait("the alert", 2*time.Second, func() bool { return len(a.firing(sender)) == 1 })
+			a.want(0)
+			a.kill(sender)
+			a.want(3*time.Second, down(sender.Name, victim.Name))
+			a.start(sender, victim)
+			time.Sleep(5 * time.Second)
+			var resolved []string
+			a.with(func() {
+				for _, m := range a.got["hook"] {
+					if resolved = append(resolved, gatewaysIn(m)...); m.Status != notify.Resolved {
+						a.T.Errorf("%+v", m)
+					}
+				}
+			})
+			if len(resolved) != 2 {
+				a.T.Errorf("resolved: %v", resolved)
+			}
+		})
+	}
+	withAlerts(t, "the sender reaches no receiver", 3, func(a *alerted) {
+		a.with(func() { a.cut[a.Gateways[0].Name] = true })
+		a.kill(a.Last())
+		if m := a.want(30*time.Second, down(a.Last().Name))[0]; m.Sender != a.Gateways[1].Name {
+			a.T.Errorf("sent by %s", m.Sender)
+		}
+	})
+	if testenv.Long() {
+		withAlerts(t, "all restart", 3, func(a *alerted) {
+			victim, all := a.Last(), a.Gateways
+			a.kill(victim)
+			id := a.want(3*time.Second, down(victim.Name))[0].ID
+			all[0].Stop()
+			all[1].Stop()
+			a.Gateways = all[1:2]
+			a.start(all[1])
+			a.want(20 * time.Second)
+			a.Gateways = all[1:]
+			a.start(victim) // the one that sent "firing" stays away
+			if m := a.want(20*time.Second, back(victim.Name))[0]; m.ID != id {
+				a.T.Errorf("%s solves %s", m.ID, id)
+			}
+		})
+	}
+	withAlerts(t, "a split heals", 3, func(a *alerted) {
+		alone := a.Gateways[0]
+		a.with(func() { a.cut[alone.Name] = true })
+		alone.Disconnect()
+		a.want(10*time.Second, down(alone.Name))
+		alone.Reconnect()
+		a.WaitReady(30*time.Second, a.Gateways...)
+		a.with(func() { a.cut[alone.Name] = false })
+		a.want(30*time.Second, back(alone.Name)) // and not that the other two were down
+		for _, g := range a.Gateways {
+			if all := a.firing(g); len(all) > 0 {
+				a.T.Errorf("%s: %+v", g.Name, all)
+			}
+		}
+	})
+}
+
+// During a split the larger side reports a gateway as down, and then the smaller side sees that gateway crash. Neither alert is
+// resolved while its problem lasts.
+func TestAlertOfACrashDuringASplit(t *testing.T) {
+	t.Parallel()
+	testenv.SkipUnlessLong(t, "five gateways run for minutes")
+	withAlerts(t, "the gateways return first", 5, func(a *alerted) {
+		smaller := a.Gateways[3:]
+		a.Net.Cut(a.Sides(smaller...))
+		for _, victim := range smaller { // the second crash is seen by a gateway that has restarted
+			split := a.wantOpen(victim, 1)
+			a.kill(victim)
+			a.wantOpen(victim, 2)
+			a.launch(victim)
+			if open := a.wantOpen(victim, 1); !maps.Equal(open, split) {
+				a.T.Errorf("open after the restart: %v, want %v", open, split)
+			}
+		}
+		a.Heal()
+		a.wantOpen(a.Last(), 0)
+	})
+	withAlerts(t, "the split heals first", 5, func(a *alerted) {
+		victim := a.Last()
+		a.Net.Cut(a.Sides(a.Gateways[3:]...))
+		a.wantOpen(victim, 1)
+		a.kill(victim)
+		a.wantOpen(victim, 2)
+		a.Heal()
+		a.wantOpen(victim, 2)
+		a.start(victim)
+		a.wantOpen(victim, 0)
+	})
+}
+
+// wantOpen waits, checks the number of gateway-down alerts about g that are open at the receiver, and returns their IDs.
+func (a *alerted) wantOpen(g *nodetest.Gateway, want int) map[string]bool {
+	a.T.Helper()
+	time.Sleep(20 * time.Second)
+	open := map[string]bool{}
+	a.with(func() {
+		for _, m := range a.got["hook"] {
+			for _, alert := range m.Alerts {
+				if alert.Resolved != nil {
+					delete(open, alert.ID)
+				} else if alert.Rule == "gateway-down" && alert.Gateway == g.Name {
+					open[alert.ID] = true
+				}
+			}
+		}
+	})
+	if len(open) != want {
+		a.T.Errorf("%d alerts about %s are open, want %d", len(open), g.Name, want)
+	}
+	return open
+}
+
+func TestAlertsAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	if testenv.Long() {
+		withAlerts(t, "every incident of a split is closed", 3, func(a *alerted) {
+			for _, g := range a.Gateways {
+				a.Net.Cut(a.Sides(g))
+			}
+			time.Sleep(10 * time.Second)
+			a.Heal()
+			time.Sleep(time.Minute)
+			open := map[string]bool{}
+			a.with(func() {
+				for _, m := range a.got["hook"] {
+					open[m.ID] = m.Status == notify.Firing || m.Open > 0
+				}
+			})
+			if len(open) < 2 || slices.Contains(slices.Collect(maps.Values(open)), true) {
+				a.T.Errorf("open: %v", open)
+			}
+		})
+	}
+	withAlerts(t, "a stopped gateway lags and wakes nobody", 2, func(a *alerted) {
+		a.Last().Stop()
+		a.Enrol(a.Gateways[0], "meanwhile")
+		a.want(3 * time.Minute)
+	})
+	withAlerts(t, "a receiver is added again", 2, func(a *alerted) {
+		g := a.Last()
+		a.kill(g)
+		a.want(3*time.Second, down(g.Name))
+		a.Gateways = a.Gateways[:1]
+		a.must(nil, a.Last().RemoveReceiver(a.T.Context(), "hook"))
+		a.addHook("hook")
+		a.want(3*time.Second, down(g.Name))
+	})
+}
+
+func TestAlertRules(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "stopped, then removed", 2, func(a *alerted) {
+		g, other := a.Gateways[0], a.Last()
+		a.must(other.ChangeAlertRule(a.T.Context(), "gateway-absent", api.AlertRuleChange{Wait: new(20)}))
+		g.Stop()
+		a.want(15 * time.Second)
+		a.want(10*time.Second, about(notify.Firing, "gateway-absent", g.Name))
+		a.must(other.RemoveGateway(a.T.Context(), g.Name))
+		a.want(3*time.Second, about(notify.Resolved, "gateway-absent", g.Name))
+	})
+	if testenv.Long() {
+		withAlerts(t, "flapping", 2, func(a *alerted) {
+			g := a.Last()
+			a.must(g.ChangeAlertRule(a.T.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
+			time.Sleep(time.Second)
+			for range 6 {
+				a.kill(g)
+				time.Sleep(3 * time.Second)
+				a.start(g)
+				time.Sleep(2 * time.Second)
+			}
+			a.want(0, down(g.Name), back(g.Name), down(g.Name), back(g.Name), down(g.Name))
+			a.want(21*time.Second, back(g.Name))
+		})
+	}
+	withAlerts(t, "silence", 2, func(a *alerted) {
+		g := a.Last()
+		a.must(g.AddSilence(a.T.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
+		var events []string
+		go a.Gateways[0].Monitor(a.T.Context(), func(e api.Event) error {
+			if e.Kind == api.EventFiring || e.Kind == api.EventAlertResolved {
+				a.with(func() { events = append(events, e.Kind+" "+e.Gateway) })
+			}
+			return nil
+		})
+		time.Sleep(time.Second)
+		a.kill(g)
+		time.Sleep(3 * time.Second)
+		a.start(g)
+		time.Sleep(3 * time.Second)
+		a.kill(g)
+		a.want(3 * time.Second)
+		a.want(20*time.Second, down(g.Name)) // only the death that lasts
+		a.with(func() {
+			if want := []string{"firing " + g.Name, "alert resolved " + g.Name, "firing " + g.Name}; !slices.Equal(events, want) {
+				a.T.Errorf("events: %q", events)
+			}
+		})
+	})
+	withAlerts(t, "consequences", 2, func(a *alerted) {
+		g := a.Last()
+		var n api.NewNetwork
+		a.must(nil, json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
+		a.must(g.AddNetwork(a.T.Context(), n))
+		time.Sleep(2 * time.Second)
+		a.kill(g)
+		m := a.want(40*time.Second, down(g.Name))[0]
+		all := a.firing(a.Gateways[0])
+		if !strings.Contains(fmt.Sprint(m.Alerts[0].Details), `"lan" is unreachable`) || len(all) != 2 || all[0].Cause != m.ID {
+			a.T.Errorf("%+v\n%+v", m, all)
+		}
+	})
+	if testenv.Long() {
+		withAlerts(t, "all have the same problem", 3, func(a *alerted) {
+			a.must(a.Last().ChangeAlertRule(a.T.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
+			for _, g := range slices.Concat(a.Gateways, a.Gateways) {
+				if _, err := g.LoginWithCode(a.T.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
+					a.T.Fatal("logged in")
+				}
+			}
+			a.want(35*time.Second, about(notify.Firing, "failed-logins", "a", "b", "c"))
+		})
+	}
+}
+
+func TestFailingReceivers(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "500 and no answer", 2, func(a *alerted) {
+		at, victim := a.Gateways[0], a.Last()
+		a.with(func() { a.answers["broken"], a.answers["deaf"] = 500, -1 })
+		a.addHook("broken")
+		a.addHook("deaf")
+		a.kill(victim)
+		a.want(3*time.Second, down(victim.Name))
+		m := a.want(2*time.Minute, about(notify.Firing, "receiver-failing", at.Name, at.Name))[0]
+		shown := fmt.Sprint(m, a.Overview(at).Problems)
+		for _, want := range []string{`"broken" gets no alerts: broken: the server answers 500`, `"deaf" gets no alerts: deaf: no answer within 10s`} {
+			if strings.Count(shown, want) != 2 {
+				a.T.Errorf("%q is not in the message and the overview: %s", want, shown)
+			}
+		}
+		a.with(func() {
+			if a.answers["broken"] = 0; a.tries["broken"] > 14 {
+				a.T.Errorf("%d attempts", a.tries["broken"])
+			}
+		})
+		a.Wait("the alert arrives late", 2*time.Minute, func() (ok bool) {
+			a.with(func() {
+				ok = slices.ContainsFunc(a.got["broken"], func(m notify.Message) bool { return m.Alerts[0].Rule == "gateway-down" })
+			})
+			return ok
+		})
+		receivers, _ := at.ListReceivers(a.T.Context())
+		audit, _ := at.ListAudit(a.T.Context(), api.AuditQuery{})
+		if strings.Contains(fmt.Sprint(shown, receivers, audit), hookSecret) || a.Logged(hookSecret) > 0 {
+			a.T.Error("the webhook's URL is shown")
+		}
+	})
+}
+
+func TestChangeReceiver(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "keeps the secret at its address", 1, func(a *alerted) {
+		g, ctx := a.Last(), a.T.Context()
+		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
+		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Severity: new("critical")}))
+		a.must(g.TestReceivers(ctx, api.ReceiverTest{}))
+		a.with(func() {
+			if len(a.got["moved"]) == 0 || a.tries["hook"] > 0 {
+				a.T.Errorf("connections by host: %v", a.tries)
+			}
+		})
+		changed := nodetest.Must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://moved/"), Secret: new(hookSecret)}))
+		_, err := g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://evil/")})
+		receivers := nodetest.Must(g.ListReceivers(ctx))
+		if r := receivers[0]; err == nil || r.Server != "https://moved" || !r.HasSecret || r.Severity != "critical" {
+			a.T.Errorf("after a new URL without the secret: %+v, error %v", r, err)
+		}
+		if strings.Contains(fmt.Sprint(changed, err, receivers, nodetest.Must(g.ListAudit(ctx, api.AuditQuery{}))), hookSecret) || a.Logged(hookSecret) > 0 {
+			a.T.Error("the secret is shown")
+		}
+	})
+}

@@ -1,0 +1,319 @@
+package admin
+
+import (
+	"archive/zip"
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"encoding/hex"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/nodetest"
+)
+
+// diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.
+func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archive, map[string]string) {
+	t.Helper()
+	a, err := g.Diagnostics(t.Context(), api.DiagnosticsQuery{KeepNames: keepNames})
+	if err != nil {
+		t.Fatal(err)
+	}
+	z, err := zip.NewReader(bytes.NewReader(a.Zip), int64(len(a.Zip)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	files := map[string]string{}
+	for _, f := range z.File {
+		r, err := f.Open()
+		if err != nil {
+			t.Fatal(err)
+		}
+		b, err := io.ReadAll(r)
+		if err != nil || (path.Ext(f.Name) == ".json" && !json.Valid(b)) {
+			t.Fatalf("%s: %v\n%s", f.Name, err, b)
+		}
+		files[strings.TrimPrefix(f.Name, "gatemesh-diagnostics/")] = string(b)
+	}
+	return a, files
+}
+
+// formsOf returns a secret raw, in hex, and in base64 of both alphabets at each of the three alignments.
+func formsOf(secret string) []string {
+	all := []string{secret, hex.EncodeToString([]byte(secret)), fmt.Sprintf("%X", secret)}
+	for _, e := range []*base64.Encoding{base64.RawStdEncoding, base64.RawURLEncoding} {
+		for skip := range 3 {
+			rest := secret[skip:]
+			all = append(all, e.EncodeToString([]byte(rest[:len(rest)/3*3])))
+		}
+	}
+	return all
+}
+
+// leaks returns which of the secrets the files have, and where. Half of one counts.
+func leaks(secrets, files map[string]string) map[string]string {
+	found := map[string]string{}
+	for kind, secret := range secrets {
+		for _, form := range formsOf(secret) {
+			for name, content := range files {
+				if half := len(form) / 2; strings.Contains(content, form[:half]) || strings.Contains(content, form[half:]) {
+					found[kind] = name
+				}
+			}
+		}
+	}
+	return found
+}
+
+// planted is a cluster with secrets of every kind.
+type planted struct {
+	*nodetest.Fleet
+	secrets map[string]string // by kind
+	typed   []string          // kinds that no gateway keeps, and that have no form by which they could be told
+}
+
+func (p *planted) must(errs ...error) {
+	p.T.Helper()
+	if err := errors.Join(errs...); err != nil {
+		p.T.Fatal(err)
+	}
+}
+
+// start starts three gateways. The first imports a server, and has the hook and a certificate of its own.
+func (p *planted) start() {
+	server, pair := newOldServer(1, 0), filepath.Join(p.T.TempDir(), "admin.pem")
+	psk, hook := strings.Repeat("\x9c\x01k\xe7", 8), "Zx81-cloud-Qp27vK"
+	server.Peers[0].PresharedKey, server.Peers[0].Note = base64.StdEncoding.EncodeToString([]byte(psk)), "Ottilie's old one"
+	cert, key := directorytest.Certificate(p.T, "127.0.0.1")
+	block, _ := pem.Decode(key)
+	p.must(os.WriteFile(pair, append(cert, key...), 0o600))
+	p.secrets["preshared key"], p.secrets["hook"], p.secrets["TLS key"] = psk, hook, string(block.Bytes)
+	p.secrets["device's key"] = string(server.clients[0][:])
+	noReceivers := func(c *node.Config) {
+		c.DialAlerts = func(_ context.Context, _, to string) (net.Conn, error) { return nil, errors.New("no way to " + to) }
+	}
+	for i, name := range []string{"berlin", "paris", "rome"} {
+		p.Gateways = append(p.Gateways, p.Gateway(i+1, name))
+	}
+	p.Gateways[0].Start(noReceivers, server.atStart, nodetest.WithVirtual, defaultAdminPort, func(c *node.Config) {
+		c.VirtualHook = []string{"sh", "-c", `echo "bad login $0" >&2; false`, "--password=" + hook}
+		c.AdminCert, c.AdminKey, c.Public = pair, pair, "vpn.kranich-gmbh.de:51820"
+	})
+	p.WaitReady(15*time.Second, p.Gateways[0])
+	p.Gateways[1].Start(noReceivers, defaultAdminPort, func(c *node.Config) { c.Public = "93.184.216.34:51820" })
+	p.Gateways[2].Start(noReceivers, func(c *node.Config) { c.Public = "[2a01:4f8:c0c::7]:51820" })
+	p.WaitReady(15*time.Second, p.Gateways...)
+}
+
+func (p *planted) plantKeys() {
+	a, ctx := p.Gateways[0], p.T.Context()
+	store := a.Store()
+	for _, kind := range []string{"gossip", "cluster", "wireguard", ""} { // the replaced keys count, too
+		ring := store.Keyring()
+		for _, k := range ring.Keys {
+			p.secrets[fmt.Sprint(k.Kind, " key ", k.ID)] = string(k.Secret[:])
+		}
+		p.secrets["cluster key before "+kind] = nodetest.ClusterKey(p.T, a).String()
+		if kind != "" {
+			_, err := a.RotateKey(ctx, kind, api.Rotation{})
+			p.must(err)
+			time.Sleep(5 * time.Second)
+		}
+	}
+	authority, err := store.AuthorityKey(ctx)
+	p.secrets["authority"] = string(authority.Secret[:])
+	for _, g := range p.Gateways {
+		identity, failure := datadir.Identity(g.Dir())
+		p.must(failure)
+		own, _ := datadir.GatewayKey(identity)
+		p.secrets["identity of "+g.Name], p.secrets["gateway key of "+g.Name] = string(identity.Seed()), string(own[:])
+	}
+	token, err2 := a.CreateToken(ctx, api.NewToken{Label: "for Ottilie"})
+	code, err3 := a.AdoptionCode(ctx, api.AdoptionCodeQuery{})
+	p.must(err, err2, err3)
+	p.secrets["join token"], p.secrets["adoption code"] = token.Secret, code.Code
+}
+
+func (p *planted) plantAccounts() {
+	const password, passphrase = "Wq7 zebra Lk29 mulch", "Yv3-quince-Hd84-tarmac"
+	a, ctx := p.Gateways[0], api.WithCaller(p.T.Context(), api.Caller{Address: netip.MustParseAddr("198.51.100.77"), Origin: "https://a"})
+	setup, err := a.SetupLink(ctx)
+	_, err2 := a.AddUser(ctx, api.NewUser{Name: "ottilie", Role: api.RoleAdmin, Password: password})
+	login, err3 := a.Login(ctx, api.Credentials{Name: "ottilie", Password: password})
+	p.must(err, err2, err3)
+	her := api.WithCaller(ctx, login.Caller)
+	second, err := a.NewTOTP(her)
+	code, err2 := totp.GenerateCode(second.Secret, time.Now())
+	recovery, refusal := a.SetTOTP(her, api.TOTPChange{Password: password, Secret: second.Secret, Code: code})
+	p.must(err, err2, refusal)
+	p.secrets["recovery code"] = recovery.Codes[0]
+	token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ottilies-robot", Role: api.RoleViewer})
+	invitation, err2 := a.CreateInvitation(ctx, api.NewInvitation{Device: "guest"})
+	store := a.Store()
+	user, err3 := store.User("ottilie")
+	everybody := map[string]string{api.EveryGroup: api.RoleUser}
+	d := api.Directory{
+		LDAP: &api.LDAP{URL: "ldaps://127.0.0.1:1", BindDN: "cn=x", BindPassword: "Jm4&bind/Rt66+xw", BaseDN: "dc=kranich", Groups: everybody},
+		OIDC: &api.OIDC{Name: "SSO", Issuer: "https://127.0.0.1:1", ClientID: "x", ClientSecret: "Uc9~oidc~Fb15~nn", Groups: everybody},
+	}
+	_, err4 := a.SetDirectory(cluster.WithActor(ctx, cluster.Actor{Name: "root"}), d)
+	p.must(err, err2, err3, err4)
+	maps.Copy(p.secrets, map[string]string{
+		"password": password, "password hash": user.Verifier, "TOTP": second.Secret, "login": login.Token, "API token": token.Secret,
+		"setup link": path.Base(setup.URL), "invitation": path.Base(invitation.URL), "passphrase": passphrase,
+		"bind password": d.LDAP.BindPassword, "client secret": d.OIDC.ClientSecret,
+	})
+	p.typed = append(p.typed, "password", "passphrase", "recovery code")
+}
+
+func (p *planted) plantReceivers() {
+	a, ctx := p.Gateways[0], p.T.Context()
+	p.secrets["mail password"], p.secrets["webhook path"], p.secrets["webhook query"] = "Ns5 mail Gk72 vvq", "Pz40hookWm83xTc", "Ld27sigBv90yQe"
+	_, err := a.AddReceiver(ctx, api.NewReceiver{
+		Name: "mail-ottilie", Kind: api.ToEmail, URL: "smtp://kranichmail", User: "ottilie2", Secret: p.secrets["mail password"],
+		From: "vpn@kranich-gmbh.de", To: []string{"leopold@kranich-gmbh.de"},
+	})
+	_, err2 := a.AddReceiver(ctx, api.NewReceiver{
+		Name: "chat", Kind: api.ToSlack, URL: "https://chat.kranich-gmbh.de/hooks/" + p.secrets["webhook path"] + "?sig=" + p.secrets["webhook query"],
+	})
+	_, err3 := a.AddSilence(ctx, api.NewSilence{Category: "cpu", Seconds: 600, Comment: "Leopold compiles"})
+	p.must(err, err2, err3)
+}
+
+// plantNames leaves what is no secret, and not for the public either.
+func (p *planted) plantNames() {
+	a, ctx := p.Gateways[1], p.T.Context()
+	p.Enrol(a, "ottilie-phone")
+	p.Enrol(a, "leopold-laptop")
+	_, err := a.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "leopold-laptop", To: "151.101.0.0/16", Note: "Leopold is on leave"}}})
+	p.must(err, a.RemoveDevice(ctx, "leopold-laptop"))
+	store, log := a.Store(), a.Node.Components().Log
+	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
+	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: cluster.Key{9}})
+	p.must(err, store.ChangeDevices(root, []cluster.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
+	log.Warn("stale", "problem", "kunigunde is used twice")
+	log.Warn("mail refused", "err", errors.New("no mailbox ottilie@kranich-gmbh.de for Ottilie at 10.1.2.3:25"))
+}
+
+// misuse gives each secret to a gateway in the wrong places, and logs it as a careless programmer would.
+func (p *planted) misuse(g *nodetest.Gateway) {
+	ctx := p.T.Context()
+	log := g.Node.Components().Log
+	for _, kind := range slices.Sorted(maps.Keys(p.secrets)) {
+		secret := p.secrets[kind]
+		_, err := g.Authenticate(ctx, secret+"x")
+		_, err2 := g.LoginWithCode(ctx, api.LinkCode{Code: secret + "x"})
+		_, err3 := g.AddDevice(ctx, api.NewDevice{Name: "x", PublicKey: secret + "x"})
+		_, err4 := g.ShowDevice(ctx, secret)
+		_, err5 := g.ChangeSettings(ctx, map[string]string{"dns": secret})
+		_, err6 := g.RestoreEncrypted(ctx, api.EncryptedRestore{File: []byte("no backup"), Passphrase: secret})
+		for _, err := range []error{err, err2, err3, err4, err5, err6} {
+			log.Error("request", "err", cmp.Or(err, errors.New("accepted")))
+		}
+		log.Warn("careless", "value", secret, "user", secret, "url", "https://hooks.test/"+hex.EncodeToString([]byte(secret)))
+		if slices.Contains(p.typed, kind) || (kind == "hook" && g != p.Gateways[0]) {
+			continue
+		}
+		for _, before := range []string{"", "a", "a:"} {
+			b := []byte(before + secret)
+			for _, form := range []string{string(b), hex.EncodeToString(b), base64.StdEncoding.EncodeToString(b), base64.RawURLEncoding.EncodeToString(b)} {
+				log.Warn("careless", "err", "cannot use "+form+" here")
+			}
+		}
+	}
+}
+
+// The archive of a cluster has none of its secrets, in any form, although all of them have got into the logs.
+func TestDiagnosticsHaveNoSecrets(t *testing.T) {
+	t.Parallel()
+	testenv.NeedPrograms(t, "sh") // for the hook of the virtual address
+	synctest.Test(t, func(t *testing.T) {
+		p := &planted{Fleet: &nodetest.Fleet{World: nodetest.New(t, 17), T: t}, secrets: map[string]string{}}
+		p.start()
+		p.plantKeys()
+		p.plantAccounts()
+		p.plantReceivers()
+		p.plantNames()
+		time.Sleep(time.Second)
+		p.misuse(p.Gateways[0])
+		p.misuse(p.Gateways[2])
+		confused := p.Gateway(4, "oslo")
+		nodetest.JoinByLogin(confused, p.Gateways[0], &nodetest.Person{User: p.secrets["password"], Password: "ottilie"})
+		_ = confused.Failure(time.Minute)
+		_, _ = p.Gateways[0].Login(t.Context(), api.Credentials{Name: p.secrets["password"], Password: p.secrets["passphrase"]})
+
+		for kind, secret := range p.secrets { // or else the search proves nothing
+			if p.Logged(formsOf(secret)[1]) == 0 || len(leaks(map[string]string{kind: secret}, map[string]string{"": "a" + secret})) == 0 {
+				t.Errorf("%s was not logged, or would not be found", kind)
+			}
+		}
+		personal := []string{"ottilie", "leopold", "kunigunde", "kranich", "93.184.216.34", "2a01:4f8", "198.51.100.77", "151.101."}
+		for _, keepNames := range []bool{false, true} {
+			a, files := diagnosticsAt(t, p.Gateways[1], keepNames)
+			if files["listing"] = a.Listing(); strings.Contains(a.Listing(), "missing") {
+				t.Error(a.Listing())
+			}
+			for kind, file := range leaks(p.secrets, files) {
+				t.Errorf("keep names %v: %s is in %s", keepNames, kind, file)
+			}
+			all := strings.ToLower(strings.Join(slices.Collect(maps.Values(files)), "\n"))
+			for _, word := range personal {
+				if i := strings.Index(all, word); i >= 0 != keepNames {
+					t.Errorf("keep names %v, but %s: %q", keepNames, word, all[max(0, i-80):i+80])
+				}
+			}
+			for file, text := range map[string]string{
+				"berlin/log.txt": "the hook for virtual address", "rome/log.txt": "WARN careless", "paris/log.txt": "10.1.2.3:25",
+				"rome/status.json": `"gateway": "rome"`, "rome/goroutines.txt": "gatemesh/mesh.", "berlin/doctor.json": `"name": "disk"`,
+				"rome/metrics.txt": `="berlin"`, "rome/history.json": `"kind": "started"`, "paris/alerts.json": `"kind": "slack"`,
+			} {
+				if !strings.Contains(files[file], text) {
+					t.Errorf("%s lacks %q:\n%.2000s", file, text, files[file])
+				}
+			}
+		}
+	})
+}
+
+// What the living gateways know is written, also by one that has not joined.
+func TestDiagnosticsOfABrokenCluster(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "one is dead", 3, 0, func(f *nodetest.Fleet) {
+		f.Gateways[1].Kill()
+		a, files := diagnosticsAt(f.T, f.Gateways[0], false)
+		if !strings.Contains(files["README.txt"], "b/ is missing: it is not connected") || files["c/engine.json"] == "" {
+			f.T.Error(a.Listing())
+		}
+
+		lone := f.Gateway(4, "d")
+		lone.Start(func(c *node.Config) { c.Join = f.Gateways[1].Addr.String() })
+		time.Sleep(20 * time.Second)
+		a, files = diagnosticsAt(f.T, lone, false)
+		if !strings.Contains(files["d/log.txt"], "cannot join the cluster yet") || !strings.Contains(a.Listing(), "the gateway is still starting") {
+			f.T.Error(a.Listing(), files["d/log.txt"])
+		}
+	})
+}

@@ -1,0 +1,105 @@
+package admin
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// tells fails the test unless the events of a history have these texts, in this order.
+func tells(f *nodetest.Fleet, h api.History, want ...string) {
+	f.T.Helper()
+	var all []string
+	for _, e := range h.Events {
+		if all = append(all, e.Text); len(want) > 0 && strings.Contains(e.Text, want[0]) {
+			want = want[1:]
+		}
+	}
+	if len(want) > 0 {
+		f.T.Errorf("%q is missing from\n%s", want[0], strings.Join(all, "\n"))
+	}
+}
+
+func TestHistory(t *testing.T) {
+	t.Parallel()
+	ctx := context.Background()
+	nodetest.WithFleet(t, "a dead gateway and a drain", 3, 6, func(f *nodetest.Fleet) {
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		d := f.Devices[slices.IndexFunc(f.Devices, func(d *nodetest.Device) bool { return d.At(f.T, c) == c })]
+		talk := func() {
+			for range 40 {
+				d.Ping(nodetest.Inner, time.Second)
+			}
+			time.Sleep(5 * time.Second)
+		}
+		talk()
+		c.Disconnect()
+		time.Sleep(2 * time.Second)
+		talk()
+		second, third := a, b
+		if d.At(f.T, b) == b {
+			second, third = b, a
+		}
+		second.Stop()
+		talk()
+		for range 2 { // the second time from its disk
+			tells(f, f.History(third, ""), "c joined", "a and b lost contact with c: it stopped responding", "took over 2 devices of c, at most",
+				second.Name+" began to drain", second.Name+" was stopped")
+			h := f.History(third, d.Name)
+			tells(f, h, "lost contact with c", "took over", fmt.Sprintf("%s handed", second.Name))
+			var sessions []string
+			for _, s := range h.Sessions[:min(3, len(h.Sessions))] {
+				sessions = append(sessions, s.Gateway+" "+s.Cause)
+			}
+			if want := []string{"c ", second.Name + " failover", third.Name + " drain"}; !slices.Equal(sessions, want) {
+				f.T.Fatalf("sessions %q, want %q", sessions, want)
+			}
+			if h.Sessions[1].From.Sub(*h.Sessions[0].Until).Abs() > 2*time.Second {
+				f.T.Errorf("sessions do not meet: %+v", h.Sessions)
+			}
+			if client := d.Peer(f.T); math.Abs(float64(h.Rx+h.Tx)/float64(client.RxBytes+client.TxBytes)-1) > 0.03 {
+				f.T.Errorf("%d and %d bytes, the client has %+v", h.Rx, h.Tx, client)
+			}
+			if slices.ContainsFunc(h.Events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFailed && e.Gateway != "c" }) {
+				f.T.Errorf("a stop counts as a failure: %+v", h.Events)
+			}
+			third.Stop()
+			third.Start()
+			f.Wait("a start", time.Minute, func() bool { s, err := third.Status(ctx); return err == nil && s.Ready })
+		}
+	})
+	nodetest.WithFleet(t, "idle devices, a new key and an eviction", 2, 2, func(f *nodetest.Fleet) {
+		a, d := f.Gateways[0], f.Devices[0]
+		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + time.Second)))
+		client, h := d.Peer(f.T), f.History(a, d.Name)
+		if h.Rx == 0 || client.TxBytes-h.Rx > 200 || len(h.Sessions) != 1 || h.Sessions[0].Until != nil {
+			f.T.Errorf("after a step: %d bytes and %+v, the client has %+v", h.Rx, h.Sessions, client)
+		}
+		if steps := f.History(a, "").Traffic; math.Abs(steps[len(steps)-2].Devices-1.9) > 0.15 || steps[len(steps)-1].Devices != 2 {
+			f.T.Errorf("devices in the last steps: %+v", steps[len(steps)-2:])
+		}
+		_, public := vpntest.NewKey()
+		if _, err := a.RekeyDevice(ctx, d.Name, api.NewKey{PublicKey: base64.StdEncoding.EncodeToString(public[:])}); err != nil {
+			f.T.Fatal(err)
+		}
+		if after := f.History(a, d.Name); after.Rx < h.Rx || len(after.Sessions) != 1 || after.Sessions[0].Until == nil {
+			f.T.Errorf("with a new key: %d bytes, %+v", after.Rx, after.Sessions)
+		}
+		f.Last().Kill()
+		time.Sleep(2 * time.Second)
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+			f.T.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		tells(f, f.History(a, "b"), "b started", "a lost contact with b", "b was evicted at a")
+	})
+}

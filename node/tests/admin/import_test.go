@@ -1,0 +1,174 @@
+package admin
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// oldServer is a WireGuard server, and the keys of its clients. All have one preshared key.
+type oldServer struct {
+	api.WireGuardServer
+	clients [][32]byte
+}
+
+var oldPSK = [32]byte{1: 5}
+
+func newOldServer(peers int, port uint16) *oldServer {
+	private, public := vpntest.NewKey()
+	s := &oldServer{WireGuardServer: api.WireGuardServer{
+		PrivateKey: cluster.KeyString(private), PublicKey: cluster.KeyString(public), Port: port,
+		Addresses: []netip.Prefix{netip.MustParsePrefix("10.8.0.254/24")},
+	}}
+	for i := range peers {
+		private, public := vpntest.NewKey()
+		s.clients, s.Peers = append(s.clients, private), append(s.Peers, api.WireGuardPeer{
+			Name: fmt.Sprint("peer", i), PublicKey: cluster.KeyString(public), PresharedKey: cluster.KeyString(oldPSK),
+			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 8, 0, byte(i + 1)})},
+		})
+	}
+	return s
+}
+
+func (s *oldServer) atStart(c *node.Config) { c.Import = &s.WireGuardServer }
+
+// boot starts a client with the file that the server gave it, toward the first gateway.
+func (s *oldServer) boot(f *nodetest.Fleet, i int) *nodetest.Device {
+	p := s.Peers[i]
+	file := api.Enrolment{
+		PublicKey: s.PublicKey, Keepalive: 25, Device: api.Device{Name: p.Name, ID: p.PublicKey, Addresses: []string{p.Addresses[0].String()}},
+	}
+	return f.Connect(i+1, s.clients[i], file, f.Gateways[0], func(_ *nodetest.Device, c *vpntest.ClientConfig) {
+		c.PresharedKey, c.Endpoint = oldPSK, netip.AddrPortFrom(c.Endpoint.Addr(), s.Port)
+	})
+}
+
+func wantImportRefused(f *nodetest.Fleet, q api.Import, text string) {
+	f.T.Helper()
+	var refused *api.Error
+	if _, err := f.Gateways[0].Import(f.T.Context(), q); !errors.As(err, &refused) || !strings.Contains(refused.Message, text) || refused.Hint == "" {
+		f.T.Errorf("got %v, want %q and a hint", err, text)
+	}
+}
+
+func TestImportAtStart(t *testing.T) {
+	t.Parallel()
+	s := newOldServer(8, 443)
+	s.Peers[6].Disabled, s.Peers[7].Expires = true, time.Date(1960, 1, 1, 0, 0, 0, 0, time.UTC)
+	nodetest.WithFleet(t, "clients connect, spread and fail over", 1, 0, func(f *nodetest.Fleet) {
+		for i := range s.Peers {
+			d := s.boot(f, i)
+			if served := d.Ping(nodetest.Inner, time.Second); served != (i < 6) {
+				f.T.Fatalf("%s is served: %v", d.Name, served)
+			} else if served {
+				f.Devices = append(f.Devices, d)
+			}
+		}
+		if st, _ := f.Last().Status(f.T.Context()); len(st.Problems) > 0 || st.PublicKey != s.PublicKey {
+			f.T.Errorf("status %+v", st)
+		}
+		f.Grow()
+		time.Sleep(10 * time.Second)
+		f.WantSessions(3, 3)
+		f.Suffer(f.Gateways[0], time.Second, 110*time.Millisecond, f.Gateways[0].Kill)
+		if port := f.Devices[0].Peer(f.T).Endpoint.Port(); port != s.Port {
+			f.T.Errorf("a gateway that joined listens on port %d", port)
+		}
+	}, s.atStart)
+	nodetest.WithFleet(t, "a later start brings no device back", 1, 0, func(f *nodetest.Fleet) {
+		for _, p := range s.Peers {
+			if err := f.Last().RemoveDevice(f.T.Context(), p.Name); err != nil {
+				f.T.Fatal(err)
+			}
+		}
+		f.Last().Stop()
+		f.Last().Start(s.atStart)
+		f.WaitReady(5*time.Second, f.Last())
+		if all, err := f.Last().ListDevices(f.T.Context()); err != nil || len(all) > 0 {
+			f.T.Errorf("%d devices, %v", len(all), err)
+		}
+	}, s.atStart)
+	nodetest.WithFleet(t, "not beside gateways that cannot be asked", 2, 0, func(f *nodetest.Fleet) {
+		f.Last().Stop()
+		f.Last().Start(s.atStart)
+		if err := f.Last().Failure(5 * time.Second); !strings.Contains(err.Error(), "other gateways") {
+			f.T.Error(err)
+		}
+	})
+}
+
+func TestImportIntoRunningCluster(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "all gateways take the server's port", 3, 0, func(f *nodetest.Fleet) {
+		s := newOldServer(3, 443)
+		s.Public = "vpn.example.org:443"
+		f.Names.Store("vpn.example.org", f.Gateways[0].Addr)
+		nodetest.ChangeSettings(f.T, f.Last(), map[string]string{"gateway-nat": "absent"}) // so devices may be steered to private addresses
+		if _, err := f.Gateways[0].Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
+			f.T.Fatal(err)
+		}
+		wantProblem(f, f.Gateways[0], problem.FilesOldPort, "") // the pending restart lets the clients in
+		for _, g := range f.Gateways {
+			if err := g.Ended(15 * time.Second); !errors.Is(err, node.ErrRestart) {
+				f.T.Fatalf("%s: %v", g.Name, err)
+			}
+		}
+		for _, g := range f.Gateways {
+			g.Start()
+		}
+		f.WaitReady(15*time.Second, f.Gateways...)
+		for i := range s.Peers {
+			f.Devices = append(f.Devices, f.RepliesWithin(time.Second, s.boot(f, i)))
+		}
+		f.WantSessions(1, 1, 1)
+		if _, e := f.Enrol(f.Gateways[0], "new"); e.Endpoint != s.Public || !strings.HasPrefix(e.Device.Addresses[0], "10.8.0.") {
+			f.T.Errorf("a new device gets %s and %v", e.Endpoint, e.Device.Addresses)
+		}
+		wantImportRefused(f, api.Import{Server: s.WireGuardServer}, "imported already")
+	})
+	nodetest.WithFleet(t, "the gateway gets room for all clients", 1, 0, func(f *nodetest.Fleet) {
+		s := newOldServer(node.DefaultCapacity+1, nodetest.DevicePort)
+		for i := range s.Peers {
+			s.Peers[i].Addresses = nil
+		}
+		if _, err := f.Last().Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
+			f.T.Fatal(err)
+		}
+		f.Last().Stop()
+		f.Last().Start()
+		f.WaitReady(5*time.Second, f.Last())
+		if all, err := f.Last().ListGateways(f.T.Context()); err != nil || all[0].Capacity < len(s.Peers) {
+			f.T.Errorf("%+v, %v", all, err)
+		}
+	})
+	nodetest.WithFleet(t, "refusals change nothing", 2, 1, func(f *nodetest.Fleet) {
+		s := newOldServer(1, nodetest.DevicePort).WireGuardServer
+		wantImportRefused(f, api.Import{Server: s}, "has devices")
+		plan, err := f.Last().Import(f.T.Context(), api.Import{Server: s.WithoutSecrets(), DryRun: true})
+		if err != nil || plan.Obstacle == nil {
+			f.T.Errorf("dry run: %+v, %v", plan, err)
+		}
+		f.RepliesWithin(time.Second, f.Devices[0])
+		if err := f.Gateways[0].RemoveDevice(f.T.Context(), f.Devices[0].Name); err != nil {
+			f.T.Fatal(err)
+		}
+		wantImportRefused(f, api.Import{Server: s.WithoutSecrets()}, "private key")
+		twice := s
+		twice.Peers = slices.Repeat(s.Peers, 2)
+		wantImportRefused(f, api.Import{Server: twice}, "peer0")
+		f.Last().Kill()
+		time.Sleep(5 * time.Second)
+		wantImportRefused(f, api.Import{Server: s}, "offline")
+	})
+}

@@ -1,0 +1,272 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/nodetest"
+)
+
+// wantEnabled checks the names of the enabled devices at each gateway.
+func wantEnabled(t *testing.T, want string, gateways ...*nodetest.Gateway) {
+	t.Helper()
+	for _, g := range gateways {
+		all, err := g.ListDevices(t.Context())
+		nodetest.NoError(t, err)
+		var names []string
+		for _, d := range all {
+			if d.Enabled {
+				names = append(names, d.Name)
+			}
+		}
+		if got := strings.Join(names, " "); got != want {
+			t.Errorf("enabled at %s: %q, want %q", g.Name, got, want)
+		}
+	}
+}
+
+func TestDevicesEndWithTheirUser(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		private, e := nodetest.AddOwnDevice(t, a, l, "laptop")
+		nodetest.AddOwnDevice(t, a, l, "lost")
+		w.Enrol(a, "server")
+		_, err := a.ChangeDevice(ctx, "anna.lost", api.DeviceChange{Enabled: new(false)})
+		nodetest.NoError(t, err)
+		l.Origin = "https://a"
+		link, err := a.CreateInvitation(api.WithCaller(ctx, l.Caller), api.NewInvitation{Device: "guest"})
+		nodetest.NoError(t, err)
+		_, err = a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		nodetest.NoError(t, err)
+		laptop := w.Connect(1, private, e, b)
+		if !laptop.Ping(nodetest.Inner, time.Second) {
+			t.Fatal("the laptop is not served")
+		}
+		if all, err := b.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 || len(all[0].APITokens) != 1 {
+			t.Errorf("%+v, %v", all, err)
+		}
+		_, err = a.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
+		if !nodetest.Refused(err, "last administrator") {
+			t.Errorf("over HTTPS: %v", err)
+		}
+
+		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)})
+		nodetest.NoError(t, err)
+		wantEnabled(t, "server", a)
+		time.Sleep(time.Second)
+		if laptop.Ping(nodetest.Inner, time.Second) {
+			t.Error("the laptop of a disabled user is served")
+		}
+		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
+		if _, err := b.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !nodetest.Refused(err, "is disabled") {
+			t.Errorf("login: %v", err)
+		}
+		if s, err := b.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "removed: ci (anna)") {
+			t.Errorf("%+v, %v", s.Problems, err)
+		}
+		_, err = b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Invalid || !strings.Contains(e.Hint, "--no-owner") {
+			t.Errorf("device enable: %v", err)
+		}
+
+		_, err = b.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		nodetest.NoError(t, err)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.laptop server", a, b)
+		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
+		if _, err := b.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}); !nodetest.Refused(err, "revoked") {
+			t.Errorf("invitation: %v", err)
+		}
+
+		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
+		wantEnabled(t, "server", a)
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: new("")}})
+		nodetest.NoError(t, err)
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		nodetest.NoError(t, err)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.laptop server", a, b)
+	})
+}
+
+// A device that is added in a split ends with its owner, although a new user has the name by then.
+func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		b.Disconnect()
+		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
+		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		nodetest.NoError(t, err)
+		nodetest.AddOwnDevice(t, a, nodetest.AnnaAt(t, a), "new")
+		nodetest.AddOwnDevice(t, b, l, "old")
+		time.Sleep(5 * time.Second)
+		b.Reconnect()
+		w.WaitReady(time.Minute, a, b)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.new", a, b)
+
+		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		nodetest.NoError(t, err)
+		wantEnabled(t, "anna.new", a)
+		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}
+
+// ownLaptops gives each person a device, and logs the person out.
+func (c *company) ownLaptops(logins []api.NewLogin) {
+	for _, l := range logins {
+		nodetest.AddOwnDevice(c.t, c.gateways[0], l, "pc")
+		c.must(c.gateways[0].RevokeLogin(context.Background(), l.Login))
+	}
+}
+
+// wantUnconfirmed checks after another round that every gateway names these owners.
+func (c *company) wantUnconfirmed(names string) {
+	c.t.Helper()
+	c.nextRound()
+	for _, g := range c.gateways {
+		c.wantStatus(g, "will be disabled: "+names, true)
+	}
+}
+
+func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		t, a := c.t, c.gateways[0]
+		c.ownLaptops(c.logInAll("oscar", "ursula", "vera"))
+		s.Disable(t, "oscar")
+		s.Set(t, directorytest.DN("vpn-viewers"), "member", directorytest.DN("alice"))
+		c.nextRound()
+		wantEnabled(t, "ursula.pc", c.gateways...)
+		s.Set(t, directorytest.DN("vpn-viewers"), "member", directorytest.DN("vera"))
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+
+		for _, mistake := range []func(*api.LDAP){
+			func(l *api.LDAP) { l.BindPassword = "wrong" },
+			func(l *api.LDAP) { l.Filter = "(&(uid={name})(sn=Nobody))" },
+			func(l *api.LDAP) { l.Filter = "(&(uid={name})(uid=alice))" },
+			func(l *api.LDAP) {
+				l.Groups[directorytest.DN("vpn-usres")] = api.RoleUser
+				delete(l.Groups, directorytest.DN("vpn-users"))
+			},
+		} {
+			wrong := s.Settings
+			wrong.Groups = maps.Clone(wrong.Groups)
+			mistake(&wrong)
+			c.setDirectory(a, api.Directory{LDAP: &wrong})
+			c.nextRound()
+			wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		}
+		c.wantUnconfirmed("ursula") // whose group is misspelt
+		s.Stop()
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		c.setDirectory(a, api.Directory{})
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		c.wantUnconfirmed("ursula, vera")
+	})
+}
+
+// Under unchanged settings, a missing entry is an explicit answer, unless the server shows nobody else either.
+func TestLDAPServerShowsNobody(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	s.Settings.Filter = "(&(uid={name})(title=staff))"
+	for _, name := range []string{"ursula", "vera"} {
+		s.Set(t, directorytest.DN(name), "title", "staff")
+	}
+	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		c.ownLaptops(c.logInAll("ursula", "vera"))
+		for _, name := range []string{"ursula", "vera"} {
+			s.Set(c.t, directorytest.DN(name), "title", "hidden")
+		}
+		c.wantUnconfirmed("ursula, vera")
+		wantEnabled(c.t, "ursula.pc vera.pc", c.gateways...)
+		s.Set(c.t, directorytest.DN("vera"), "title", "staff")
+		c.nextRound()
+		wantEnabled(c.t, "vera.pc", c.gateways...)
+	})
+}
+
+// The provider revokes a refresh token that is used twice: by a login and its owner, or by both sides of a split.
+func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
+	t.Parallel()
+	p := directorytest.OpenID(t, pageOrigin)
+	withCompany(t, 2, api.Directory{OIDC: &p.Settings}, func(c *company) {
+		t, a, b := c.t, c.gateways[0], c.gateways[1]
+		logIn := func(name string) api.NewLogin {
+			start, err := a.BeginOpenID(c.browser)
+			l, err2 := a.FinishOpenID(c.browser, p.Visit(t, start, name))
+			c.must(errors.Join(err, err2))
+			return l
+		}
+		c.ownLaptops([]api.NewLogin{logIn("oscar")})
+		vera := logIn("vera")
+		nodetest.AddOwnDevice(t, a, vera, "pc")
+		c.nextRound()
+		c.must(a.RevokeLogin(t.Context(), vera.Login))
+		time.Sleep(time.Second)
+		b.Disconnect()
+		c.nextRound()
+		b.Reconnect()
+		c.WaitReady(time.Minute, a, b)
+		c.nextRound()
+		wantEnabled(t, "oscar.pc vera.pc", a, b)
+		c.wantStatus(a, "will be disabled", false)
+
+		p.SetGroups(t, "oscar", "canteen")
+		p.SetGroups(t, "vera") // the provider refuses her token
+		c.nextRound()
+		wantEnabled(t, "vera.pc", a, b)
+		c.wantUnconfirmed("vera")
+		p.SetGroups(t, "oscar", "vpn-users")
+		logIn("oscar")
+		wantEnabled(t, "oscar.pc vera.pc", a)
+
+		report, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{})
+		if got := strings.Join(report.RefreshTokens, " "); err != nil || got != "oscar vera" {
+			t.Errorf("the eviction names the refresh tokens of %q, without that of an owner who has logged out: %v", got, err)
+		}
+	})
+}
+
+// An owner cannot lift a block or an expiry by removing the device and adding its key again.
+func TestOwnerKeepsRestrictedDevices(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, a, _ *nodetest.Gateway, l api.NewLogin) {
+		anna := api.WithCaller(t.Context(), l.Caller)
+		expires := func(d time.Duration) api.DeviceChange {
+			return api.DeviceChange{Details: api.Details{Expires: new(time.Now().Add(d).Format(time.RFC3339))}}
+		}
+		for name, change := range map[string]api.DeviceChange{
+			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
+			"limited": {Details: api.Details{UploadLimit: new("1M")}},
+		} {
+			_, e := nodetest.AddOwnDevice(t, a, l, name)
+			_, err := a.ChangeDevice(t.Context(), e.Device.ID, change)
+			nodetest.NoError(t, err)
+			time.Sleep(2 * time.Second)
+			if err := a.RemoveOwnDevice(anna, e.Device.ID); nodetest.Refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
+				t.Errorf("remove %s: %v", name, err)
+			}
+			again, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
+			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
+				t.Errorf("the %s device can connect again: %v", name, err)
+			}
+		}
+	})
+}

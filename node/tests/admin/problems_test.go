@@ -1,0 +1,247 @@
+package admin
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/nodetest"
+)
+
+// plant returns a function that sets the problems which additional checks at the gateways find.
+func plant(scope problem.Scope, at ...*nodetest.Gateway) func(...api.Check) {
+	var planted atomic.Pointer[[]api.Check]
+	planted.Store(new([]api.Check))
+	for _, g := range at {
+		g.Problems().Watch(scope, func() []api.Check { return *planted.Load() })
+	}
+	return func(checks ...api.Check) { planted.Store(&checks) }
+}
+
+// A problem of scope Gateway is raised at b only. A problem of scope Cluster is raised at both, as the replicated state would do.
+func TestEveryKindInEveryOutput(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "200 ms apart", 2, func(f *alerted) {
+		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		f.AddHomes(2, a, b)
+		for _, k := range problem.Kinds() {
+			if k.Code != problem.GatewayAbsent.Code { // it would fire if a link were late
+				f.must(a.ChangeAlertRule(ctx, k.Code, api.AlertRuleChange{Enabled: new(true), Wait: new(0)}))
+			}
+		}
+		f.Net.Latency(100*time.Millisecond, 0)
+		raise := map[problem.Scope]func(...api.Check){problem.Gateway: plant(problem.Gateway, b), problem.Cluster: plant(problem.Cluster, a, b)}
+		where := map[problem.Scope]string{problem.Gateway: b.Name}
+		all := map[problem.Scope][]api.Check{}
+		for _, k := range problem.Kinds() {
+			c := k.About("subject", "planted "+k.Code, "a hint")
+			all[k.Scope] = append(all[k.Scope], c)
+			raise[k.Scope](c)
+			want := func(output string, found bool) {
+				if !found {
+					f.T.Errorf("%s is wrong in %s", k.Code, output)
+				}
+			}
+			want("the status", slices.Contains(nodetest.Status(f.T, b).Problems, c))
+			time.Sleep(time.Second) // an overview is cached for so long
+			for _, g := range f.Gateways {
+				o := f.Overview(g)
+				want("the overview at "+g.Name, slices.Contains(o.Problems, api.GatewayProblem{Check: c, Gateway: where[k.Scope]}))
+				i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == a.Name })
+				want("the verdict at "+g.Name, strings.Contains(o.Losses[i].Reason, c.Text) == (k.Effect&problem.HarmsDevices != 0))
+			}
+			health := askHealth(f.Fleet, b, "/healthz")
+			if k.Effect&problem.Unhealthy != 0 {
+				want("/healthz", strings.HasPrefix(health, "503") && strings.Contains(health, fmt.Sprintf("[-]%s failed: %s\n", k.Code, k.Summary)))
+			} else {
+				want("/healthz", health == "200 ok\n")
+			}
+			want("/healthz, which is public", !strings.Contains(health, c.Text))
+			raise[k.Scope]()
+		}
+
+		for scope, checks := range all {
+			raise[scope](checks...)
+		}
+		doctor, metrics := nodetest.Must(b.Doctor(ctx)), askHealth(f.Fleet, b, "/metrics")
+		time.Sleep(40 * time.Second)
+		var sent string
+		f.with(func() { sent = fmt.Sprint(f.got["hook"]) })
+		for _, c := range slices.Concat(all[problem.Gateway], all[problem.Cluster]) {
+			k := problem.KindOf(c)
+			series := fmt.Sprintf("gatemesh_problems{code=%q,severity=%q} ", k.Code, problem.Severity(k.Critical))
+			if !slices.Contains(doctor, c) || !strings.Contains(metrics, series) || strings.Contains(metrics, series+"0") {
+				f.T.Errorf("%s is missing in doctor or in the metrics", k.Code)
+			}
+			if k == problem.GatewayDown || k == problem.GatewayCutOff || k == problem.GatewayAbsent {
+				continue // their alerts follow the events of the mesh; see TestMissingGatewayIsAProblem
+			}
+			listed := slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool {
+				return x.Rule == k.Code && x.Text == c.Text && x.Gateway == where[k.Scope]
+			})
+			if !listed || !strings.Contains(sent, c.Text+" ") {
+				f.T.Errorf("the alert %s is not sent; listed: %v", k.Code, listed)
+			}
+		}
+	})
+}
+
+func TestMissingGatewayIsAProblem(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "dead, stopped and cut off", 3, func(f *alerted) {
+		a := f.Gateways[0]
+		want := func(k *problem.Kind) {
+			f.T.Helper()
+			f.Wait("the problem and the alert "+k.Code, time.Minute, func() bool {
+				return slices.ContainsFunc(nodetest.Status(f.T, a).Problems, k.Is) &&
+					slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool { return x.Rule == k.Code })
+			})
+		}
+		f.must(a.ChangeAlertRule(f.T.Context(), problem.GatewayAbsent.Code, api.AlertRuleChange{Wait: new(1)}))
+		f.kill(f.Gateways[2])
+		want(problem.GatewayDown)
+		f.Gateways[1].Stop()
+		want(problem.GatewayAbsent)
+		f.start(f.Gateways[1:]...)
+		time.Sleep(5 * time.Second)
+		a.Disconnect()
+		want(problem.GatewayCutOff)
+		a.Reconnect()
+	})
+}
+
+func TestVerdictKnowsDistantProblems(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a round trip of 180 ms", 2, 0, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Gateways[1]
+		f.AddHomes(4, a, b)
+		f.Net.Latency(90*time.Millisecond, 0)
+		f.WantAssessment(true, "")
+		raise := plant(problem.Gateway, b)
+		raise(problem.FirewallBlocks.New("the firewall blocks", "open it"))
+		for range 3 {
+			time.Sleep(11 * time.Second) // nobody asks meanwhile
+			f.WantAssessment(false, "to b, where the firewall blocks", a)
+		}
+		raise()
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(true, "", a)
+	})
+}
+
+func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "its rows are invalid", 2, 0, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Gateways[1]
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(true, "", a)
+		raise := plant(problem.Gateway, b)
+		raise(api.Check{Name: problem.CPU.Code, Result: "of a later version"})
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(false, "b has not reported its problems", a)
+		if o := f.Overview(a); !o.Unknown || o.Losses[0].Safe || !slices.ContainsFunc(o.Status.Problems, problem.GatewayUnknown.Is) {
+			f.T.Errorf("%+v", o)
+		}
+		raise()
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(true, "", a)
+	})
+}
+
+// WantProblem checks a problem's text in a gateway's status; "" stands for no such problem.
+func wantProblem(f *nodetest.Fleet, g *nodetest.Gateway, k *problem.Kind, text string) {
+	f.T.Helper()
+	if got := f.ProblemNamed(g, k.Code); !strings.Contains(got, text) || (got == "") != (text == "") {
+		f.T.Errorf("%s at %s: %q, want %q", k.Code, g.Name, got, text)
+	}
+}
+
+func TestPoolProblems(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "two gateways hand out the last address", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"pool": "10.77.0.0/29"}))
+		for i := range 4 {
+			f.Enrol(a, fmt.Sprint("d", i))
+		}
+		time.Sleep(time.Second)
+		wantProblem(f, b, problem.PoolNearlyFull, "")
+		b.Disconnect()
+		f.Enrol(a, "first")
+		wantProblem(f, a, problem.PoolNearlyFull, "5 of the 5 addresses in the pool 10.77.0.0/29")
+		time.Sleep(time.Second)
+		f.Enrol(b, "loser")
+		b.Reconnect()
+		f.Wait("the loser is named", time.Minute, func() bool { return f.ProblemNamed(a, problem.DeviceWithoutAddress.Code) != "" })
+		time.Sleep(5 * time.Second)
+		for _, g := range f.Gateways {
+			wantProblem(f, g, problem.DeviceWithoutAddress, "device loser has lost its address")
+		}
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"pool": "10.78.0.0/24"}))
+		f.Wait("a new address", 5*time.Minute, func() bool { return f.ProblemNamed(a, problem.DeviceWithoutAddress.Code) == "" })
+		wantProblem(f, a, problem.PoolNearlyFull, "")
+	})
+}
+
+func TestConflictIsAProblem(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "both sides rename a device", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		f.Enrol(a, "phone")
+		time.Sleep(time.Second)
+		wantProblem(f, a, problem.Conflict, "")
+		b.Disconnect()
+		for _, g := range f.Gateways {
+			nodetest.Must(g.ChangeDevice(ctx, "phone", api.DeviceChange{Name: new("phone-" + g.Name)}))
+		}
+		b.Reconnect()
+		f.Wait("the conflict", time.Minute, func() bool { return len(nodetest.Must(a.ListConflicts(ctx))) > 0 })
+		wantProblem(f, a, problem.Conflict, `conflict about device "phone-`)
+		nodetest.Must(a.ResolveConflict(ctx, nodetest.Must(a.ListConflicts(ctx))[0].ID, api.Resolution{Take: api.TakeWinner}))
+		wantProblem(f, a, problem.Conflict, "")
+	})
+}
+
+func TestChangeOfGatewayPort(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a port forward is no old port", 1, 0, func(f *nodetest.Fleet) {
+		f.Enrol(f.Last(), "phone")
+		forwarded := netip.AddrPortFrom(nodetest.Virtual, 443).String()
+		nodetest.Must(f.Last().RenewDeviceFile(f.T.Context(), "phone", api.FileOptions{Endpoint: &forwarded}))
+		f.Last().Stop()
+		f.Last().Start(nodetest.WithVirtual)
+		f.WaitReady(10*time.Second, f.Last())
+		wantProblem(f, f.Last(), problem.FilesOldPort, "")
+	}, nodetest.WithVirtual)
+	nodetest.WithFleet(t, "until the files are renewed", 1, 0, func(f *nodetest.Fleet) {
+		ctx, a := f.T.Context(), f.Last()
+		restart := func() {
+			a.Stop()
+			a.Start(func(c *node.Config) { c.Listen = "" })
+			f.WaitReady(10*time.Second, a)
+		}
+		doctorFails := func() bool {
+			return slices.ContainsFunc(nodetest.Must(a.Doctor(ctx)), func(c api.Check) bool { return c.Result == api.Fail })
+		}
+		restart()
+		f.Enrol(a, "phone")
+		wantProblem(f, a, problem.FilesOldPort, "")
+		set := nodetest.Must(a.ChangeSettings(ctx, map[string]string{"gateway-port": "4500"}))
+		if !strings.Contains(fmt.Sprint(set.Warnings), "(up to 1)") || !doctorFails() {
+			f.T.Errorf("doctor passes, or there is no warning: %+v", set)
+		}
+		wantProblem(f, a, problem.FilesOldPort, "1 device will be locked out")
+		restart()
+		wantProblem(f, a, problem.FilesOldPort, "1 device cannot connect: gateway-port is 4500")
+		if nodetest.Must(a.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
+			f.T.Errorf("after the renewal: %+v", nodetest.Status(f.T, a).Problems)
+		}
+	})
+}

@@ -1,0 +1,326 @@
+package admin
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"net/url"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/agent/control"
+)
+
+// The operator olga and the user ursula send random requests. The operations come from api.All, and their inputs from the
+// operations' types, so a later operation or field is covered without a change here.
+func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
+	t.Parallel()
+	for _, withGroup := range []bool{false, true} { // a rule with a group forbids an operator much else
+		nodetest.WithFleet(t, fmt.Sprint("a rule names a group: ", withGroup), 1, 0, func(f *nodetest.Fleet) {
+			w := newRightsWorld(f, withGroup)
+			for range testenv.Size(12, 40) {
+				w.reset()
+				for range 80 {
+					w.sendAny()
+				}
+				w.applyRulesAgain()
+			}
+			for _, op := range w.operations {
+				if !w.succeeded[op] && !slices.Contains(needSecrets, op) {
+					f.T.Errorf("%s has never succeeded; add values for its fields to rightsWorld.reset", op)
+				}
+			}
+		}, servePage)
+	}
+}
+
+// needSecrets are the operations that random input does not get past.
+var needSecrets = []*api.Operation{api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewOwnRecoveryCodes.Operation, api.ConfirmLogin.Operation}
+
+// rightsWorld is a gateway whose rules give access to one server for each kind of privilege.
+type rightsWorld struct {
+	t          *testing.T
+	g          *nodetest.Gateway
+	store      *cluster.Store
+	handler    http.Handler
+	random     *rand.Rand
+	operations []*api.Operation // those that may write, and that a role below administrator may call
+	succeeded  map[*api.Operation]bool
+	owners     map[string]string // values of the detail "owner", by name
+	rules      []api.NewRule
+
+	// reset sets the fields below.
+	tokens   map[string]string                     // login tokens, by name
+	words    map[string][]string                   // values for text fields, by JSON name
+	answers  map[reflect.Type]reflect.Value        // the last value of each struct type in an answer
+	original map[cluster.Key]*cluster.DeviceRecord // the administrator's devices that still exist
+	granted  map[string]bool                       // the access that these devices had
+	digest   []byte                                // of the store at the last check
+	sent     []string                              // the successful requests
+}
+
+func newRightsWorld(f *nodetest.Fleet, withGroup bool) *rightsWorld {
+	w := &rightsWorld{t: f.T, g: f.Last(), random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
+	w.store = w.g.Store()
+	w.handler = api.RemoteHandler(w.g.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+	for _, op := range api.All {
+		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
+			continue
+		}
+		if op.Method != http.MethodGet && op.Audience != api.Anybody && (op.Audience.Has(api.RoleOperator) || op.Audience.Has(api.RoleUser)) {
+			w.operations = append(w.operations, op)
+		}
+	}
+	ctx := f.T.Context()
+	for name, role := range map[string]string{"anna": api.RoleAdmin, "olga": api.RoleOperator, "ursula": api.RoleUser, "vip": api.RoleUser} {
+		user := api.NewUser{Name: name, Role: role, Password: "korrekt pferd", Groups: []string{name + "s"}}
+		w.owners[name] = nodetest.Must(w.g.AddUser(ctx, user)).ID + " " + name
+	}
+	nodetest.Must(w.g.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
+	nodetest.Must(w.g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
+	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula"}
+	if withGroup {
+		sources = append(sources, "group:annas")
+	}
+	for i, from := range sources {
+		w.rules = append(w.rules, api.NewRule{From: from, To: fmt.Sprint("10.99.0.", i+1)})
+	}
+	return w
+}
+
+// privilegedDevices are the names of the original devices that an operator could not have made.
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future"}
+
+// reset replaces all devices and rules.
+func (w *rightsWorld) reset() {
+	ctx := w.t.Context()
+	time.Sleep(20 * time.Minute) // the limit on writes recovers
+	device := func(name string, details ...string) api.ConfigDevice {
+		texts := map[string]string{}
+		for pair := range slices.Chunk(details, 2) {
+			texts[pair[0]] = pair[1]
+		}
+		return api.ConfigDevice{Name: name, Key: nodetest.NewPublicKey(), Details: nodetest.Must(api.DetailsOf(texts))}
+	}
+	devices := []api.ConfigDevice{
+		device("addressed"), device("branch"), device("stopped", "tags", "admins"), device("tagged", "tags", "admins"), device("named"),
+		device("vips", "owner", w.owners["vip"]), device("annas", "owner", w.owners["anna"]), device("future", "tags", "reserved"),
+		device("expired", "tags", "admins", "expires", "1999-01-01T00:00:00Z"), device("plain"), device("spare"),
+		device("olgas", "tags", "laptop", "owner", w.owners["olga"]), device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
+	}
+	devices[0].Addresses, devices[1].Networks, devices[2].Enabled = []string{"100.64.9.9"}, nodetest.BranchNetworks(netip.MustParsePrefix("10.20.0.0/16")), new(false)
+	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
+	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
+		nodetest.Must(w.g.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
+	}
+	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[cluster.Key]*cluster.DeviceRecord{}, nil
+	var names, keys []string
+	for _, d := range w.store.Devices() {
+		w.original[d.Key], names, keys = d, append(names, d.Name), append(keys, cluster.KeyString(d.Key))
+	}
+	w.granted, names = w.access(), append(names, "new1", "new2", "new3", "new4")
+	w.words = map[string][]string{
+		"ref": names, "name": names, "device": names, "devices": append(names, "*s", "tag:admins"), "public_key": keys,
+		"tags": {"admins", "reserved", "laptop", "other"}, "owner": append(slices.Sorted(maps.Values(w.owners)), ""),
+		"expires": {"", "2040-01-01T00:00:00Z"}, "addresses": {"100.64.9.9", "100.64.9.10"}, "note": {"a note"},
+		"dns": {"203.0.113.53"}, "endpoint": {"203.0.113.1:1"}, "call_at": {"203.0.113.1:1"}, "for": {"android"},
+	}
+	w.words["tag"], w.words["untag"], w.words["except"] = w.words["tags"], w.words["tags"], names
+}
+
+// access returns "KEY reaches SERVER" for each server that a device which may connect can reach, with or without a login.
+func (w *rightsWorld) access() map[string]bool {
+	all := map[string]bool{}
+	for _, r := range w.rules {
+		for _, row := range nodetest.Must(w.g.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
+			if d, err := w.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
+				all[cluster.KeyString(d.Key)+" reaches the server for "+r.From] = true
+			}
+		}
+	}
+	return all
+}
+
+func (w *rightsWorld) fail(format string, args ...any) {
+	w.t.Fatalf("%s, after\n%s", fmt.Sprintf(format, args...), strings.Join(w.sent, "\n"))
+}
+
+// check tests the property. The role of the last sender is given.
+func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
+	if bytes.Equal(w.store.Digest(), w.digest) {
+		return
+	}
+	w.digest = w.store.Digest()
+	now := w.access()
+	for access := range now {
+		if !w.granted[access] {
+			w.fail("%s", access)
+		}
+	}
+	w.granted = now                                                                   // what was taken away must not come back
+	maps.DeleteFunc(w.original, func(key cluster.Key, _ *cluster.DeviceRecord) bool { // a plain device may get the key later
+		_, err := w.store.DeviceRecord(key)
+		return err != nil
+	})
+	for _, d := range w.store.Devices() {
+		i := slices.IndexFunc(before, func(b *cluster.DeviceRecord) bool { return b.Key == d.Key })
+		if i >= 0 && onlyDisabled(before[i], d) {
+			continue
+		}
+		original := w.original[d.Key]
+		switch {
+		case original != nil && slices.Contains(privilegedDevices, original.Name):
+			w.fail("the privileged device %s was changed", original.Name)
+		case d.Tags.Has("admins") || d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0:
+			w.fail("%s has a privilege: %+v", d.Name, d.Device)
+		case i >= 0 && before[i].Tags.Has("laptop") && (!d.Tags.Has("laptop") || d.OwnerID != before[i].OwnerID):
+			w.fail("%s needs its owner's login no more", d.Name)
+		case d.NamedBy == cluster.NamedByAdmin && (i < 0 || before[i].Name != d.Name):
+			w.fail("the name %s counts as an administrator's", d.Name)
+		case role == api.RoleUser && (i >= 0 || d.Owner != "ursula" || d.Tags != ""):
+			w.fail("a user has written %+v", d.Device)
+		case role != api.RoleUser && d.Owner == "ursula":
+			w.fail("%s gets the access of ursula", d.Name)
+		}
+	}
+}
+
+func onlyDisabled(was, is *cluster.DeviceRecord) bool {
+	expected := was.Device
+	expected.Enabled, expected.Disabled = was.Enabled && is.Enabled, was.Disabled || is.Disabled
+	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)
+}
+
+// applyRulesAgain is an administrator's job that applies the unchanged rules. The job may be refused.
+func (w *rightsWorld) applyRulesAgain() {
+	w.sent = append(w.sent, "config apply")
+	_, _ = w.g.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
+	w.check(api.RoleAdmin, w.store.Devices())
+}
+
+// sendAny sends one request, and uses the invitation or the enrol key that it yields.
+func (w *rightsWorld) sendAny() {
+	ctx, op, name, role := w.t.Context(), pick(w.random, w.operations), "olga", api.RoleOperator
+	if op.Audience.Has(api.RoleUser) && w.random.IntN(2) == 0 {
+		name, role = "ursula", api.RoleUser
+	}
+	if _, err := w.g.Authenticate(ctx, w.tokens[name]); err != nil {
+		w.tokens[name] = nodetest.Must(w.g.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"})).Token
+	}
+	before := w.store.Devices()
+	for range 8 { // most random requests are refused
+		if out, ok := w.send(op, name); ok {
+			w.redeem(out)
+			break
+		}
+	}
+	w.check(role, before)
+}
+
+func (w *rightsWorld) send(op *api.Operation, name string) (out any, ok bool) {
+	var body []byte
+	if op.In != nil {
+		in := reflect.New(op.In)
+		w.fill(in.Elem(), "")
+		body = nodetest.Must(json.Marshal(in.Interface()))
+	}
+	path := strings.Replace(op.Path, "{ref}", url.PathEscape(pick(w.random, w.words["ref"])), 1)
+	r, answer := httptest.NewRequest(op.Method, "https://a"+path, bytes.NewReader(body)), httptest.NewRecorder()
+	r.Header.Set("Authorization", "Bearer "+w.tokens[name])
+	r.Header.Set("Content-Type", "application/json")
+	if w.handler.ServeHTTP(answer, r); answer.Code >= http.StatusMultipleChoices {
+		return nil, false
+	}
+	w.succeeded[op], w.sent = true, append(w.sent, fmt.Sprintf("%s: %s %s %s", name, op.Method, path, body))
+	decoded := reflect.New(op.Out)
+	_ = json.Unmarshal(answer.Body.Bytes(), decoded.Interface()) // some answers are empty
+	if v := decoded.Elem(); v.Kind() == reflect.Struct {
+		for _, field := range v.Fields() {
+			w.answers[field.Type()] = field
+		}
+	}
+	return decoded.Elem().Interface(), true
+}
+
+// redeem adds a device with the secret in an answer, if there is one.
+func (w *rightsWorld) redeem(out any) {
+	ctx := w.t.Context()
+	switch out := out.(type) {
+	case api.MintedEnrolKey:
+		r := nodetest.EnrolRequest(nodetest.Must(control.ParseEnrolKey(out.Secret)))
+		r.Enrol.Report.Hostname = pick(w.random, w.words["name"])
+		w.g.AnswerDevice(ctx, "", r)
+		w.words["ref"] = append(w.words["ref"], out.Name)
+	case api.Link:
+		if guest, err := w.g.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
+			_, _ = w.g.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()})
+		}
+	}
+}
+
+func pick[T any](random *rand.Rand, all []T) T { return all[random.IntN(len(all))] }
+
+// fill gives v, whose JSON name is given, a random value.
+func (w *rightsWorld) fill(v reflect.Value, name string) {
+	prefix := netip.MustParsePrefix("10.20.0.0/16")
+	switch target := v.Addr().Interface().(type) {
+	case *netip.Prefix:
+		*target = prefix
+	case *api.BranchNetwork:
+		target.Prefix = prefix
+	case *[]byte:
+		*target = []byte("name\nlisted\n")
+	case *bool:
+		*target = w.random.IntN(3) > 0
+	case *int:
+		*target = 1280
+	case *string:
+		if name == "public_key" && w.random.IntN(4) > 0 {
+			*target = nodetest.NewPublicKey()
+		} else if words := w.words[name]; len(words) > 0 {
+			*target = pick(w.random, words)
+		}
+	default:
+		w.fillComposite(v, name)
+	}
+}
+
+func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
+	switch v.Kind() {
+	case reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		w.fill(v.Elem(), name)
+	case reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		w.fill(v.Index(0), name)
+	case reflect.Struct:
+		earlier, continues := w.answers[v.Type()] // as when a plan is carried out
+		if continues = continues && name == ""; continues {
+			v.Set(earlier)
+		}
+		for field, value := range v.Fields() {
+			name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+			needed := !continues && field.Type.Kind() != reflect.Pointer && slices.Contains([]string{"name", "device", "devices", "public_key", "content"}, name)
+			if field.IsExported() && (needed || field.Anonymous || w.random.IntN(6) == 0) {
+				w.fill(value, cmp.Or(name, field.Name))
+			}
+		}
+	default:
+		w.t.Fatalf("fill cannot make a %s", v.Type())
+	}
+}

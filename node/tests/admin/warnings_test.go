@@ -1,0 +1,171 @@
+package admin
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+func TestUnresolvablePublicName(t *testing.T) {
+	t.Parallel()
+	var exists atomic.Bool
+	mistyped := func(c *node.Config) {
+		c.Public = "vnp.example.org:51820"
+		c.Resolve = func(_ context.Context, _, host string) ([]netip.Addr, error) {
+			if exists.Load() {
+				return []netip.Addr{netip.MustParseAddr("10.0.0.3")}, nil
+			}
+			return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
+		}
+	}
+	nodetest.WithFleet(t, "it stays out of files", 3, 0, func(f *nodetest.Fleet) {
+		c := f.Last()
+		want := func(device string, named bool) {
+			f.T.Helper()
+			_, e := f.Enrol(c, device)
+			if warning := f.ProblemNamed(c, "name-unresolved"); strings.Contains(e.Text, "example.org") != named || (warning == "") != named {
+				f.T.Errorf("warning %q, file:\n%s", warning, e.Text)
+			}
+		}
+		want("mistyped", false)
+		if _, err := c.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: new("typo.example.org:1")}); !nodetest.Refused(err, "does not resolve") {
+			f.T.Errorf("another typo: %v", err)
+		}
+		exists.Store(true)
+		time.Sleep(time.Minute)
+		want("created", true)
+		exists.Store(false)
+		nodetest.ChangeSettings(f.T, c, map[string]string{"dns-public-name": "vpn.example.org"})
+		want("deleted", false)
+	}, mistyped)
+}
+
+func TestStrandedDevices(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "their only gateway is removed", 1, 0, func(f *nodetest.Fleet) {
+		a, ctx := f.Gateways[0], f.T.Context()
+		var connect []func()
+		for i, name := range []string{"anna", "bob", "carl", "dora"} {
+			private, file := f.Enrol(a, name)
+			connect = append(connect, func() {
+				f.RepliesWithin(time.Second, f.Connect(i+1, private, file, a, nodetest.Behind(vpntest.Symmetric)))
+			})
+		}
+		f.Grow()
+		for _, c := range connect { // some stay at a, some have it as their proxy
+			c()
+		}
+		b := f.Last()
+		f.RepliesWithin(time.Second, f.Device(9, "new", a, a, nodetest.Behind(vpntest.Symmetric), nodetest.NewFile))
+		time.Sleep(5 * time.Second)
+		a.Kill()
+		time.Sleep(30 * time.Second)
+		if got := f.Search(b, api.DeviceQuery{State: "stranded"}); got != "anna bob carl dora" || f.ProblemNamed(b, "devices-stranded") != "" {
+			f.T.Errorf("stranded before the removal: %q; problem %q", got, f.ProblemNamed(b, "devices-stranded"))
+		}
+		f.WantMark("before the removal", "anna", api.FileStranded, true)
+		nodetest.Must(b.RemoveGateway(ctx, "a"))
+		if got := f.Search(b, api.DeviceQuery{State: "connected"}); got != "new" {
+			f.T.Errorf("connected: %q", got)
+		}
+		for _, d := range nodetest.Must(b.ListDevices(ctx)) {
+			if (d.Gateway != "") != (d.Name == "new") {
+				f.T.Errorf("%s is listed at gateway %q", d.Name, d.Gateway)
+			}
+		}
+		f.Wait("an alert", 2*time.Minute, func() bool { return f.Logged("devices-stranded") > 0 })
+		nodetest.Must(b.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
+		if got := f.ProblemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "3 devices cannot connect") {
+			f.T.Errorf("problem: %q", got)
+		}
+	})
+}
+
+func TestRenewedFileNotLoaded(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "the marks stay until it is", 1, 0, func(f *nodetest.Fleet) {
+		a, router := f.Gateways[0], nodetest.Behind(vpntest.Symmetric)
+		private, file := f.Enrol(a, "anna")
+		d := f.RepliesWithin(time.Second, f.Connect(1, private, file, a, router))
+		f.Grow()
+		want := func(when string, atRisk bool) {
+			f.T.Helper()
+			time.Sleep(11 * time.Second) // counts are kept for so long
+			if r, warning := f.Shown(f.Last(), d).Reach, nodetest.FailoverWarning(f.T, f.Last()); r.Dependent != atRisk || (warning != "") != atRisk {
+				f.T.Errorf("%s: %+v, warning %q", when, r, warning)
+			}
+		}
+		want("the old file", true)
+		file = nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
+		want("renewed", true)
+		f.WantMark("renewed", "anna", api.FileNotInUse, true)
+		if got := f.Search(f.Last(), api.DeviceQuery{State: "problems"}); got != "anna" {
+			f.T.Errorf("with problems: %q", got)
+		}
+		d.Close()
+		d = f.RepliesWithin(time.Second, f.Connect(2, private, file, a, router, nodetest.NewFile))
+		want("loaded", false)
+		f.WantMark("loaded", "anna", api.FileNotInUse, false)
+	})
+}
+
+func TestSettingsMarkFiles(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "DNS and MTU", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		f.Enrol(a, "anna")
+		f.Enrol(a, "own")
+		nodetest.Must(a.RenewDeviceFile(f.T.Context(), "own", api.FileOptions{DNS: new("10.0.0.53"), MTU: new(1300)}))
+		for _, change := range [][2]string{
+			{"dns", "on"}, {"dns-domain", "vpn.example"}, {"dns", "off"}, {"device-dns", "10.0.0.54"}, {"device-mtu", "1380"},
+		} {
+			f.WantMark("before "+change[0], "anna", api.FileOldSettings, false)
+			nodetest.ChangeSettings(f.T, a, map[string]string{change[0]: change[1]})
+			f.WantMark("after "+change[0], "anna", api.FileOldSettings, true)
+			if got := f.Search(a, api.DeviceQuery{State: "problems"}); got != "anna" {
+				f.T.Errorf("with problems after %s: %q", change[0], got)
+			}
+			nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
+		}
+	})
+}
+
+func TestStoppedIsNotFailed(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "one is stopped, one is killed", 3, 0, func(f *nodetest.Fleet) {
+		f.Gateways[0].Stop()
+		f.Gateways[1].Kill()
+		time.Sleep(time.Second)
+		a, b, s := nodetest.Listed(f.T, f.Last(), "a"), nodetest.Listed(f.T, f.Last(), "b"), nodetest.Status(f.T, f.Last())
+		if a.State != api.Stopped || b.State != api.Failed || !slices.Equal(s.Stopped, []string{"a"}) || !slices.Equal(s.Failed, []string{"b"}) {
+			f.T.Errorf("a is %s, b is %s; stopped %v, failed %v", a.State, b.State, s.Stopped, s.Failed)
+		}
+	})
+}
+
+func TestHistoryCountsDevicesOnce(t *testing.T) {
+	t.Parallel()
+	nodetest.WithLongFleet(t, "a gateway is cut off", 3, 6, func(f *nodetest.Fleet) {
+		f.Last().Disconnect()
+		time.Sleep(time.Minute)
+		f.Last().Reconnect()
+		time.Sleep(4*time.Minute + 10*time.Second) // until the first step of the history has ended
+		most := 0.0
+		for _, step := range f.History(f.Gateways[0], "").Traffic {
+			most = max(most, step.Devices)
+		}
+		if most > 6.1 || most < 5.5 {
+			f.T.Errorf("the history has up to %v devices, want 6", most)
+		}
+	})
+}

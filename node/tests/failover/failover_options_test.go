@@ -1,0 +1,183 @@
+package failover
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// everyKind connects three devices of each kind, all configured for the first gateway.
+func everyKind(f *nodetest.Fleet) {
+	nat, fixed := nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint)
+	for _, kind := range []struct {
+		name    string
+		options []nodetest.Option
+	}{
+		{"lan", nil},
+		{"nat", []nodetest.Option{nat}},
+		{"nat-backups", []nodetest.Option{nat, nodetest.NewFile}},
+		{"fixed", []nodetest.Option{fixed}},
+		{"fixed-backups", []nodetest.Option{fixed, nodetest.NewFile}},
+		{"socket", []nodetest.Option{nodetest.Roaming(vpntest.ConnectedSocket)}},
+	} {
+		for i := range 3 {
+			first, single := f.Gateways[0], !strings.HasSuffix(kind.name, "backups")
+			d := f.Device(len(f.Devices)+1, fmt.Sprint(kind.name, i), first, first, kind.options...)
+			if _, err := first.RenewDeviceFile(f.T.Context(), d.Name, api.FileOptions{NoBackups: &single}); err != nil {
+				f.T.Fatal(err)
+			}
+			f.Devices = append(f.Devices, f.RepliesWithin(time.Second, d))
+		}
+	}
+	time.Sleep(5 * time.Second)
+}
+
+// killAsForetold kills a gateway other than the last one, and compares the fate of each device with what all gateways
+// said before. It returns how often each outcome was foretold.
+func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int {
+	foretold, outcomes := map[*nodetest.Device]api.Failure{}, map[string]int{}
+	for _, d := range f.Devices {
+		shown := f.Shown(victim, d)
+		for _, g := range f.Gateways {
+			if other := f.Shown(g, d).Reach; !reflect.DeepEqual(other, shown.Reach) {
+				f.T.Errorf("%s: %s says %+v, %s says %+v", d.Name, g.Name, other, victim.Name, shown.Reach)
+			}
+		}
+		foretold[d] = api.Failure{Outcome: api.Survives, Successor: shown.Gateway}
+		for _, failure := range shown.Reach.Failures {
+			if failure.Gateway == victim.Name {
+				foretold[d] = failure
+				outcomes[failure.Outcome]++
+			}
+		}
+	}
+	victim.Kill()
+	time.Sleep(2 * time.Second)
+	for _, d := range f.Devices {
+		switch said, works := foretold[d], d.Ping(nodetest.Inner, 200*time.Millisecond); {
+		case said.Outcome == api.Uncertain, said.Outcome == api.Likely && strings.HasPrefix(d.Name, "fixed"):
+		case works == (said.Outcome == api.CutOff):
+			f.T.Errorf("%s works: %v; foretold: %+v", d.Name, works, said)
+		case works && f.Shown(f.Last(), d).Gateway != said.Successor:
+			f.T.Errorf("%s is at %s; foretold: %+v", d.Name, f.Shown(f.Last(), d).Gateway, said)
+		}
+	}
+	return outcomes
+}
+
+func TestFailoverOptionsComeTrue(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "the configured gateway dies, and devices with one peer are untested", 3, 0, func(f *nodetest.Fleet) {
+		everyKind(f)
+		if n := killAsForetold(f, f.Gateways[0]); n[api.Uncertain] < 12 {
+			f.T.Errorf("foretold: %v", n)
+		}
+	})
+	nodetest.WithFleet(t, "the configured gateway dies", 3, 0, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		everyKind(f)
+		warning := nodetest.FailoverWarning(f.T, f.Last())
+		shown, _ := nodetest.Metric(f.T, api.MetricsQuery{}, "dependent_devices", f.Last())
+		n := killAsForetold(f, f.Gateways[0])
+		if int(shown) != n[api.CutOff] {
+			f.T.Errorf("the metric had %v dependent devices, want %d", shown, n[api.CutOff])
+		}
+		if want := fmt.Sprintf("%d devices depend on one gateway, and %d more may", n[api.CutOff], n[api.Uncertain]); warning != want {
+			f.T.Errorf("status warned %q, want %q", warning, want)
+		}
+		for _, d := range f.Devices {
+			if r := f.Shown(f.Last(), d).Reach; r != nil && r.Proxy == f.Gateways[0].Name && !r.Failures[0].Down {
+				f.T.Errorf("%s is not told that its proxy is down: %+v", d.Name, r)
+			}
+		}
+	})
+	nodetest.WithLongFleet(t, "another gateway dies", 3, 0, func(f *nodetest.Fleet) {
+		everyKind(f)
+		if n := killAsForetold(f, f.Gateways[1]); n[api.Survives] == 0 || n[api.CutOff] > 0 {
+			f.T.Errorf("foretold: %v", n)
+		}
+	})
+	withVirtual(t, "the holder of the virtual address dies", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		time.Sleep(2 * time.Second)
+		warning, virtual := nodetest.FailoverWarning(f.T, holder), f.Shown(holder, f.Devices[0]).Reach.Virtual
+		if n := killAsForetold(f, holder); n[api.Survives] != len(f.Devices) || warning != "" || virtual != nodetest.Virtual.String() {
+			f.T.Errorf("foretold: %v; warning %q; virtual address %q", n, warning, virtual)
+		}
+	})
+	nodetest.WithLongFleet(t, "a drain names who is left", 3, 0, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		everyKind(f)
+		drained, err := f.Gateways[0].Drain(f.T.Context(), api.Drain{})
+		var named []string
+		for _, l := range drained.LeftBehind {
+			named = append(named, l.Devices...)
+		}
+		if err != nil || len(named) != drained.Left {
+			f.T.Fatalf("%+v, %v", drained, err)
+		}
+		f.Gateways[0].Stop()
+		for _, d := range f.Devices {
+			if works := d.Ping(nodetest.Inner, 200*time.Millisecond); works == slices.Contains(named, d.Name) {
+				f.T.Errorf("%s works: %v; left behind: %+v", d.Name, works, drained.LeftBehind)
+			}
+		}
+		if f.Logged("devices left behind") == 0 {
+			f.T.Error("the log does not name them")
+		}
+	})
+	nodetest.WithFleet(t, "a single gateway does not warn", 1, 1, func(f *nodetest.Fleet) {
+		r := f.Shown(f.Last(), f.Devices[0]).Reach
+		if warning := nodetest.FailoverWarning(f.T, f.Last()); warning != "" || r.Failures[0].Outcome != api.CutOff {
+			f.T.Errorf("warning %q, %+v", warning, r)
+		}
+	})
+}
+
+func TestDoctorOnProxies(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a gateway joins", 1, 0, func(f *nodetest.Fleet) {
+		f.Gateways = append(f.Gateways, f.Gateway(2, "b"))
+		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true) // the first probes get no answer
+		f.Last().Start()
+		for range 250 {
+			time.Sleep(20 * time.Millisecond)
+			for _, g := range f.Gateways {
+				s, _ := g.Status(f.T.Context())
+				if slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "proxy-blocked" }) {
+					f.T.Fatalf("a false alarm: %+v", s.Problems)
+				}
+			}
+		}
+		if !f.Last().Ready(2) {
+			f.T.Error("the gateway has not joined yet")
+		}
+	})
+	nodetest.WithFleet(t, "UDP is blocked", 2, 0, func(f *nodetest.Fleet) {
+		for _, blocked := range []bool{false, true} {
+			f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, blocked)
+			f.Wait(fmt.Sprint("doctor warns: ", blocked), time.Minute, func() bool {
+				time.Sleep(time.Second)
+				checks, _ := f.Last().Doctor(f.T.Context())
+				return blocked == slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "proxy-blocked" })
+			})
+		}
+	})
+}
+
+func TestCapacityIsWeight(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "behind routers", 3, 0, func(f *nodetest.Fleet) {
+		f.AddHomes(20, f.Gateways...)
+		if at := nodetest.Count(f.T, f.Devices, f.Gateways...); at["c"] < 10 || at["a"] < 3 || at["b"] < 3 {
+			f.T.Errorf("devices: %v, want about 4, 4 and 12", at)
+		}
+	}, func(c *node.Config) { c.Capacity = 3 * 1024 })
+}

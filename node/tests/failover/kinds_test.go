@@ -1,0 +1,171 @@
+package failover
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// ofKind adds device number i at the first gateway, and returns what switches its tunnel on, behind a router.
+func ofKind(f *nodetest.Fleet, i int, o api.FileOptions) (file api.Enrolment, switchOn func() *nodetest.Device) {
+	private, file := f.EnrolWith(f.Gateways[0], fmt.Sprint("d", i), o)
+	time.Sleep(100 * time.Millisecond)
+	return file, func() *nodetest.Device {
+		return f.RepliesWithin(time.Second, f.Connect(i, private, file, f.Gateways[0], nodetest.AsWritten, nodetest.Behind(vpntest.Symmetric)))
+	}
+}
+
+// addOfKind connects n more devices.
+func addOfKind(f *nodetest.Fleet, n int, o api.FileOptions) {
+	for range n {
+		_, switchOn := ofKind(f, len(f.Devices)+1, o)
+		f.Devices = append(f.Devices, switchOn())
+	}
+	time.Sleep(4 * time.Second)
+}
+
+func TestAndroid(t *testing.T) {
+	t.Parallel()
+	android := api.FileOptions{For: new("android")}
+	for victim := range 3 {
+		nodetest.WithFleet(t, fmt.Sprint("gateway ", victim, " is killed"), 3, 0, func(f *nodetest.Fleet) {
+			addOfKind(f, 3, android)
+			f.WantAssessment(true, "would serve 3 devices")
+			addOfKind(f, 3, api.FileOptions{QR: true}) // a QR code of unknown kind also works on Android
+			killUnnoticed(f, f.Gateways[victim])
+		})
+	}
+	nodetest.WithFleet(t, "the file of a lone gateway connects, and is marked when the cluster grows", 1, 0, func(f *nodetest.Fleet) {
+		addOfKind(f, 1, android)
+		f.Grow()
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(false, "1 device would be cut off (d1)")
+		f.WantMark("with two gateways", "d1", api.FileLacksBackups, true)
+	})
+}
+
+func TestIPhone(t *testing.T) {
+	t.Parallel()
+	ios := api.FileOptions{For: new("ios")}
+	nodetest.WithFleet(t, "is at risk, and is back after off and on", 3, 0, func(f *nodetest.Fleet) {
+		_, switchOn := ofKind(f, 1, ios)
+		d := switchOn()
+		time.Sleep(4 * time.Second)
+		f.WantAssessment(false, "1 device might be cut off (d1)")
+		d.NoticeNetworkChange()
+		ownerOf(f, d).Kill()
+		if time.Sleep(10 * time.Second); d.Ping(nodetest.Inner, time.Second) {
+			f.T.Error("the imitation roams")
+		}
+		d.Close()
+		switchOn()
+	})
+	nodetest.WithFleet(t, "connects again after it was found not to roam", 3, 0, func(f *nodetest.Fleet) {
+		_, switchOn := ofKind(f, 1, ios)
+		d := switchOn()
+		d.NoticeNetworkChange()
+		time.Sleep(2 * time.Second)
+		_, _ = ownerOf(f, d).Drain(f.T.Context(), api.Drain{}) // it may report the device as left behind
+		f.Wait("the device counts as non-roaming", 2*time.Minute, func() bool {
+			return d.Ping(nodetest.Inner, time.Second) && f.Row(d).Roaming == placement.Fixed
+		})
+		d.Close()
+		time.Sleep(10 * time.Second)
+		switchOn()
+	})
+	withVirtual(t, "survives behind a virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		file, switchOn := ofKind(f, 20, ios)
+		if strings.Count(file.Text, "[Peer]") != 1 || !strings.Contains(file.Text, "Endpoint = "+nodetest.Virtual.String()) {
+			f.T.Errorf("the file should have only the virtual address:\n%s", file.Text)
+		}
+		f.Devices = append(f.Devices, switchOn())
+		time.Sleep(4 * time.Second)
+		f.WantAssessment(true, "would serve 7 devices")
+		f.Devices[6].NoticeNetworkChange()
+		outlast(f, 300*time.Millisecond, holder.Kill)
+	})
+}
+
+// A device without an endpoint never initiates, so a gateway must find the cluster key that its file has.
+func TestFileWithoutEndpointAfterKeyRotation(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "old and new key", 2, 0, func(f *nodetest.Fleet) {
+		_, old := ofKind(f, 1, api.FileOptions{For: new("android")})
+		nodetest.Must(f.Gateways[0].RotateKey(f.T.Context(), api.KeyWireGuard, api.Rotation{}))
+		time.Sleep(time.Second)
+		_, renewed := ofKind(f, 2, api.FileOptions{For: new("android")})
+		old()
+		renewed()
+	})
+}
+
+// A gateway that takes the address of a former gateway has the cluster's key, but not the key of the backup peer.
+func TestFileWithoutEndpointIsStranded(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "its gateways are replaced", 2, 0, func(f *nodetest.Fleet) {
+		a, b, ctx := f.Gateways[0], f.Gateways[1], f.T.Context()
+		ofKind(f, 1, api.FileOptions{For: new("android")})
+		file, _ := ofKind(f, 2, api.FileOptions{})
+		f.Grow()
+		c := f.Last()
+		time.Sleep(5 * time.Second)
+		a.Kill()
+		b.Kill()
+		time.Sleep(30 * time.Second)
+		nodetest.Must(c.RemoveGateway(ctx, "a"))
+		nodetest.Must(c.RemoveGateway(ctx, "b"))
+		nodetest.Must(c.ChangeGateway(ctx, "c", api.GatewayChange{Public: &file.Endpoint}))
+		time.Sleep(15 * time.Second)
+		got, text := f.Search(c, api.DeviceQuery{State: "stranded"}), f.ProblemNamed(c, "devices-stranded")
+		if got != "d1" || !strings.HasPrefix(text, "1 device cannot connect") {
+			f.T.Errorf("stranded: %q; problem %q", got, text)
+		}
+	})
+}
+
+func TestMisreadFile(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a backup peer gets the default route", 2, 0, func(f *nodetest.Fleet) {
+		file, switchOn := ofKind(f, 1, api.FileOptions{})
+		d := switchOn()
+		route := func(prefix string) {
+			key := nodetest.Must(cluster.ParseKey(file.Backups[1].PublicKey))
+			f.OK(d.Device.IpcSet(fmt.Sprintf("public_key=%x\nallowed_ip=%s\n", key[:], prefix)))
+		}
+		marked := func(g *nodetest.Gateway) bool { return slices.Contains(f.Shown(g, d).Problems, api.FileMisread) }
+
+		route("198.19.0.1/32")
+		d.Ping(netip.MustParseAddr("198.19.0.1"), 12*time.Second)
+		if slices.ContainsFunc(f.Gateways, marked) {
+			f.T.Error("a packet to the backup peer's own unused address counts as a misread file")
+		}
+
+		route("0.0.0.0/0")
+		if d.Ping(nodetest.Inner, 3*time.Second) {
+			f.T.Error("a backup peer carries traffic")
+		}
+		for _, g := range f.Gateways {
+			checks := nodetest.Must(g.Doctor(f.T.Context()))
+			i := slices.IndexFunc(checks, problem.DeviceMisreadsFile.Is)
+			if !marked(g) || i < 0 || !strings.Contains(checks[i].Hint, "`gatemesh device file d1 --for KIND`") {
+				f.T.Errorf("%s: marked %v, checks %v", g.Name, marked(g), checks)
+			}
+		}
+
+		d.Close()
+		switchOn()
+		if time.Sleep(125 * time.Second); slices.ContainsFunc(f.Gateways, marked) {
+			f.T.Error("the mark outlasts its cause")
+		}
+	})
+}

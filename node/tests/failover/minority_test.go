@@ -1,0 +1,274 @@
+package failover
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// devicesOf returns the devices that send to one of the gateways.
+func devicesOf(f *nodetest.Fleet, gateways ...*nodetest.Gateway) []*nodetest.Device {
+	return slices.DeleteFunc(slices.Clone(f.Devices), func(d *nodetest.Device) bool { return d.At(f.T, gateways...) == nil })
+}
+
+// calledBy runs a fault, and returns how many of the devices have got a datagram from a gateway meanwhile.
+func calledBy(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, fault func()) int {
+	seen, called := nodetest.NewTap(f.World), map[netip.Addr]bool{}
+	fault()
+	for _, m := range seen.Take(0) {
+		if m.From.Addr() == g.Addr && slices.ContainsFunc(devices, func(d *nodetest.Device) bool { return d.Addr == m.To.Addr() }) {
+			called[m.To.Addr()] = true
+		}
+	}
+	return len(called)
+}
+
+// While the mesh port of one of four gateways is blocked, the devices of the others get no datagram from it and lose no
+// ping. When the other three die, it serves all devices.
+func TestBlockedMeshPort(t *testing.T) {
+	t.Parallel()
+	for role, config := range map[string]func(*node.Config){"active": func(*node.Config) {}, "standby": nodetest.AsStandby} {
+		for way, block := range nodetest.MeshBlocks {
+			run := nodetest.WithLongFleet
+			if role == "standby" && way == "both ways" {
+				run = nodetest.WithFleet
+			}
+			run(t, role+", "+way, 4, testenv.Size(4, 8), func(f *nodetest.Fleet) {
+				g, majority := f.Last(), f.Gateways[:3]
+				called := calledBy(f, g, devicesOf(f, majority...), func() {
+					f.Suffer(g, 2*time.Second, nodetest.Unharmed, func() {
+						it, others := f.Sides(g)
+						block(f, it, others)
+						time.Sleep(5 * time.Second)
+						if testenv.Long() {
+							// Each file names only three gateways, so rebalancing might otherwise use a proxy, which AtRest rejects.
+							nodetest.Set(f.T, majority[0], cluster.SettingSteeringAddresses, cluster.AnyAddress)
+							time.Sleep(295 * time.Second)
+						}
+					})
+				})
+				if called > 0 {
+					f.T.Errorf("it has called %d devices of the others", called)
+				}
+				nodetest.AtRest(f.T, f.Devices, majority...)
+				f.Suffer(g, 0, 4*time.Second, func() {
+					for _, o := range majority {
+						o.Kill()
+					}
+					time.Sleep(5 * time.Second)
+				})
+				nodetest.AtRest(f.T, f.Devices, g)
+			}, config)
+		}
+	}
+}
+
+func TestMinorityLeavesDevicesAlone(t *testing.T) {
+	t.Parallel()
+	leaves := func(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, its time.Duration, fault func()) {
+		if n := calledBy(f, g, devices, func() { f.Suffer(g, its, nodetest.Unharmed, fault) }); n > 0 {
+			f.T.Errorf("%s has called %d devices of the others", g.Name, n)
+		}
+	}
+	nodetest.WithFleet(t, "the cable is back before the mesh", 3, 4, func(f *nodetest.Fleet) {
+		g := f.Last()
+		leaves(f, g, devicesOf(f, f.Gateways[:2]...), 2*time.Second, func() {
+			f.Net.Cut(f.Sides(g))
+			g.Disconnect()
+			time.Sleep(testenv.Size(4*time.Second, 35*time.Second))
+			g.Reconnect()
+			time.Sleep(testenv.Size(6*time.Second, 90*time.Second))
+		})
+		nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
+	})
+	nodetest.WithFleet(t, "two gateways keep their devices", 2, 4, func(f *nodetest.Fleet) {
+		leaves(f, f.Last(), devicesOf(f, f.Gateways[0]), nodetest.Unharmed, func() {
+			f.Net.Cut(f.Sides(f.Last()))
+			time.Sleep(testenv.Size(4*time.Second, 90*time.Second))
+			f.Heal()
+			time.Sleep(4 * time.Second)
+		})
+		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
+	})
+	nodetest.WithLongFleet(t, "a firewall that rejects", 3, 4, func(f *nodetest.Fleet) {
+		leaves(f, f.Last(), f.Devices, 0, func() {
+			f.Net.Cut(f.Sides(f.Last()))
+			time.Sleep(2 * time.Second)
+			f.Net.Reject(f.Gateways[0].Addr)
+			f.Net.Reject(f.Gateways[1].Addr)
+			time.Sleep(20 * time.Second)
+		})
+	}, nodetest.AsStandby)
+	nodetest.WithLongFleet(t, "two of five", 5, 10, func(f *nodetest.Fleet) {
+		f.Devices = devicesOf(f, f.Gateways[:3]...)
+		leaves(f, f.Last(), f.Devices, 0, func() {
+			f.Net.Cut(f.Sides(f.Gateways[3:]...))
+			time.Sleep(90 * time.Second)
+		})
+	})
+	nodetest.WithLongFleet(t, "no mesh at all, and a death", 4, 8, func(f *nodetest.Fleet) {
+		for _, g := range f.Gateways {
+			f.Net.Cut(f.Sides(g))
+		}
+		f.Suffer(f.Last(), 4*time.Second, 4*time.Second, func() {
+			time.Sleep(10 * time.Second)
+			f.Last().Kill()
+			time.Sleep(10 * time.Second)
+		})
+	})
+}
+
+// A gateway that reaches the devices, but no other gateway by any way, tries one device and confirms the result
+// with a second. It tries again only after a minute.
+func TestMinorityTriesOneDevice(t *testing.T) {
+	t.Parallel()
+	for _, skew := range []time.Duration{0, 10 * time.Second}[:testenv.Size(1, 2)] {
+		nodetest.WithFleet(t, fmt.Sprint("clock ahead by ", skew), 3, 4, func(f *nodetest.Fleet) {
+			g := f.Last()
+			try := func(length time.Duration) {
+				if n := calledBy(f, g, f.Devices, func() { f.Suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 2 {
+					f.T.Errorf("it has called %d devices", n)
+				}
+				nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
+			}
+			time.AfterFunc(2*time.Second, func() { f.Net.Cut(f.Sides(g)); f.CutTrunks(g, true) })
+			try(testenv.Size(8*time.Second, 50*time.Second))
+			if testenv.Long() {
+				try(50 * time.Second)
+			}
+			f.Heal()
+			f.WaitReady(15*time.Second, f.Gateways...)
+			if moves := f.Overview(g).Moves; len(moves) > 0 {
+				f.T.Errorf("moves: %+v", moves)
+			}
+		}, nodetest.AsStandby, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(skew) } })
+	}
+}
+
+// The last survivor does not mistake a distant or sleeping device for one that its owner has called back.
+func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
+	t.Parallel()
+	othersFail := func(f *nodetest.Fleet) {
+		for _, g := range f.Gateways[:2] {
+			g.Disconnect()
+		}
+	}
+	nodetest.WithFleet(t, "300 ms of latency", 3, 3, func(f *nodetest.Fleet) {
+		f.Internet.SetFaults(vpntest.Faults{Latency: 300 * time.Millisecond, Site: netip.PrefixFrom(f.Last().Addr, 24)})
+		othersFail(f)
+		time.Sleep(8 * time.Second)
+		f.Internet.SetFaults(vpntest.Faults{})
+		nodetest.AtRest(f.T, f.Devices, f.Last())
+	}, nodetest.AsStandby, answersARP)
+	nodetest.WithFleet(t, "the first device falls asleep", 3, 3, func(f *nodetest.Fleet) {
+		othersFail(f)
+		f.Wait("the trial", 5*time.Second, func() bool { return len(devicesOf(f, f.Last())) > 0 })
+		asleep := devicesOf(f, f.Last())[0]
+		f.Internet.Cut(asleep.Addr, f.Last().Addr, true)
+		time.Sleep(2 * time.Second)
+		f.Internet.Cut(asleep.Addr, f.Last().Addr, false)
+		time.Sleep(7 * time.Second)
+		nodetest.AtRest(f.T, f.Devices, f.Last())
+	}, nodetest.AsStandby, answersARP)
+	nodetest.WithFleet(t, "only its own quiet device is switched on", 3, 3, func(f *nodetest.Fleet) {
+		own := devicesOf(f, f.Last())[0]
+		for _, d := range devicesOf(f, f.Gateways[:2]...) {
+			f.Internet.Cut(d.Addr, f.Last().Addr, true)
+		}
+		time.Sleep(2 * time.Second)
+		othersFail(f)
+		time.Sleep(4 * time.Second)
+		if f.Logged("reaches no device and few or no gateways") > 2 { // the other two hear nothing
+			f.T.Error("the survivor has isolated itself")
+		}
+		f.RepliesWithin(110*time.Millisecond, own)
+	}, answersARP)
+}
+
+// Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.
+func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
+	t.Parallel()
+	const takenBack = "a device was taken back"
+	split := func(f *nodetest.Fleet) (two, three []*nodetest.Gateway) {
+		owner := f.Devices[0].At(f.T, f.Gateways...)
+		for _, g := range f.Gateways {
+			if g != owner && len(two) < 2 {
+				two = append(two, g)
+			} else {
+				three = append(three, g)
+			}
+		}
+		return two, three
+	}
+	nodetest.WithFleet(t, "the others are dead", 5, 1, func(f *nodetest.Fleet) {
+		two, three := split(f)
+		_, lost := f.Sides(two...)
+		f.Net.Cut([]netip.Addr{two[0].Addr}, lost) // the trials begin at different times, so that the device answers both
+		time.Sleep(200 * time.Millisecond)
+		for _, g := range three {
+			g.Disconnect()
+		}
+		time.Sleep(7 * time.Second)
+		if n := f.Logged(takenBack); n > 0 {
+			f.T.Errorf("%d trials have failed", n)
+		}
+		nodetest.AtRest(f.T, f.Devices, two...)
+	})
+	nodetest.WithFleet(t, "the others live", 5, 1, func(f *nodetest.Fleet) {
+		two, three := split(f)
+		f.Suffer(two[0], 0, 2*time.Second, func() {
+			f.Net.Cut(f.Sides(two...))
+			for _, g := range two {
+				for _, o := range three {
+					f.Internet.Cut(g.Addr, o.Addr, true)
+				}
+			}
+			time.Sleep(7 * time.Second)
+		})
+		if n := f.Logged(takenBack); n != 2 {
+			f.T.Errorf("%d trials have failed, want 2", n)
+		}
+		nodetest.AtRest(f.T, f.Devices, three...)
+	})
+}
+
+// A gateway that has lost its mesh port does not mute itself while it owns a quiet device that cannot move.
+func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
+	t.Parallel()
+	split := func(f *nodetest.Fleet, known placement.Roaming) {
+		f.AddOnePeerDevices(nodetest.Behind(vpntest.Symmetric))
+		pinned := f.WantProxied(2)[0]
+		g := f.Gateways[0]
+		for _, o := range f.Gateways[1:] { // their devices return to the proxy
+			o.Stop()
+			time.Sleep(time.Second)
+			o.Start(nodetest.WithoutKey, nodetest.AsStandby)
+			f.WaitReady(15*time.Second, f.Gateways...)
+		}
+		nodetest.AtRest(f.T, f.Devices, g)
+		if row := f.Row(pinned); row.Roaming != known || !row.Proxy.IsZero() {
+			f.T.Fatalf("the device is not pinned to its owner: %+v", row)
+		}
+		time.Sleep(2 * time.Second)
+		f.Net.Cut(f.Sides(g))
+		time.Sleep(8 * time.Second)
+		if f.Logged("reaches no device and few or no gateways") > 0 {
+			f.T.Error("the gateway has isolated itself")
+		}
+		f.RepliesWithin(110*time.Millisecond, pinned)
+	}
+	nodetest.WithFleet(t, "it has one peer", 3, 0, func(f *nodetest.Fleet) { split(f, placement.RoamingUnknown) })
+	nodetest.WithLongFleet(t, "it has failed to follow", 3, 0, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		split(f, placement.Filtered)
+	})
+}

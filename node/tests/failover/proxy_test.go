@@ -1,0 +1,220 @@
+package failover
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// probesFail is when gateways know that they do not reach each other's WireGuard port any more.
+const probesFail = 6 * time.Second
+
+// stubborn has one of each kind of device that does not follow.
+var stubborn = []nodetest.Option{
+	nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint), nodetest.Roaming(vpntest.ConnectedSocket),
+}
+
+// drainWithoutLoss drains a gateway while all devices ping.
+func drainWithoutLoss(f *nodetest.Fleet, g *nodetest.Gateway, moved, left int) {
+	f.T.Helper()
+	stop, begin := nodetest.PingSteadily(f.Devices), time.Now()
+	out, err := g.Drain(f.T.Context(), api.Drain{})
+	took := time.Since(begin)
+	time.Sleep(300 * time.Millisecond)
+	if lost, _ := stop(); err != nil || out.Moved != moved || out.Left != left || lost > 0 || took > 4*time.Second {
+		f.T.Errorf("drain of %s: %+v, %v after %v, %d pings lost; want %d moved, %d left", g.Name, out, err, took, lost, moved, left)
+	}
+}
+
+// recovers checks that a device has a reply to its second ping at the latest.
+func recovers(f *nodetest.Fleet, d *nodetest.Device) {
+	f.T.Helper()
+	d.Ping(nodetest.Inner, 20*time.Millisecond)
+	f.RepliesWithin(20*time.Millisecond, d)
+}
+
+// withEitherRule runs a subtest with the default settings. A long run repeats it with gateways that try to reach every device directly.
+func withEitherRule(
+	t *testing.T, with func(*testing.T, string, int, int, func(*nodetest.Fleet), ...func(*node.Config)), name string, gateways, devices int, test func(*nodetest.Fleet),
+) {
+	with(t, name, gateways, devices, test)
+	nodetest.WithLongFleet(t, name+", with any address", gateways, devices, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		test(f)
+	})
+}
+
+func TestProxySteering(t *testing.T) {
+	t.Parallel()
+	withEitherRule(t, nodetest.WithFleet, "rekeys, and a router that restarts", 2, 0, func(f *nodetest.Fleet) {
+		f.AddOnePeerDevices(stubborn...)
+		time.Sleep(7 * time.Second) // longer than an unused channel lives
+		proxied := f.WantProxied(3)
+		stop := nodetest.PingSteadily(f.Devices)
+		for _, d := range f.Devices {
+			d.Handshake(f.T)
+		}
+		time.Sleep(300 * time.Millisecond)
+		if lost, _ := stop(); lost > 0 {
+			f.T.Errorf("%d pings lost in a rekey", lost)
+		}
+		proxied[0].Router.Restart()
+		recovers(f, proxied[0])
+		for range 50 { // the mesh would take ten
+			f.RepliesWithin(20*time.Millisecond, proxied[0])
+		}
+		f.WantProxied(3)
+	})
+	nodetest.WithFleet(t, "pinned is remembered, and ends with a new file", 2, 1, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.Symmetric)
+		f.RepliesWithin(110*time.Millisecond, boot(home)).Close()
+		time.Sleep(2 * time.Second)
+		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home))
+		f.WantProxied(1)[0].Close()
+		time.Sleep(2 * time.Second)
+		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home, nodetest.Spares(f.Gateways...)))
+		recovers(f, f.Devices[0])
+		f.WantProxied(0)
+	})
+	nodetest.WithFleet(t, "a non-roaming device is served by its entry gateway", 2, 1, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.PortKept)
+		f.Devices[0] = f.RepliesWithin(110*time.Millisecond, boot(home))
+		f.WantProxied(1)[0].Close()
+		time.Sleep(10 * time.Minute) // its session ends
+		for _, g := range f.Gateways {
+			g.Skew(2 * time.Hour) // until then it would return to its last gateway
+		}
+		time.Sleep(2 * time.Second)
+		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home))
+		f.WantProxied(0)
+	})
+	nodetest.WithFleet(t, "a lost or slow response pins nobody", 3, 1, func(f *nodetest.Fleet) {
+		f.SteerToAnyAddress()
+		boot, addr := f.OnePeerDevice(2), netip.MustParseAddr("10.1.0.2")
+		cut := func(on bool) {
+			f.Internet.Cut(addr, f.Gateways[1].Addr, on)
+			f.Internet.Cut(addr, f.Gateways[2].Addr, on)
+		}
+		cut(true)
+		time.AfterFunc(50*time.Millisecond, func() { cut(false) })
+		lost := f.RepliesWithin(110*time.Millisecond, boot())
+		recovers(f, lost)
+		f.Internet.SetFaults(vpntest.Faults{Latency: 150 * time.Millisecond})
+		f.Devices = []*nodetest.Device{lost, f.RepliesWithin(time.Second, f.OnePeerDevice(3)())}
+		f.WantProxied(0)
+		for _, d := range f.Devices {
+			if r := f.Row(d).Roaming; r != placement.Follows {
+				f.T.Errorf("%s: roaming is %d", d.Name, r)
+			}
+		}
+	})
+	nodetest.WithFleet(t, "a firewall between the gateways", 2, 0, func(f *nodetest.Fleet) {
+		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)
+		time.Sleep(probesFail)
+		f.AddOnePeerDevices(stubborn...)
+		f.WantProxied(0)
+	})
+}
+
+func TestProxyFailover(t *testing.T) {
+	t.Parallel()
+	withEitherRule(t, nodetest.WithLongFleet, "owners drain and die", 3, 0, func(f *nodetest.Fleet) {
+		f.AddOnePeerDevices(stubborn...)
+		f.WantProxied(6)
+		drainWithoutLoss(f, f.Gateways[1], 3, 0)
+		f.WantProxied(3)
+		f.Suffer(f.Gateways[0], 300*time.Millisecond, 0, func() {
+			f.Last().Kill()
+			time.Sleep(time.Second)
+		})
+		nodetest.AtRest(f.T, f.Devices, f.Gateways[0])
+	})
+	withEitherRule(t, nodetest.WithLongFleet, "the proxy drains, then an owner, then the proxy restarts", 3, 0, func(f *nodetest.Fleet) {
+		f.AddOnePeerDevices(stubborn[:2]...)
+		drainWithoutLoss(f, f.Gateways[0], 0, 6)
+		f.WantProxied(6)
+		f.Suffer(f.Gateways[0], nodetest.Unharmed, 0, f.Gateways[1].Stop)
+		f.Gateways[0].Stop()
+		f.Gateways[0].Start()
+		f.WaitReady(10*time.Second, f.Gateways[0], f.Last())
+		for _, d := range f.WantProxied(6) {
+			f.RepliesWithin(20*time.Millisecond, d)
+		}
+	})
+	withEitherRule(t, nodetest.WithFleet, "the gateway of a pinned device is killed and returns", 2, 0, func(f *nodetest.Fleet) {
+		f.AddOnePeerDevices(stubborn[0])
+		d := f.WantProxied(1)[0]
+		drainWithoutLoss(f, f.Last(), 1, 0)
+		f.Last().Stop()
+		f.Last().Start()
+		f.WaitReady(10*time.Second, f.Gateways...)
+		f.Gateways[0].Kill()
+		time.Sleep(6 * time.Second)
+		f.Gateways[0].Start()
+		f.WaitReady(10*time.Second, f.Gateways...)
+		f.RepliesWithin(20*time.Millisecond, d)
+	})
+	withEitherRule(t, nodetest.WithFleet, "the proxy dies after the direct way has opened", 2, 1, func(f *nodetest.Fleet) {
+		addr := netip.MustParseAddr("10.1.0.2")
+		f.Internet.Cut(addr, f.Last().Addr, true)
+		d := f.RepliesWithin(110*time.Millisecond, f.OnePeerDevice(2)())
+		time.Sleep(2 * time.Second)
+		recovers(f, d)
+		f.Internet.Cut(addr, f.Last().Addr, false)
+		f.Gateways[0].Kill()
+		time.Sleep(300 * time.Millisecond)
+		f.RepliesWithin(20*time.Millisecond, d)
+	})
+	nodetest.WithFleet(t, "the proxy drains, and only a third gateway has a path", 3, 0, func(f *nodetest.Fleet) {
+		home := nodetest.Behind(vpntest.Symmetric)
+		f.SteerToAnyAddress()
+		f.RepliesWithin(time.Second, f.OnePeerDevice(1)())
+		boot := f.OnePeerDevice(2)
+		d := f.RepliesWithin(110*time.Millisecond, boot(home))
+		d.Close()
+		time.Sleep(2 * time.Second)
+		third := f.Last()
+		if shown, _ := third.ShowDevice(f.T.Context(), d.ID); shown.Gateway == third.Name {
+			third = f.Gateways[1]
+		}
+		f.Devices = append(f.Devices, f.RepliesWithin(110*time.Millisecond, boot(home, nodetest.Spares(third))))
+		time.Sleep(2 * time.Second)
+		f.WantProxied(1)
+		drainWithoutLoss(f, f.Gateways[0], 2, 0)
+		f.WantProxied(0)
+	})
+}
+
+// Somebody who sees a proxied device's datagrams, and sends them to the gateways again, gets no answer and moves nothing.
+func TestProxyIgnoresReplays(t *testing.T) {
+	t.Parallel()
+	withEitherRule(t, nodetest.WithFleet, "from elsewhere", 2, 0, func(f *nodetest.Fleet) {
+		seen, attacker := nodetest.NewTap(f.World), netip.MustParseAddrPort("198.51.100.66:666")
+		f.AddOnePeerDevices(stubborn[0])
+		d := f.WantProxied(1)[0]
+		before := f.Row(d)
+		f.Internet.Tap(func(d vpntest.Datagram) {
+			if d.To == attacker {
+				f.T.Errorf("%v sent type %#x to the attacker", d.From, d.Type())
+			}
+		})
+		for _, r := range seen.Take(0) {
+			for _, g := range f.Gateways {
+				f.Internet.Send(attacker, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), r.Payload)
+			}
+			time.Sleep(50 * time.Millisecond)
+			f.RepliesWithin(20*time.Millisecond, d)
+		}
+		if after := f.Row(d); after != before {
+			f.T.Errorf("row was %+v, is %+v", before, after)
+		}
+	})
+}

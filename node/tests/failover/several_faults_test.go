@@ -1,0 +1,144 @@
+package failover
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node/nodetest"
+)
+
+// byID returns a copy of the gateways, with the lowest ID first.
+func byID(gateways []*nodetest.Gateway) []*nodetest.Gateway {
+	return slices.SortedFunc(slices.Values(gateways), func(a, b *nodetest.Gateway) int { return nodetest.IDOf(a).Compare(nodetest.IDOf(b)) })
+}
+
+// Two of five gateways lose power, and soon afterwards the mesh port of a third is blocked. The remaining two are the larger side.
+func TestBlockedMeshPortAfterTwoDeaths(t *testing.T) {
+	t.Parallel()
+	strike := func(f *nodetest.Fleet, blocked *nodetest.Gateway, dead []*nodetest.Gateway) {
+		for _, g := range dead {
+			g.Disconnect()
+		}
+		time.Sleep(2 * time.Second)
+		f.Net.Cut(f.Sides(blocked))
+		time.Sleep(3 * time.Second)
+	}
+	for name, i := range map[string]int{"it has the lowest ID": 0, "it has the highest ID": 2} {
+		run := nodetest.WithLongFleet
+		if i == 0 {
+			run = nodetest.WithFleet
+		}
+		run(t, name, 5, 10, func(f *nodetest.Fleet) {
+			alive := byID(f.Gateways[:3])
+			if len(devicesOf(f, alive[i])) == 0 {
+				f.T.Fatal("the gateway has no device")
+			}
+			f.Suffer(alive[i], 2*time.Second, 2*time.Second, func() { strike(f, alive[i], f.Gateways[3:]) })
+			nodetest.AtRest(f.T, f.Devices, slices.Delete(alive, i, i+1)...)
+		})
+	}
+	withVirtual(t, "it holds the virtual address, and then fails too", 5, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		strike(f, holder, f.Gateways[3:])
+		outlast(f, 3*time.Second, holder.Disconnect)
+	})
+}
+
+// A gateway loses power just before a partition heals. The other gateways do not wait for it as for a link that is slow to return.
+func TestDeathAsPartitionHeals(t *testing.T) {
+	t.Parallel()
+	for _, before := range []time.Duration{1200, 800, 1500}[:testenv.Size(1, 3)] {
+		before *= time.Millisecond
+		nodetest.WithFleet(t, before.String(), 3, 6, func(f *nodetest.Fleet) {
+			dead := f.Gateways[0]
+			limit := before + 1500*time.Millisecond
+			f.Suffer(dead, limit, limit, func() {
+				f.Net.Cut(f.Sides(f.Last()))
+				f.CutTrunks(f.Last(), true)
+				time.Sleep(2 * time.Second)
+				dead.Disconnect()
+				time.Sleep(before)
+				f.HealAll()
+				time.Sleep(4 * time.Second)
+			})
+			nodetest.AtRest(f.T, f.Devices, f.Gateways[1:]...)
+		})
+	}
+}
+
+// A gateway that is back in the majority leaves its devices to a gateway whose trunk is back before its link.
+func TestLinksReturnOneByOne(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "the last takes two seconds", 3, 6, func(f *nodetest.Fleet) {
+		all := byID(f.Gateways) // the others yield to the first
+		nodetest.Set(f.T, all[0], cluster.SettingRebalance, "off")
+		for _, g := range all {
+			f.Net.Cut(f.Sides(g))
+		}
+		stop := nodetest.PingSteadily(f.Devices)
+		time.Sleep(2 * time.Second)
+		its := devicesOf(f, all[0])
+		f.Net.Heal(nodetest.Addrs(all[1].Addr), nodetest.Addrs(all[2].Addr))
+		time.Sleep(2500 * time.Millisecond)
+		stop()
+		if left := devicesOf(f, all[0]); len(its) == 0 || !all[1].Ready(2) || !slices.Equal(left, its) {
+			f.T.Errorf("it has %d of %d devices left; the others are linked: %v", len(left), len(its), all[1].Ready(2))
+		}
+	})
+}
+
+// In an even split, the side with the lowest ID takes all devices. When that side dies, the other side also takes back its own devices.
+func TestWinnerOfEvenSplitDies(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "two of four", 4, 8, func(f *nodetest.Fleet) {
+		all := byID(f.Gateways)
+		f.Suffer(all[0], 3*time.Second, 3*time.Second, func() {
+			f.Net.Cut(f.Sides(all[:2]...))
+			time.Sleep(3 * time.Second)
+			nodetest.AtRest(f.T, f.Devices, all[:2]...)
+			all[0].Disconnect()
+			all[1].Disconnect()
+			time.Sleep(4 * time.Second)
+		})
+	})
+}
+
+// The holder of the virtual address hears the other gateways, but they do not hear it and take the address.
+func TestHolderIsNotHeard(t *testing.T) {
+	t.Parallel()
+	withVirtual(t, "it yields to the majority", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		if outlast(f, 2500*time.Millisecond, func() { f.CutOneWay(f.Sides(holder)) }) == holder {
+			f.T.Error("it has kept the address")
+		}
+	})
+}
+
+// A gateway hears devices but no other gateway, while the other gateways hear it. It must not lock their devices out.
+func TestGatewayHearsOnlyDevices(t *testing.T) {
+	t.Parallel()
+	withVirtual(t, "it holds the virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		roaming := f.RepliesWithin(150*time.Millisecond, f.OnePeerDevice(7)(nodetest.Toward(nodetest.Virtual)))
+		f.Devices = append(f.Devices, roaming)
+		f.Suffer(holder, 2500*time.Millisecond, 2500*time.Millisecond, func() {
+			it, others := f.Sides(holder)
+			f.CutOneWay(others, it)
+			time.Sleep(8 * time.Second)
+		})
+		outlast(f, time.Second, f.HealAll)
+	})
+}
+
+// The holder of the virtual address loses its mesh port, and later its power. By then the owners of its proxied devices have used up
+// their quick re-handshakes.
+func TestBlockedHolderDies(t *testing.T) {
+	t.Parallel()
+	withVirtual(t, "the re-handshakes start over", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+		outlast(f, 2500*time.Millisecond, func() {
+			f.Net.Cut(f.Sides(holder))
+			time.Sleep(8500 * time.Millisecond)
+			holder.Disconnect()
+		})
+	})
+}

@@ -1,0 +1,318 @@
+package members
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/mesh"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/nodetest"
+)
+
+// Each side of a split evicts a gateway of the other side. After the split the cluster makes keys that neither of the
+// two knows.
+func TestEvictOnBothSides(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 31)
+		a, b, c := nodetest.Three(t, w)
+		d := w.Gateway(4, "d")
+		d.Start()
+		w.WaitReady(6*time.Second, a, b, c, d)
+		ctx := context.Background()
+		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
+		w.Wait("the split is seen", 5*time.Second, func() bool {
+			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
+		})
+		for name, at := range map[string]*nodetest.Gateway{"b": c, "d": a} {
+			if _, err := at.EvictGateway(ctx, name, api.EvictOptions{}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(15 * time.Second)
+		old := []membership.ClusterKey{nodetest.ClusterKey(t, a), nodetest.ClusterKey(t, b), nodetest.ClusterKey(t, c), nodetest.ClusterKey(t, d)}
+		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
+		for _, g := range []*nodetest.Gateway{b, d} {
+			if err := g.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
+				t.Errorf("%s ended with %v", g.Name, err)
+			}
+		}
+		w.WaitReady(10*time.Second, a, c)
+		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, c) })
+		if k := nodetest.ClusterKey(t, c); slices.Contains(old, k) || nodetest.ClusterKey(t, a) != k {
+			t.Error("a key that was known to an evicted gateway")
+		}
+		x := w.Gateway(5, "x")
+		x.Start(func(cfg *node.Config) { cfg.Key, cfg.Join = &old[3], a.Addr.String() })
+		if err := x.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "another key") {
+			t.Errorf("joined with a key that an evicted gateway knows: %v", err)
+		}
+		x.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, c); cfg.Key, cfg.Join = &k, a.Addr.String() })
+		w.WaitReady(10*time.Second, a, c, x)
+	})
+}
+
+// stolen returns a cluster in which a has evicted the thief's gateway, while the member away was off. Then the thief runs that gateway
+// with its clock set back, and is the only gateway that away reaches. heal ends that.
+func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gateway, heal func()) {
+	a, b, away = nodetest.Three(t, w)
+	thief = w.Gateway(4, "thief")
+	thief.Start()
+	w.WaitReady(6*time.Second, a, b, away, thief)
+	time.Sleep(time.Second)
+	away.Stop()
+	thief.Stop()
+	nodetest.Must(a.EvictGateway(t.Context(), "thief", api.EvictOptions{}))
+	time.Sleep(time.Second)
+	w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
+	thief.Skew(-time.Hour)
+	thief.Start()
+	away.Start()
+	w.WaitReady(30*time.Second, away, thief)
+	time.Sleep(20 * time.Second)
+	return a, b, away, thief, func() {
+		time.Sleep(2 * time.Second)
+		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
+	}
+}
+
+func reportsSplit(t *testing.T, g *nodetest.Gateway) bool {
+	return slices.ContainsFunc(nodetest.Must(g.Status(t.Context())).Problems, func(c api.Check) bool { return c.Name == "epoch-split" })
+}
+
+// The thief evicts the evicting gateway. That captures the member that was off, which is reported, and changes nothing for the others.
+func TestEvictedGatewayEvicts(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 35)
+		a, b, away, thief, heal := stolen(t, w)
+		nodetest.Must(thief.EvictGateway(t.Context(), "a", api.EvictOptions{}))
+		heal()
+		w.Wait("the split is reported", time.Minute, func() bool { return reportsSplit(t, b) && reportsSplit(t, away) })
+		w.Enrol(b, "afterwards")
+		time.Sleep(2 * time.Minute)
+		for g, want := range map[*nodetest.Gateway]int{a: 1, b: 1, away: 0, thief: 0} {
+			if got := len(nodetest.Must(g.ListDevices(t.Context()))); got != want {
+				t.Errorf("%s has %d devices", g.Name, got)
+			}
+		}
+		for _, g := range []*nodetest.Gateway{a, b} {
+			all := nodetest.Must(g.ListEvictions(t.Context()))
+			if len(all) != 1 || all[0].Name != "thief" || nodetest.ClusterKey(t, g) == nodetest.ClusterKey(t, thief) || nodetest.Must(g.Status(t.Context())).State == "silenced" {
+				t.Errorf("evictions at %s: %+v", g.Name, all)
+			}
+		}
+	})
+}
+
+// The thief adds a device, and tells the member that was off that all others are removed. That member returns all the same, with its own
+// change and without the thief's.
+func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 37)
+		a, b, away, thief, heal := stolen(t, w)
+		w.Enrol(thief, "backdoor")
+		w.Enrol(away, "own")
+		for _, name := range []string{"a", "b"} {
+			nodetest.Must(thief.RemoveGateway(t.Context(), name))
+		}
+		heal()
+		w.WaitReady(time.Minute, a, b, away)
+		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, away) })
+		for _, g := range []*nodetest.Gateway{a, b, away} {
+			devices, e := nodetest.Must(g.ListDevices(t.Context())), nodetest.Must(g.ListEvictions(t.Context()))[0]
+			if len(devices) != 1 || devices[0].Name != "own" || len(e.Late) != 1 || e.Late[0].Gateway != away.Name {
+				t.Errorf("at %s: devices %+v, to review %+v", g.Name, devices, e.Late)
+			}
+		}
+		_ = thief.Failure(time.Minute)
+	})
+}
+
+// One member evicts a gateway and suspends two. They stop serving, although they outnumber the member.
+func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 36)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		time.Sleep(time.Minute)
+		since := time.Now()
+		b, c, d := w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
+		for _, g := range []*nodetest.Gateway{b, c, d} {
+			g.Start()
+		}
+		w.WaitReady(10*time.Second, a, b, c, d)
+		_, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{Since: since})
+		nodetest.NoError(t, err)
+		if err := b.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
+			t.Errorf("b ended with %v", err)
+		}
+		time.Sleep(2 * time.Minute) // longer than one refusal counts
+		for _, g := range []*nodetest.Gateway{c, d} {
+			if st, err := g.Status(t.Context()); err != nil || st.State != "silenced" {
+				t.Errorf("%s is %s, %v", g.Name, st.State, err)
+			}
+		}
+		for _, name := range []string{"c", "d"} {
+			_, err := a.ReadmitGateway(t.Context(), name)
+			nodetest.NoError(t, err)
+		}
+		w.WaitReady(time.Minute, a, c, d)
+	})
+}
+
+// A password that the evicted gateway may know cannot be used to join any more, and the eviction lists it.
+func TestPasswordsAfterEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 32)
+		a, b, c := nodetest.Three(t, w)
+		ctx := context.Background()
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		e, err := a.EvictGateway(ctx, "c", api.EvictOptions{})
+		if err != nil || !slices.Equal(e.Passwords, []string{"anna"}) {
+			t.Errorf("%+v, %v", e, err)
+		}
+		if err := c.Ended(10 * time.Second); err == nil {
+			t.Error("it was evicted")
+		}
+		x := w.Gateway(4, "x")
+		nodetest.JoinByLogin(x, b, &nodetest.Person{User: "anna", Password: "korrekt pferd"})
+		err = x.Ended(time.Minute)
+		var hint *api.Error
+		if !errors.As(err, &hint) || !strings.Contains(err.Error(), "older than the last eviction") ||
+			!strings.Contains(hint.Hint, "gatemesh user password anna") {
+			t.Errorf("joined with the old password: %v", err)
+		}
+		if err := b.SetPassword(ctx, "anna", api.Password{Password: "pferd korrekt"}); err != nil {
+			t.Error(err)
+		}
+		time.Sleep(time.Second)
+		nodetest.JoinByLogin(x, a, &nodetest.Person{User: "anna", Password: "pferd korrekt"})
+		w.WaitReady(15*time.Second, a, b, x)
+		if all, err := a.ListEvictions(ctx); err != nil || len(all) != 1 || len(all[0].Passwords) != 0 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}
+
+// A gateway made from a backup that contains an eviction is a member, and can admit others.
+func TestRestoredAfterEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 34)
+		a, b, c := nodetest.Three(t, w)
+		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		w.Wait("new keys", 10*time.Second, func() bool { return oneKey(t, a, b) })
+		key := nodetest.ClusterKey(t, a)
+		var backup bytes.Buffer
+		if err := a.Backup(t.Context(), &backup); err != nil {
+			t.Fatal(err)
+		}
+		_ = c.Ended(10 * time.Second)
+		a.Stop()
+		b.Stop()
+		dir := t.TempDir()
+		if _, err := node.RestoreInto(t.Context(), node.Config{Data: dir, Name: "r"}, &backup); err != nil {
+			t.Fatal(err)
+		}
+		r, x := w.Gateway(5, "r"), w.Gateway(6, "x")
+		r.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = dir, nil })
+		w.WaitReady(20*time.Second, r)
+		x.Start(func(cfg *node.Config) { cfg.Key, cfg.Join = &key, r.Addr.String() })
+		w.WaitReady(10*time.Second, r, x)
+		w.Wait("both use the keys", 20*time.Second, func() bool { return r.Ready(2) && x.Ready(2) })
+	})
+}
+
+// shortNet is a network whose first connection breaks after some bytes, and that has no other.
+type shortNet struct {
+	mesh.Network
+	dials, bytes int
+}
+
+func (s *shortNet) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	if s.dials++; s.dials > 1 {
+		return nil, syscall.ENETUNREACH
+	}
+	c, err := s.Network.Dial(ctx, to)
+	return &shortConn{c, s}, err
+}
+
+type shortConn struct {
+	net.Conn
+	net *shortNet
+}
+
+func (c *shortConn) Read(b []byte) (int, error) {
+	if c.net.bytes -= len(b); c.net.bytes < 0 {
+		return 0, io.ErrUnexpectedEOF
+	}
+	n, err := c.Conn.Read(b)
+	c.net.bytes += len(b) - n
+	return n, err
+}
+
+// A newcomer is cut off while it is handed the configuration. It resumes the join with that cluster, and
+// takes nothing from another one with the same key.
+func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 33)
+		a, c, x := w.Gateway(1, "a"), w.Gateway(2, "c"), w.Gateway(3, "x")
+		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(c.Addr))
+		a.Start()
+		c.Start()
+		w.WaitReady(6*time.Second, a)
+		w.WaitReady(6*time.Second, c)
+		const devices = 500
+		for i := range devices {
+			w.Enrol(a, fmt.Sprintf("device-%d-%s", i, strings.Repeat("x", 40)))
+		}
+		w.Enrol(c, "phone")
+		at := func(g *nodetest.Gateway) func(*node.Config) {
+			return func(cfg *node.Config) { cfg.Join = g.Addr.String() }
+		}
+		x.Start(at(a), func(cfg *node.Config) { cfg.Network = &shortNet{Network: cfg.Network, bytes: 300 << 10} })
+		time.Sleep(5 * time.Second)
+		x.Stop()
+		b, err := os.ReadFile(filepath.Join(x.Dir(), "state.json"))
+		if err != nil || !strings.Contains(string(b), `"cluster": "`) {
+			t.Fatalf("the note: %s, %v", b, err)
+		}
+		x.Start(at(c))
+		var hint *api.Error
+		if err := x.Ended(10 * time.Second); !errors.As(err, &hint) || !strings.Contains(err.Error(), "interrupted join") {
+			t.Errorf("resumed at a duplicate: %v", err)
+		}
+		x.Start(at(a))
+		w.WaitReady(10*time.Second, a, x)
+		list, err := x.ListDevices(context.Background())
+		if err != nil || len(list) != devices {
+			t.Errorf("%d devices, %v", len(list), err)
+		}
+	})
+}

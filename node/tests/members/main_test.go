@@ -1,0 +1,9 @@
+package members
+
+import (
+	"testing"
+
+	"gatemesh/node/nodetest"
+)
+
+func TestMain(m *testing.M) { nodetest.Main(m) }

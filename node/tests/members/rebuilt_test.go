@@ -1,0 +1,250 @@
+package members
+
+import (
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/nodetest"
+)
+
+// withExit runs a subtest with the gateways a, b and c. c is the exit of a network, and is preferred for a tag.
+func withExit(t *testing.T, name string, test func(f *nodetest.Fleet, a, b, c *nodetest.Gateway)) {
+	nodetest.WithFleet(t, name, 3, 0, func(f *nodetest.Fleet) {
+		ctx, a := f.T.Context(), f.Gateways[0]
+		nodetest.Must(a.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c"}))
+		time.Sleep(time.Second)
+		test(f, a, f.Gateways[1], f.Last())
+	})
+}
+
+// wantExit fails unless the cluster of withExit has three members again, and g has the given name, the network and the preference.
+func wantExit(f *nodetest.Fleet, g *nodetest.Gateway, name string) {
+	f.T.Helper()
+	ctx, a := f.T.Context(), f.Gateways[0]
+	f.WaitReady(30*time.Second, a, f.Gateways[1], g)
+	store := a.Store()
+	members, networks := store.Members(), nodetest.Must(store.Networks())
+	if found, err := store.FindGateway(name); err != nil || found.Node != nodetest.IDOf(g) || len(members) != 3 {
+		f.T.Errorf("%q is %+v, %v; the members are %+v", name, found, err, members)
+	}
+	if via := networks[0].Via; len(via) != 1 || via[0] != nodetest.IDOf(g) {
+		f.T.Errorf("the exits are %v", via)
+	}
+	if p := nodetest.Must(a.ShowPolicy(ctx)).Preferences; len(p) != 1 || p[0].Prefer != name {
+		f.T.Errorf("the preferences are %+v", p)
+	}
+}
+
+func unnamed(c *node.Config) { c.Name = "" }
+
+func TestRebuiltGateway(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]string{"": "c", "d": "d"} {
+		withExit(t, "replaces the dead one at once, as "+want, func(f *nodetest.Fleet, a, _, c *nodetest.Gateway) {
+			c.Disconnect() // so that gossip goes on reporting it
+			rebuilt := f.Gateway(4, name)
+			rebuilt.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "c" })
+			f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced")+f.Logged("gateway not replaced") > 0 })
+			wantExit(f, rebuilt, want)
+		})
+	}
+	withExit(t, "is told of --replace", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
+		c.Kill()
+		c.Reconnect()
+		rebuilt := f.Gateway(3, "rebuilt") // at the same address
+		rebuilt.Start(unnamed)
+		f.Wait("the advice", 30*time.Second, func() bool { return f.Logged("--replace c`") == 1 })
+		nodetest.Must(rebuilt.ResetGateway(f.T.Context(), api.Reset{Force: true}))
+		_ = rebuilt.Ended(time.Minute) // it has left
+		rebuilt.Start(unnamed, func(cfg *node.Config) { cfg.Replace = "c" })
+		f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced") == 1 })
+		wantExit(f, rebuilt, "c")
+	})
+}
+
+func TestGatewayKeepsItsName(t *testing.T) {
+	t.Parallel()
+	withExit(t, "and its preferences after up --name", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
+		c.Stop()
+		c.Start(func(cfg *node.Config) { cfg.Name = "berlin" })
+		wantExit(f, c, "berlin")
+	})
+	withExit(t, "and undoes no preference that was set while it was stopped", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		ctx, rename := f.T.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
+		c.Stop()
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c, lab=b"}))
+		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		c.Start(rename)
+		time.Sleep(5 * time.Second)
+		c.Stop() // before its first sync
+		f.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		c.Start(rename)
+		f.WaitReady(30*time.Second, a, b, c)
+		time.Sleep(5 * time.Second)
+		store := a.Store()
+		if p := nodetest.Must(store.Preferences()).String(); p != "sales=berlin, lab=b" {
+			f.T.Errorf("the preferences are %q", p)
+		}
+	})
+	for _, name := range []string{membership.Hostname(), "berlin"} {
+		nodetest.WithFleet(t, "after a reset", 2, 0, func(f *nodetest.Fleet) {
+			ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
+			nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name}))
+			time.Sleep(time.Second)
+			nodetest.Must(b.ResetGateway(ctx, api.Reset{Force: true}))
+			_ = b.Ended(time.Minute) // it has left
+			b.Start(unnamed)
+			f.WaitReady(15*time.Second, a, b)
+			if g, err := a.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}); err != nil || g.ID != nodetest.IDOf(b).String() {
+				f.T.Errorf("%q is %+v, %v", name, g, err)
+			}
+		})
+	}
+}
+
+// What `gateway set` has changed outlasts a reset as it outlasts a restart: until the flag changes.
+func TestResetKeepsChangedSettings(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "with the same flags", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
+		name, public := "berlin", "vpn.example.com:51820"
+		nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public}))
+		reset := func() {
+			nodetest.Must(b.ResetGateway(ctx, api.Reset{Force: true}))
+			_ = b.Ended(time.Minute) // it has left
+		}
+		wantAfter := func(stop func(), change ...func(*node.Config)) {
+			f.T.Helper()
+			time.Sleep(time.Second)
+			stop()
+			b.Start(change...)
+			f.WaitReady(15*time.Second, a, b)
+			store := b.Store()
+			if g := nodetest.Must(store.Gateway(nodetest.IDOf(b))); g.Name != name || g.Public != public {
+				f.T.Errorf("the gateway is %s at %s, want %s at %s", g.Name, g.Public, name, public)
+			}
+		}
+		wantAfter(reset)
+		wantAfter(func() { b.Stop() })
+		wantAfter(reset)
+		name, public = "paris", "192.0.2.9:51820"
+		wantAfter(reset, func(cfg *node.Config) { cfg.Name, cfg.Public = name, public })
+	})
+}
+
+func TestMemberLosesFiles(t *testing.T) {
+	t.Parallel()
+	lose := func(f *nodetest.Fleet, g *nodetest.Gateway, name string) {
+		g.Stop()
+		nodetest.NoError(f.T, os.RemoveAll(filepath.Join(g.Dir(), name)))
+	}
+	for name, expect := range map[string]int{"store, on the LAN": 0, "store, with --bootstrap-expect": 1} {
+		withExit(t, name, func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+			join := func(g *nodetest.Gateway) func(*node.Config) {
+				return func(cfg *node.Config) {
+					if expect > 0 {
+						cfg.Join, cfg.BootstrapExpect = g.Addr.String(), expect
+					}
+				}
+			}
+			was := nodetest.IDOf(c)
+			lose(f, c, datadir.StoreDir)
+			f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			c.Start(join(c))
+			wantNoCluster(f.T, "without a member in reach", c)
+			c.Stop()
+			c.Start(func(cfg *node.Config) { cfg.Key = nil }) // the store exists now, and is empty
+			wantNoCluster(f.T, "without flags", c)
+			c.Kill() // it has resumed its join, or has refused to start
+			c.Reconnect()
+			f.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			c.Start(unnamed, join(a))
+			wantExit(f, c, "c")
+			if nodetest.IDOf(c) != was {
+				f.T.Error("it is another gateway")
+			}
+		})
+	}
+	withExit(t, "key", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
+		was := nodetest.IDOf(c)
+		lose(f, c, datadir.IdentityFile)
+		if err := failure(f.World, c, func(cfg *node.Config) { cfg.Replace = "a" }); !failsWith(err, "belongs to gateway "+was.String()) {
+			f.T.Errorf("in the place of another gateway: %v", err)
+		}
+		c.Start(unnamed, func(cfg *node.Config) { cfg.Key, cfg.Replace = nil, was.String() })
+		wantExit(f, c, "c")
+		c.Stop()
+		c.Start(unnamed)
+		wantExit(f, c, "c")
+	})
+}
+
+// A gateway that was away for longer than the horizon, and returns with a new key, drops the devices that were removed meanwhile.
+func TestNewKeyKeepsNoRemovedDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 901)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		soon := func(cfg *node.Config) { cfg.Horizon = time.Minute }
+		a.Start(soon)
+		w.WaitReady(10*time.Second, a)
+		b.Start(soon)
+		w.WaitReady(10*time.Second, a, b)
+		w.Enrol(a, "kept")
+		w.Enrol(a, "stolen")
+		w.Wait("devices everywhere", 5*time.Second, func() bool { return nodetest.NamesAt(t, b) == "kept stolen" })
+		b.Stop()
+		nodetest.NoError(t, a.RemoveDevice(t.Context(), "stolen"))
+		w.Wait("the tombstone is purged", 30*time.Minute, func() bool { return nodetest.Must(a.SyncStatus(t.Context())).Deletions == 0 })
+		nodetest.NoError(t, os.Remove(filepath.Join(b.Dir(), datadir.IdentityFile)))
+		b.Start(soon, func(cfg *node.Config) { cfg.Replace = "b" })
+		w.WaitReady(30*time.Second, a, b)
+		w.Wait("one state", 10*time.Second, func() bool { return nodetest.NamesAt(t, a) == "kept" && nodetest.NamesAt(t, b) == "kept" })
+	})
+}
+
+// An evicted gateway (b) and a suspended gateway (c) have only the old cluster key, whatever they delete.
+func TestDeletedFilesUndoNoEviction(t *testing.T) {
+	t.Parallel()
+	for _, lost := range testenv.Size(
+		[]string{"state.json node.key"},
+		[]string{"state.json node.key", "state.json", "node.key", "store", "state.json store", "state.json node.key store"},
+	) {
+		nodetest.WithFleet(t, lost, 1, 0, func(f *nodetest.Fleet) {
+			a, b, c := f.Gateways[0], f.Gateway(2, "b"), f.Gateway(3, "c")
+			time.Sleep(time.Second)
+			since := time.Now()
+			b.Start()
+			c.Start()
+			f.WaitReady(15*time.Second, a, b, c)
+			nodetest.Must(a.EvictGateway(f.T.Context(), "b", api.EvictOptions{Since: since}))
+			_ = b.Ended(10 * time.Second) // it is evicted
+			c.Stop()
+			for _, g := range []*nodetest.Gateway{b, c} {
+				for name := range strings.FieldsSeq(lost) {
+					nodetest.NoError(f.T, os.RemoveAll(filepath.Join(g.Dir(), name)))
+				}
+				g.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace, cfg.ForgetEviction = a.Addr.String(), g.Name, true })
+			}
+			time.Sleep(30 * time.Second)
+			store := a.Store()
+			if members := store.Admissions(); len(members) != 1 || !a.Ready(1) {
+				f.T.Errorf("the members are %+v", members)
+			}
+			b.Kill()
+			c.Kill()
+		})
+	}
+}

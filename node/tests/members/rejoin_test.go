@@ -1,0 +1,193 @@
+package members
+
+import (
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/nodetest"
+)
+
+// withNewcomer runs a subtest with a cluster of one, which has a device and the administrator anna, and a gateway x that
+// was started without flags.
+func withNewcomer(t *testing.T, name string, test func(f *nodetest.Fleet, a, x *nodetest.Gateway)) {
+	nodetest.WithFleet(t, name, 1, 0, func(f *nodetest.Fleet) {
+		f.Enrol(f.Last(), "phone")
+		nodetest.Must(f.Last().AddUser(context.Background(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		test(f, f.Last(), nodetest.Alone(f.World, 9, "x"))
+	})
+}
+
+func byKey(f *nodetest.Fleet, a *nodetest.Gateway) api.Join {
+	return api.Join{Key: f.Key.String(), Address: a.Addr.String()}
+}
+
+func byToken(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
+	return api.Join{Token: nodetest.Must(a.CreateToken(context.Background(), api.NewToken{TTL: 24 * 3600})).Secret}
+}
+
+func byLogin(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
+	return api.Join{Address: a.Addr.String(), User: "anna", Password: "korrekt pferd", Fingerprint: nodetest.IDOf(a).String()}
+}
+
+func TestJoinCluster(t *testing.T) {
+	t.Parallel()
+	ctx := context.Background()
+	for name, way := range map[string]func(*nodetest.Fleet, *nodetest.Gateway) api.Join{
+		"key": byKey, "token": byToken, "login": byLogin,
+		"LAN": func(f *nodetest.Fleet, _ *nodetest.Gateway) api.Join { return api.Join{Key: f.Key.String()} },
+	} {
+		withNewcomer(t, name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
+			j := way(f, a)
+			j.Standby = name != "token"
+			if out, err := x.JoinCluster(ctx, j); err != nil || out != (api.Joining{Accepted: true, Fingerprint: nodetest.IDOf(a).String()}) {
+				f.T.Fatalf("%+v, %v", out, err)
+			}
+			x.RestartAfterReset()
+			for restarts := range 2 {
+				if restarts > 0 {
+					x.Stop()
+					x.Start(func(c *node.Config) { c.Key = nil })
+				}
+				f.WaitReady(15*time.Second, a, x)
+				if s := nodetest.Must(x.Status(ctx)); s.Devices != 1 || len(s.Failed) > 0 || (s.Role == api.Standby) != j.Standby {
+					f.T.Errorf("%+v", s)
+				}
+			}
+		})
+	}
+}
+
+func TestJoinClusterRefused(t *testing.T) {
+	t.Parallel()
+	withNewcomer(t, "and unchanged", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
+		ctx, was, at := context.Background(), nodetest.IDOf(x), a.Addr.String()
+		isRefused := func(j api.Join, want string) {
+			f.T.Helper()
+			if _, err := x.JoinCluster(ctx, j); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "gmk1-") {
+				f.T.Errorf("got %v, want %q", err, want)
+			}
+		}
+		if out, err := x.JoinCluster(ctx, api.Join{Address: at, User: "anna", Password: "korrekt pferd"}); err != nil ||
+			out != (api.Joining{Fingerprint: nodetest.IDOf(a).String()}) || f.Logged("login accepted") > 0 {
+			f.T.Errorf("the first step of a login: %+v, %v", out, err)
+		}
+		key, wrong := f.Key.String(), membership.NewClusterKey().String()
+		isRefused(api.Join{}, "exactly one join method")
+		isRefused(api.Join{Key: key, Token: "x"}, "exactly one join method")
+		isRefused(api.Join{Key: key[:40]}, "not a cluster key")
+		isRefused(api.Join{Key: key, Address: key}, "not HOST")
+		isRefused(api.Join{Key: wrong}, "on this LAN")
+		isRefused(api.Join{Key: wrong, Address: at}, "has another key")
+		isRefused(api.Join{Key: key, Address: "10.0.0.99"}, "no gateway answers")
+		isRefused(api.Join{Key: keyOf(f.T, x).String(), Address: x.Addr.String()}, "address of this gateway")
+		isRefused(api.Join{Token: key}, "not a join token")
+		isRefused(byToken(f, x), "own cluster")
+		login := byLogin(f, a)
+		login.Password = "falsches pferd"
+		isRefused(login, "wrong user name or password")
+		login.Fingerprint = was.String()
+		isRefused(login, "has the fingerprint")
+
+		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.CreateToken(ctx, api.NewToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
+		nodetest.Must(y.JoinCluster(ctx, used))
+		y.RestartAfterReset()
+		isRefused(used, "used up")
+		time.Sleep(3 * time.Minute)
+		isRefused(late, "has expired")
+		if _, err := y.JoinCluster(ctx, api.Join{Key: wrong}); !nodetest.Refused(err, "has devices") {
+			f.T.Errorf("with a device: %v", err)
+		}
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"joins": "off"}))
+		isRefused(byKey(f, a), "joins are switched off")
+		a.Kill()
+		y.Kill()
+		isRefused(used, "none of the gateways in the join token")
+
+		own, z := keyOf(f.T, x), f.Gateway(7, "z")
+		z.Start(func(c *node.Config) { c.Key = &own }) // x takes changes again
+		f.WaitReady(15*time.Second, x, z)
+		isRefused(byKey(f, a), "has other gateways")
+		x.Stop()
+		x.Start(func(c *node.Config) { c.Key = nil })
+		if f.WaitReady(15*time.Second, x, z); nodetest.IDOf(x) != was {
+			f.T.Error("it is another gateway after a restart")
+		}
+	})
+}
+
+// isBack fails unless x gives up its join, is what it was, and says why.
+func isBack(f *nodetest.Fleet, x *nodetest.Gateway, was gateway.ID, why string) {
+	if err := x.Ended(15 * time.Minute); !errors.Is(err, membership.ErrReset) {
+		f.T.Fatal(err)
+	}
+	for range 2 {
+		x.Start(func(c *node.Config) { c.Key = nil })
+		f.Wait("x is back", 10*time.Second, func() bool { return x.Ready(1) })
+		s := nodetest.Must(x.Status(context.Background()))
+		says := slices.ContainsFunc(s.Problems, func(c api.Check) bool { return strings.Contains(c.Text, why) })
+		if nodetest.IDOf(x) != was || s.Role != api.Active || !says {
+			f.T.Errorf("%+v", s)
+		}
+		x.Stop()
+	}
+}
+
+func TestJoinClusterInterrupted(t *testing.T) {
+	t.Parallel()
+	ctx := context.Background()
+	for name, way := range map[string]func(*nodetest.Fleet, *nodetest.Gateway) api.Join{"key": byKey, "token": byToken} {
+		withNewcomer(t, "the cluster is gone, by "+name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
+			was, j := nodetest.IDOf(x), way(f, a)
+			j.Standby = true
+			nodetest.Must(x.JoinCluster(ctx, j))
+			a.Kill()
+			x.RestartAfterReset()
+			isBack(f, x, was, "no gateway of the other cluster answered")
+		})
+	}
+	// The gateway dies before the member has answered: its disk is put back to what it was then.
+	crash := func(f *nodetest.Fleet, x *nodetest.Gateway, j api.Join) {
+		path, asking := x.Dir()+"/state.json", false
+		var reset []byte
+		asked, giveUp := context.WithCancel(ctx)
+		defer giveUp()
+		x.Stop()
+		x.Start(func(c *node.Config) {
+			c.Key, c.Network = nil, watched{c.Network, func() {
+				if b, err := os.ReadFile(path); asking && err == nil && strings.Contains(string(b), `"resetting"`) {
+					reset = b
+					giveUp()
+				}
+			}}
+		})
+		f.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
+		asking = true
+		if _, err := x.JoinCluster(asked, j); err == nil || reset == nil {
+			f.T.Fatalf("%v; reset %q", err, reset)
+		}
+		x.Kill()
+		if err := os.WriteFile(path, reset, 0o600); err != nil {
+			f.T.Fatal(err)
+		}
+		x.Reconnect()
+		x.Start(func(c *node.Config) { c.Key = nil })
+	}
+	withNewcomer(t, "a crash, with the right key", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
+		crash(f, x, byKey(f, a))
+		f.WaitReady(15*time.Second, a, x)
+	})
+	withNewcomer(t, "a crash, with a wrong key", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
+		was := nodetest.IDOf(x)
+		crash(f, x, api.Join{Key: membership.NewClusterKey().String(), Address: a.Addr.String()})
+		isBack(f, x, was, "has another key")
+	})
+}

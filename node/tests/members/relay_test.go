@@ -1,0 +1,51 @@
+package members
+
+import (
+	"crypto/ed25519"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// Two gateways that reach each other only through a third do all that directly linked ones do.
+func TestRelayedGateways(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 74)
+		a, b, c := nodetest.Three(t, w)
+		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		time.Sleep(4 * time.Second)
+		status, err := a.Status(t.Context())
+		if !slices.ContainsFunc(status.Problems, func(c api.Check) bool { return strings.Contains(c.Text, "(relayed by c)") }) {
+			t.Errorf("status names no relay: %v, %v", status.Problems, err)
+		}
+
+		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr)}
+		token := mintToken(t, a, api.NewToken{})
+		time.Sleep(time.Second)
+		if err := x.join(token, b, idOf(t, b)); err != nil {
+			t.Errorf("a's token at b: %v", err)
+		}
+
+		devices := nodetest.Connected(t, w, 9, a)
+		if at := nodetest.Count(t, devices, a, b, c); at["b"] != 3 {
+			t.Errorf("a steered the devices to %v", at)
+		}
+		if _, err := c.Drain(t.Context(), api.Drain{}); err != nil { // so that a is the successor of all that b serves
+			t.Fatal(err)
+		}
+		time.Sleep(8 * time.Second)
+		b.Kill()
+		if seen := nodetest.Watch(t, devices, 2*time.Second, a, c); seen.Gap > 300*time.Millisecond {
+			t.Errorf("a device was silent for %v", seen.Gap)
+		}
+		if n := w.Logged("took over"); n == 0 || n != w.Logged(`"by handshake"=0`) {
+			t.Error("b's sessions were not copied to a")
+		}
+	})
+}

@@ -1,0 +1,266 @@
+package members
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// TestRestoredGateway replaces one of three gateways by one made from an old backup, at the same address, with the
+// others in reach or not. It gets all changes since the backup, deleted devices do not return, and changes that it made
+// alone are kept.
+func TestRestoredGateway(t *testing.T) {
+	t.Parallel()
+	for _, alone := range testenv.Size([]bool{true}, []bool{false, true}) {
+		t.Run(fmt.Sprintf("alone=%v", alone), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testRestoredGateway(t, alone) })
+		})
+	}
+}
+
+func testRestoredGateway(t *testing.T, alone bool) {
+	w := nodetest.New(t, 900)
+	a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+	soon := func(cfg *node.Config) { cfg.Horizon = 10 * time.Minute } // so deletions are looked at each minute
+	for _, g := range []*nodetest.Gateway{a, b, c} {
+		g.Start(soon)
+		time.Sleep(300 * time.Millisecond)
+	}
+	w.WaitReady(10*time.Second, a, b, c)
+	for _, name := range []string{"kept", "old", "removed"} {
+		w.Enrol(c, name)
+	}
+	w.Wait("devices everywhere", 5*time.Second, func() bool { return nodetest.NamesAt(t, a) == "kept old removed" })
+	var backup bytes.Buffer
+	if err := c.Backup(t.Context(), &backup); err != nil {
+		t.Fatal(err)
+	}
+	name := "new"
+	if _, err := a.ChangeDevice(t.Context(), "old", api.DeviceChange{Name: &name}); err != nil {
+		t.Fatal(err)
+	}
+	if err := a.RemoveDevice(t.Context(), "removed"); err != nil {
+		t.Fatal(err)
+	}
+	w.Enrol(c, "late") // by the gateway that will be lost: its numbers go on elsewhere
+	w.Wait("changes everywhere", 5*time.Second, func() bool {
+		return nodetest.NamesAt(t, b) == "kept late new" && nodetest.NamesAt(t, c) == "kept late new"
+	})
+	w.Wait("the deletion is forgotten", 9*time.Minute, func() bool {
+		s, err := a.SyncStatus(t.Context())
+		return err == nil && s.Deletions == 0
+	})
+	c.Kill()
+	if alone {
+		a.Disconnect()
+		b.Disconnect()
+	}
+	dir := t.TempDir()
+	if _, err := node.RestoreInto(t.Context(), node.Config{Data: dir, Name: "c"}, &backup); err != nil {
+		t.Fatal(err)
+	}
+	c.Start(func(cfg *node.Config) { cfg.Data = dir })
+	want := "kept late new"
+	if alone {
+		w.Wait("ready alone", 10*time.Second, func() bool { return c.Ready(1) })
+		if got := nodetest.NamesAt(t, c); got != "kept old removed" {
+			t.Errorf("made from the backup: %s", got)
+		}
+		if st := nodetest.Status(t, c); st.State != "active" || !strings.Contains(st.Reason, "backup") {
+			t.Errorf("state %s: %q", st.State, st.Reason)
+		}
+		time.Sleep(time.Minute)
+		w.Enrol(c, "alone")
+		want = "alone " + want
+		a.Reconnect()
+		b.Reconnect()
+	}
+	w.Wait("one state", time.Minute, func() bool {
+		return nodetest.NamesAt(t, a) == want && nodetest.NamesAt(t, b) == want && nodetest.NamesAt(t, c) == want
+	})
+	w.WaitReady(time.Minute, a, b, c)
+	w.Wait("admitted again", time.Minute, func() bool { return nodetest.Status(t, c).Reason == "" })
+	for _, g := range []*nodetest.Gateway{a, b, c} {
+		r, err := g.VerifyAudit(t.Context())
+		if err != nil || len(r.Faults) > 0 || r.Records == 0 {
+			t.Errorf("audit of %s: %+v %v", g.Name, r, err)
+		}
+	}
+}
+
+// All gateways are lost. One is restored, two new ones replace the others, and no device's file changes.
+func TestRestoreAfterTotalLoss(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, server := nodetest.New(t, 902), netip.MustParseAddr("10.99.0.5")
+		var heard sync.Map // the sources of packets for the server
+		exit := func(c *node.Config) {
+			tun := vpntest.NewTUN(0)
+			tun.Handle(func(p []byte) { heard.Store(netip.AddrFrom4([4]byte(p[12:16])), nil) })
+			c.TUN = tun
+		}
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start(func(cfg *node.Config) { cfg.Site, cfg.Capacity = "berlin", 500 })
+		w.WaitReady(10*time.Second, a)
+		b.Start(exit)
+		c.Start(exit)
+		w.WaitReady(10*time.Second, a, b, c)
+		_, err := a.AddNetwork(t.Context(), api.NewNetwork{
+			Name: "servers", Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()}, Via: []string{"b", "c"},
+		})
+		nodetest.NoError(t, err)
+		var devices []*nodetest.Device
+		for i := range testenv.Size(6, 40) {
+			options := []nodetest.Option{nodetest.NewFile}
+			if i%2 == 0 {
+				options = append(options, nodetest.Behind([]vpntest.NAT{vpntest.PortKept, vpntest.Symmetric}[i/2%2]))
+			}
+			devices = append(devices, w.Device(i+1, fmt.Sprint("d", i), a, []*nodetest.Gateway{a, b, c}[i%3], options...))
+		}
+		time.Sleep(30 * time.Second)
+		var backup bytes.Buffer
+		nodetest.NoError(t, c.Backup(t.Context(), &backup))
+		for _, g := range []*nodetest.Gateway{a, b, c} {
+			g.Kill()
+		}
+		time.Sleep(time.Minute)
+
+		a, b, c = w.Gateway(1, "a"), w.Gateway(4, "b"), w.Gateway(5, "c") // the last two at other addresses
+		if _, err := node.RestoreInto(t.Context(), node.Config{Data: a.Dir(), Replace: "x"}, bytes.NewReader(backup.Bytes())); err == nil {
+			t.Fatal("restored in the place of an unknown gateway")
+		}
+		_, err = node.RestoreInto(t.Context(), node.Config{Data: a.Dir(), Replace: "a"}, &backup)
+		nodetest.NoError(t, err)
+		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		for _, g := range []*nodetest.Gateway{b, c} {
+			g.Start(exit, func(cfg *node.Config) { cfg.Name, cfg.Replace, cfg.Join = "", g.Name, a.Addr.String() })
+		}
+		time.Sleep(40 * time.Second)
+		for _, d := range devices {
+			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, []byte{3, 232, 0, 7, 0, 8, 0, 0}))
+			time.Sleep(100 * time.Millisecond)
+			if _, ok := heard.Load(d.Inner); !ok {
+				t.Errorf("%s does not reach the server", d.Name)
+			}
+		}
+		w.Wait("no lost gateway is awaited", 2*time.Minute, func() bool { return nodetest.Status(t, a).Reason == "" })
+		a.Stop()
+		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		w.WaitReady(20*time.Second, a, b, c)
+		all, err := b.ListGateways(t.Context())
+		nodetest.NoError(t, err)
+		if len(all) != 3 || all[0].Name+all[1].Name+all[2].Name != "abc" || all[0].Site != "berlin" || all[0].Capacity != 500 {
+			t.Errorf("%+v", all)
+		}
+	})
+}
+
+func TestLivingGatewayIsNotReplaced(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 903)
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		replaceA := func(cfg *node.Config) { cfg.Replace = "a" }
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		c.Start()
+		w.WaitReady(10*time.Second, a, c)
+		b.Start(replaceA)
+		w.Wait("the refusal", 20*time.Second, func() bool { return w.Logged("the gateway to replace is alive") == 1 })
+		a.Kill()
+		b.Stop()
+		b.Start(replaceA) // the flag has stayed
+		time.Sleep(20 * time.Second)
+		a.Start()
+		w.WaitReady(20*time.Second, a, b, c)
+	})
+}
+
+// Nothing is restored from a backup that ends too early, neither into a running gateway nor into a directory.
+func TestRestoreIsAllOrNothing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 901)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		w.Enrol(a, "laptop")
+		var backup bytes.Buffer
+		if err := a.Backup(t.Context(), &backup); err != nil {
+			t.Fatal(err)
+		}
+		cut := backup.Bytes()[:backup.Len()-3]
+		var refused *api.Error
+		if _, err := a.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != api.Invalid {
+			t.Errorf("a backup cut short: %v", err)
+		}
+		unplugged := errors.New("unplugged")
+		r := io.MultiReader(bytes.NewReader(cut), &broken{unplugged})
+		if _, err := a.Restore(t.Context(), r); !errors.Is(err, unplugged) {
+			t.Errorf("a reader that fails: %v", err)
+		}
+		dir := t.TempDir()
+		if _, err := node.RestoreInto(t.Context(), node.Config{Data: dir}, bytes.NewReader(cut)); err == nil {
+			t.Error("made a gateway from a backup cut short")
+		}
+		if _, err := node.RestoreInto(t.Context(), node.Config{Data: dir}, &backup); err != nil {
+			t.Errorf("the directory is not empty after a refusal: %v", err)
+		}
+	})
+}
+
+type broken struct{ err error }
+
+func (b *broken) Read([]byte) (int, error) { return 0, b.err }
+
+// Every gateway lists the audit records of all gateways, with the actor.
+func TestAuditReachesAll(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 902)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		time.Sleep(300 * time.Millisecond)
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		w.Enrol(a, "laptop")
+		ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: "user anna", Source: "test"})
+		if err := a.RemoveDevice(ctx, "laptop"); err != nil {
+			t.Fatal(err)
+		}
+		w.Wait("the record at the other gateway", 5*time.Second, func() bool {
+			records, err := b.ListAudit(t.Context(), api.AuditQuery{Last: 1})
+			if err != nil || len(records) != 1 {
+				return false
+			}
+			r := records[0]
+			return r.Actor == "user anna" && r.Source == "test" && r.Action == "remove" && r.Gateway == "a" && strings.HasPrefix(r.Object, "device laptop ")
+		})
+		records, err := b.ListAudit(t.Context(), api.AuditQuery{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		admitted := false
+		for _, r := range records {
+			other := map[string]string{"a": "b", "b": "a"}[r.Gateway] // either may have begun the cluster
+			admitted = admitted || (r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "admission "+other+" "))
+		}
+		if !admitted {
+			t.Errorf("nothing tells that one admitted the other: %+v", records)
+		}
+	})
+}

@@ -1,0 +1,104 @@
+package members
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/nodetest"
+)
+
+// TestRestartInEachState has a gateway go through its states, and restarts it in each.
+func TestRestartInEachState(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1101)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		time.Sleep(300 * time.Millisecond)
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		is := func(state, reason string) {
+			t.Helper()
+			w.Wait("state "+state, 20*time.Second, func() bool {
+				s, err := b.Status(t.Context())
+				return err == nil && s.State == state && strings.Contains(s.Reason, reason) && (s.Reason == "") == (reason == "") &&
+					s.Gateways == 2
+			})
+		}
+		restart := func() {
+			b.Stop()
+			b.Start()
+		}
+		role := func(role string) {
+			t.Helper()
+			if _, err := a.SetRole(t.Context(), b.Name, api.RoleChange{Role: role}); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		is("active", "")
+		restart()
+		is("active", "")
+		role(api.Standby)
+		is("standby", "")
+		restart()
+		is("standby", "")
+		role(api.Active)
+		is("active", "")
+		if _, err := b.Drain(t.Context(), api.Drain{}); err != nil {
+			t.Fatal(err)
+		}
+		is("draining", "administrator")
+		restart() // as somebody does who has maintained the host
+		is("active", "")
+
+		if _, err := a.EvictGateway(t.Context(), b.Name, api.EvictOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		evicted := func() {
+			t.Helper()
+			if err := b.Ended(20 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
+				t.Errorf("it ended with %v", err)
+			}
+		}
+		evicted()
+		b.Start()
+		evicted()
+	})
+}
+
+// A gateway that wrongly takes itself for evicted does not start, until it is told to forget the eviction.
+func TestForgetEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1100)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		b.Stop()
+		dir, err := datadir.Open(b.Dir())
+		if err == nil {
+			err = dir.Apply(datadir.Evict(datadir.Eviction{By: []string{"a"}}))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		b.Start()
+		err = b.Ended(time.Second)
+		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Hint, "--forget-eviction") {
+			t.Fatalf("it ended with %#v", err)
+		}
+		b.Start(func(cfg *node.Config) { cfg.ForgetEviction = true })
+		w.WaitReady(10*time.Second, a, b)
+		b.Stop()
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+	})
+}

@@ -1,0 +1,208 @@
+package members
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+func awaitReplies(w *nodetest.World, what string, devices ...*nodetest.Device) {
+	for _, d := range devices {
+		w.Wait(d.Name+" gets a reply "+what, 2*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
+	}
+}
+
+// needOldKeys fails unless exactly these devices need an old WireGuard key, once the gateway has had time to learn it.
+func needOldKeys(t *testing.T, g *nodetest.Gateway, want ...string) {
+	t.Helper()
+	time.Sleep(time.Second)
+	if got := api.DevicesOf(ringAt(t, g).WireGuard); !slices.Equal(got, want) {
+		t.Errorf("%s: %q need an old key, want %q", g.Name, got, want)
+	}
+}
+
+// Devices of both keys are drained and failed over. One changes its file while its configured gateway is dead.
+func TestWireGuardKeyRotation(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 31)
+		a, b, c := nodetest.Three(t, w)
+		private, file := w.Enrol(a, "moves")
+		stays := w.Device(1, "stays", a, a)
+		moves := w.Connect(2, private, file, a)
+		if _, err := b.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+			t.Fatal(err)
+		}
+		fresh := w.Device(3, "fresh", b, a)
+		awaitReplies(w, "at first", stays, moves, fresh)
+		file = nodetest.RenewedFile(t, a, "moves")
+		needOldKeys(t, c, "moves", "stays") // a file that is not loaded changes nothing
+
+		a.Stop()
+		b.Stop()
+		awaitReplies(w, "after a drain", stays, moves, fresh)
+		b.Start()
+		w.WaitReady(10*time.Second, b, c)
+		c.Kill()
+		awaitReplies(w, "after a failover", stays, moves, fresh)
+
+		time.Sleep(5 * time.Second)
+		moves.Close()
+		time.Sleep(time.Second)
+		moves = w.Connect(2, private, file, a, nodetest.NewFile)
+		awaitReplies(w, "with its new file", moves)
+		needOldKeys(t, b, "stays")
+
+		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
+			t.Errorf("retire a key in use: %v", err)
+		}
+		if _, err := b.RetireKey(t.Context(), ringAt(t, b).WireGuard[1].ID[:12], api.Retirement{Force: true}); err != nil {
+			t.Fatal(err)
+		}
+		c.Start() // with the old key on its disk
+		w.WaitReady(10*time.Second, b, c)
+		if d, err := c.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !slices.Contains(d.Problems, api.FileRetiredKey) {
+			t.Errorf("%+v, %v", d, err)
+		}
+		b.Kill()
+		awaitReplies(w, "under the only key", moves, fresh)
+		if stays.Ping(nodetest.Inner, time.Second) {
+			t.Error("a reply under the retired key")
+		}
+	})
+}
+
+// A stolen gateway runs on without hearing of its eviction.
+// It serves a device with an old file, but not one with a new file, although it knows the device.
+func TestWireGuardKeyAfterEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 32)
+		a, b, stolen := nodetest.Three(t, w)
+		private, file := w.Enrol(a, "laptop")
+		time.Sleep(time.Second)
+		w.Net.Cut(nodetest.Addrs(stolen.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		if e, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
+			t.Fatalf("files to replace: %q, %v", e.Files, err)
+		}
+		time.Sleep(5 * time.Second)
+		renewed := nodetest.RenewedFile(t, b, "laptop")
+		for i, c := range []struct {
+			file      api.Enrolment
+			first, by *nodetest.Gateway
+			spares    []*nodetest.Gateway
+		}{{file, stolen, stolen, nil}, {renewed, stolen, nil, nil}, {renewed, a, a, []*nodetest.Gateway{stolen}}} {
+			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.Spares(c.spares...))
+			time.Sleep(6 * time.Second)
+			if replied := d.Ping(nodetest.Inner, time.Second); replied != (c.by != nil) || (replied && d.At(t, c.by) == nil) {
+				t.Errorf("case %d: reply %v, from %v", i, replied, d.Peer(t).Endpoint)
+			}
+			d.Close()
+		}
+		warns := func() bool {
+			s, _ := b.Status(t.Context())
+			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "old-keys" })
+		}
+		before := warns()
+		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {
+			t.Errorf("retire: %v; warning before: %v, after: %v", err, before, warns())
+		}
+
+		late := w.Gateway(4, "late")
+		w.Key = nodetest.ClusterKey(t, a)
+		late.Start()
+		w.WaitReady(10*time.Second, a, b, late)
+		awaitReplies(w, "through a gateway that never had the first key", w.Connect(9, private, renewed, late))
+	})
+}
+
+// The file of a device behind a router has a backup peer for a gateway that is evicted and ends.
+func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 33)
+		a, b, c := nodetest.Three(t, w)
+		private, file := w.Enrol(c, "laptop")
+		time.Sleep(time.Second)
+		if _, err := a.EvictGateway(t.Context(), c.Name, api.EvictOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		c.Failure(20 * time.Second)
+		d := w.Connect(1, private, file, c, nodetest.Behind(vpntest.Symmetric), nodetest.NewFile)
+		awaitReplies(w, "from a backup gateway", d)
+		time.Sleep(2 * time.Second)
+		shown, err := b.ShowDevice(t.Context(), d.Name)
+		if err != nil || !slices.Contains(shown.Problems, api.FileOldKey) || !slices.Contains(shown.Problems, api.FileNamesFormer) {
+			t.Errorf("problems %q, %v", shown.Problems, err)
+		}
+		d.At(t, a, b).Kill()
+		awaitReplies(w, "after a failover", d)
+	})
+}
+
+// Each change of the key in use is an audit record at every gateway, and a device must not fill their disks.
+func TestWireGuardKeyChangesAreLimited(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 35)
+		var private [32]byte
+		var files [2]api.Enrolment
+		a := rotatedGateway(t, w, func(a *nodetest.Gateway) { private, files[1] = w.Enrol(a, "fickle") })
+		files[0] = nodetest.RenewedFile(t, a, "fickle")
+		for i, recordedAsOld := range []bool{false, true, false, true, true, true} {
+			d := w.Connect(1, private, files[i%2], a)
+			awaitReplies(w, "with either file", d)
+			d.Close()
+			time.Sleep(time.Second)
+			if old := len(api.DevicesOf(ringAt(t, a).WireGuard)) > 0; old != recordedAsOld {
+				t.Errorf("change %d: needs the old key: %v", i+1, old)
+			}
+		}
+	})
+}
+
+// rotatedGateway starts a cluster of one gateway, calls before, and rotates the WireGuard key.
+func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gateway)) *nodetest.Gateway {
+	a := w.Gateway(1, "a")
+	a.Start()
+	w.WaitReady(6*time.Second, a)
+	before(a)
+	if _, err := a.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+		t.Fatal(err)
+	}
+	return a
+}
+
+// A backup peer would tell a gateway that has joined with a stolen key where the device is, and open its router.
+func TestFileNamesNoSuspendedGateway(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 36)
+		a, b, stolen := nodetest.Three(t, w)
+		x := w.Gateway(4, "x")
+		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, stolen.Addr, x.Addr))
+		x.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
+		w.WaitReady(10*time.Second, b, stolen, x)
+		time.Sleep(time.Second)
+		stolen.Kill()
+		x.Kill()
+		if _, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		w.Wait("b knows of the eviction", time.Minute, func() bool {
+			all, _ := b.ListEvictions(t.Context())
+			return len(all) == 1 && len(all[0].Suspended) == 1
+		})
+		if _, file := w.Enrol(b, "laptop"); len(file.Backups) != 2 {
+			t.Errorf("backup gateways: %v", file.Backups)
+		}
+	})
+}

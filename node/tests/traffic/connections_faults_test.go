@@ -1,0 +1,154 @@
+package traffic
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// One plain server keeps its connections while the LAN's switch restarts.
+func TestConnectionsSurviveAnOutageOfTheLAN(t *testing.T) {
+	t.Parallel()
+	for _, outage := range []time.Duration{5 * time.Second, 20 * time.Second} {
+		for name, network := range map[string]*api.NewNetwork{"default": nil, "declared": lanNetwork()} {
+			withOffice(t, fmt.Sprint(name, " ", outage), network, nil, func(o *office) {
+				o.moveDevice()
+				local := o.open()
+				for _, g := range o.Gateways {
+					g.Disconnect()
+				}
+				o.busy(outage)
+				for _, g := range o.Gateways {
+					g.Reconnect()
+				}
+				for range 60 {
+					o.conn.works()
+					local.works()
+				}
+				o.wantWorks("the connection that crosses a trunk")
+				o.conn = local
+				o.wantWorks("the connection that leaves at the owner")
+			})
+		}
+	}
+}
+
+// moveDevice moves the device to another gateway, and lets its former owner accept devices again.
+func (o *office) moveDevice() {
+	from := o.owner()
+	nodetest.Must(from.Drain(o.T.Context(), api.Drain{}))
+	nodetest.Must(from.Drain(o.T.Context(), api.Drain{Undo: true}))
+	time.Sleep(300 * time.Millisecond)
+}
+
+func TestConnectionsSurviveRepeatedMoves(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "back to former owners", nil, nil, func(o *office) {
+		all := []*tcpClient{o.conn}
+		for move := range 4 {
+			o.moveDevice()
+			all = append(all, o.open())
+			for i := range all {
+				o.conn = all[i]
+				o.wantWorks(fmt.Sprintf("connection %d after move %d", i, move))
+			}
+		}
+	})
+}
+
+// The successor drains for a moment. The owner offers a copy to the third gateway, which begins to drain while the copy is on its way.
+func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
+	t.Parallel()
+	for i := range 2 { // either gateway may be the successor
+		withOffice(t, fmt.Sprint("order ", i), nil, nil, func(o *office) {
+			others := slices.DeleteFunc(slices.Clone(o.Gateways), func(g *nodetest.Gateway) bool { return g == o.exit })
+			first, second := others[i], others[1-i]
+			o.Net.Latency(20*time.Millisecond, 0)
+			nodetest.Must(first.Drain(o.T.Context(), api.Drain{}))
+			for n := 0; n < 100 && !nodetest.Listed(o.T, o.exit, first.Name).Draining; n++ {
+				time.Sleep(10 * time.Millisecond)
+			}
+			nodetest.Must(second.Drain(o.T.Context(), api.Drain{}))
+			time.Sleep(300 * time.Millisecond)
+			for _, g := range others {
+				nodetest.Must(g.Drain(o.T.Context(), api.Drain{Undo: true}))
+			}
+			time.Sleep(200 * time.Millisecond)
+			o.conn = o.open()
+			time.Sleep(300 * time.Millisecond)
+			o.exit.Disconnect()
+			o.wantReset(3*time.Second, 4500*time.Millisecond)
+		})
+	}
+}
+
+func TestConnectionOfAnAbsentDeviceEnds(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "when the device is back", nil, nil, func(o *office) {
+		o.moveDevice()
+		o.Internet.Down(o.Devices[0].Addr, true)
+		o.exit.Disconnect()
+		time.Sleep(8 * time.Second)
+		o.Internet.Down(o.Devices[0].Addr, false)
+		o.wantReset(0, 15*time.Second)
+	})
+}
+
+func TestRestartOfAnExitProbesConnections(t *testing.T) {
+	t.Parallel()
+	for name, stop := range map[string]func(*nodetest.Gateway){"crash": (*nodetest.Gateway).Kill, "stop": (*nodetest.Gateway).Stop} {
+		withOffice(t, name, nil, nil, func(o *office) {
+			stop(o.exit)
+			o.hosts[o.exit].reboot()
+			time.Sleep(2 * time.Second)
+			o.resetsUnknown.Store(true)
+			o.start(o.exit)
+			o.wantReset(0, 3*time.Second)
+		})
+	}
+}
+
+// After an import, only the importing gateway leaves the devices' addresses untranslated.
+func TestNoNATAtAnotherGateway(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "the exit still masquerades", nil, nil, func(o *office) {
+		noNAT := netip.PrefixFrom(o.Devices[0].Inner, 32).String()
+		nodetest.Must(o.other.ChangeGateway(o.T.Context(), o.other.Name, api.GatewayChange{NoNAT: &noNAT}))
+		time.Sleep(300 * time.Millisecond)
+		o.wantOpen(o.exit, 1)
+		o.exit.Kill()
+		o.busy(2 * time.Second)
+		o.start(o.exit)
+		o.busy(1500 * time.Millisecond)
+		o.wantWorks("after a crash and a start")
+	})
+}
+
+func TestNATAddressInTheConfiguration(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "set, kept and removed", lanNetwork(), nodetest.WithVirtual, func(o *office) {
+		address := nodetest.Virtual.String()
+		for _, step := range []struct {
+			network *api.NewNetwork
+			want    []string
+		}{
+			{lanNetwork(address), []string{"nat-addresses: none → " + address}},
+			{lanNetwork(address), nil},
+			{lanNetwork(), []string{"nat-addresses: " + address + " → none"}},
+		} {
+			apply := api.ConfigApply{Config: api.Config{Networks: []api.NewNetwork{*step.network}}, Merge: true}
+			var got []string
+			for _, c := range nodetest.Must(o.other.ApplyConfig(o.T.Context(), apply)).Changes {
+				got = append(got, c.Fields...)
+			}
+			if !slices.Equal(got, step.want) {
+				o.T.Errorf("the changes are %q, want %q", got, step.want)
+			}
+		}
+	})
+}

@@ -1,0 +1,122 @@
+package traffic
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// sendingKey identifies the key of a transport message.
+type sendingKey struct {
+	to    netip.Addr
+	index uint32
+}
+
+// sendingKeys returns the keys of the transport messages that a gateway has sent to devices and to other gateways.
+func sendingKeys(g *nodetest.Gateway, all []vpntest.Datagram) map[sendingKey]bool {
+	keys := map[sendingKey]bool{}
+	for _, d := range all {
+		if d.From.Addr() == g.Addr && d.Type() == 4 {
+			keys[sendingKey{d.To.Addr(), binary.LittleEndian.Uint32(d.Payload[4:])}] = true
+		}
+	}
+	return keys
+}
+
+// A forward step of the wall clock may mean that the machine was restored from a snapshot, so the gateway never again sends under a
+// key that it had then. If the clock was only corrected, that costs the devices less than a second, and no failover.
+func TestClockStepReplacesAllKeys(t *testing.T) {
+	t.Parallel()
+	for name, gateways := range map[string]int{"alone": 1, "in a cluster": 3} {
+		nodetest.WithFleet(t, name, gateways, 6, func(f *nodetest.Fleet) {
+			g, seen := f.Gateways[0], nodetest.NewTap(f.World)
+			time.Sleep(12 * time.Second)
+			f.AllReplyAfter(0)
+			before := sendingKeys(g, seen.Take(0))
+
+			stop := nodetest.PingSteadily(f.Devices)
+			g.Skew(time.Minute)
+			f.Wait("a sign", 3100*time.Millisecond, func() bool { return f.Logged("replacing all session keys") == 1 })
+			seen.Take(0)
+			time.Sleep(3 * time.Second)
+			if _, gap := stop(); gap > time.Second {
+				f.T.Errorf("a device was silent for %v", gap)
+			}
+			after := sendingKeys(g, seen.Take(0))
+			for k := range after {
+				if before[k] {
+					f.T.Errorf("%v still gets messages under an old key", k.to)
+				}
+			}
+			if len(before) < 2 || len(after) < 2 || f.Logged("gateway down") > 0 {
+				f.T.Errorf("%d keys before, %d after, and %d gateways went down", len(before), len(after), f.Logged("gateway down"))
+			}
+			if gateways == 1 {
+				return
+			}
+			nodetest.AtRest(f.T, f.Devices, f.Gateways...)
+			victim := f.Gateways[1]
+			for _, d := range f.Devices {
+				if shown := f.Shown(g, d); shown.Reach.Failures[0].Successor == g.Name {
+					victim = f.Gateways[shown.Gateway[0]-'a']
+				}
+			}
+			victim.Kill()
+			time.Sleep(500 * time.Millisecond)
+			if n := f.Logged(`msg="took over"`); n == 0 || n != f.Logged(`"by handshake"=0`) {
+				f.T.Error("the gateway has not got new standby copies")
+			}
+			f.AllReplyAfter(0)
+		})
+	}
+	nodetest.WithFleet(t, "idle devices get a handshake", 1, 3, func(f *nodetest.Fleet) {
+		seen := nodetest.NewTap(f.World)
+		f.Last().Skew(time.Minute)
+		time.Sleep(3100 * time.Millisecond)
+		got := nodetest.InitiationsTo(seen)
+		if slices.ContainsFunc(f.Devices, func(d *nodetest.Device) bool { return got[d.Addr] != 1 }) {
+			f.T.Errorf("initiations: %v", got)
+		}
+	})
+}
+
+// The devices do not roam, so most of them reach their owner through a proxy. The corrected clock is that of their entry gateway, and
+// then that of each other gateway.
+func TestClockStepKeepsConnections(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "non-roaming devices", nil, nil, func(o *office) {
+		var phones []*nodetest.Device
+		for i := range testenv.Size(6, 300) {
+			phones = append(phones, o.Device(i+2, fmt.Sprint("phone", i), o.Gateways[0], o.Gateways[0], nodetest.Roaming(vpntest.FixedEndpoint)))
+		}
+		time.Sleep(12 * time.Second)
+		var conns []*tcpClient
+		for _, d := range phones[:6] {
+			conns = append(conns, o.clients.dial(d, officeServer))
+		}
+		for i, g := range o.Gateways {
+			if slices.Contains(conns, nil) || nodetest.Status(o.T, g).Sessions == 0 {
+				o.T.Fatalf("a connection has failed, or %s serves no device", g.Name)
+			}
+			stop := nodetest.PingSteadily(phones)
+			g.Skew(time.Minute)
+			time.Sleep(1500 * time.Millisecond)
+			_, gap := stop()
+			o.T.Logf("longest silence at the step of %s: %v", g.Name, gap)
+			if gap > time.Second || o.Logged("replacing all session keys") != i+1 {
+				o.T.Errorf("step at %s: a device was silent for %v; keys were replaced %d times", g.Name, gap, o.Logged("replacing all session keys"))
+			}
+			if slices.ContainsFunc(conns, func(c *tcpClient) bool { return !c.works() }) ||
+				slices.ContainsFunc(phones, func(d *nodetest.Device) bool { return !d.Ping(nodetest.Inner, 50*time.Millisecond) }) {
+				o.T.Errorf("step at %s: a connection or a device does not work", g.Name)
+			}
+		}
+	})
+}

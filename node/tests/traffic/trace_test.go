@@ -1,0 +1,87 @@
+package traffic
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+func TestTrace(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "names the first step that fails", 2, 2, func(f *nodetest.Fleet) {
+		ctx, from, to, g := f.T.Context(), f.Devices[0], f.Devices[1], f.Gateways[0]
+		want := func(destination, result, step, text string) (trace api.Trace) {
+			f.T.Helper()
+			time.Sleep(300 * time.Millisecond)
+			for _, g := range f.Gateways {
+				trace = nodetest.Must(g.TraceDevice(ctx, from.Name, api.TraceRequest{To: destination}))
+				found := false
+				for _, s := range trace.Steps {
+					found = found || ((step == "" || s.Name == step) && strings.Contains(s.Text, text))
+				}
+				if trace.Result != result || trace.Step != step || !found {
+					f.T.Fatalf("to %s at %s: %+v\nwant %s at %q with %q", destination, g.Name, trace, result, step, text)
+				}
+			}
+			return trace
+		}
+		renew := func(name string, o api.FileOptions) { nodetest.Must(g.RenewDeviceFile(ctx, name, o)) }
+
+		from.Ping(to.Inner, 100*time.Millisecond)
+		received := to.Received()
+		denied := want(to.Name+":22", api.Fail, "rule", "default between devices").Denied
+		if len(denied) != 1 || denied[0].To != to.Inner.String()+":icmp" || denied[0].Packets != 1 || to.Received() != received {
+			f.T.Errorf("denied flows: %+v; the destination got %d packets", denied, to.Received()-received)
+		}
+
+		f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: from.Name, To: to.Name}}})
+		received = from.Received()
+		want(to.Name, api.OK, "", "answers through")
+		want(nodetest.Inner.String(), api.OK, "", "answers through")
+		want(to.Name+":22", api.Fail, "probe", "does not answer")
+		want(to.Name+":udp/7", api.Warn, "probe", "does not answer")
+		want("100.64.0.99", api.Fail, "rule", "denied")
+		want("nowhere.example.org", api.Fail, "dns", "no resolver in the tunnel")
+
+		nodetest.Must(g.ChangeSettings(ctx, map[string]string{"dns": "on"}))
+		want(to.Name+".gatemesh.internal", api.Warn, "dns", "older than the DNS settings")
+		renew(from.Name, api.FileOptions{AllowCluster: true})
+		want(to.Name+".gatemesh.internal", api.OK, "", "resolves "+to.Name+".gatemesh.internal to "+to.Inner.String())
+		want("nobody.gatemesh.internal", api.Fail, "dns", "knows no address")
+		if n := from.Received() - received; n != 0 {
+			f.T.Errorf("the device got %d replies to probes", n)
+		}
+
+		want("10.99.0.5:443", api.Fail, "file", "no route")
+		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+		nodetest.Must(g.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
+		trace := want("10.99.0.5:443", api.Fail, "file", "added later")
+		if exit := trace.Steps[5]; !strings.Contains(exit.Text, "exits are "+g.Name+": ") {
+			f.T.Errorf("the exit is described as %+v", exit)
+		}
+		renew(to.Name, api.FileOptions{AllowedIPs: servers, DNS: new("none")})
+		want(to.Name, api.Fail, "exit", "has no route to "+from.Inner.String())
+
+		nodetest.Must(g.ChangeDevice(ctx, to.Name, api.DeviceChange{Enabled: new(false)}))
+		want(to.Name, api.Fail, "exit", "is disabled")
+		nodetest.Must(g.SetDetails(ctx, api.DetailChange{Devices: []string{from.Name}, Tag: []string{"desk"}}))
+		nodetest.Must(g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:desk", Lifetime: 3600, Force: true}))
+		want(to.Name, api.Fail, "login", "is locked")
+		nodetest.Must(g.ChangeDevice(ctx, from.Name, api.DeviceChange{Enabled: new(false)}))
+		want(to.Name, api.Fail, "device", "is disabled")
+
+		for _, bad := range []api.TraceRequest{{}, {To: "a b"}, {To: "a:0"}, {To: "a:99999"}, {To: "[::ffff:1.2.3.4]"}, {To: "a", From: to.Inner.String()}} {
+			if trace, err := g.TraceDevice(ctx, from.Name, bad); err == nil {
+				f.T.Errorf("%+v is accepted: %+v", bad, trace)
+			}
+		}
+		f.OK(g.RemoveDevice(ctx, to.Name))
+		if _, err := g.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name}); !nodetest.Refused(err, "was removed") {
+			f.T.Errorf("the trace of a removed device: %v", err)
+		}
+	})
+}

@@ -1,0 +1,176 @@
+package traffic
+
+import (
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// lanHost pings devices from behind a gateway that serves none.
+type lanHost struct {
+	tun             *vpntest.TUN
+	replies, errors atomic.Int64
+}
+
+func (h *lanHost) behind(c *node.Config) {
+	h.tun = vpntest.NewTUN(0)
+	h.tun.Handle(func(p []byte) {
+		switch _, _, protocol, icmp, _ := vpntest.Parse(p); {
+		case protocol == 1 && icmp[0] == 0:
+			h.replies.Add(1)
+		case protocol == 1 && icmp[0] == 3:
+			h.errors.Add(1)
+		}
+	})
+	c.TUN, c.Standby = h.tun, true
+}
+
+const lanPause = 20 * time.Millisecond
+
+// ping pings each device every lanPause during change and for a second around it. It fails the test if a device loses more
+// than it would in that time, or if there is an ICMP error.
+func (h *lanHost) ping(f *nodetest.Fleet, what string, limit time.Duration, change func()) {
+	f.T.Helper()
+	h.replies.Store(0)
+	stop, sent := make(chan struct{}), make(chan int64)
+	go func() {
+		for n := int64(0); ; time.Sleep(lanPause) {
+			select {
+			case <-stop:
+				sent <- n
+				return
+			default:
+			}
+			for _, d := range f.Devices {
+				h.tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, uint16(n), nil))
+				n++
+			}
+		}
+	}()
+	time.Sleep(time.Second / 2)
+	change()
+	time.Sleep(time.Second)
+	close(stop)
+	n := <-sent
+	time.Sleep(time.Second / 2)
+	lost := n - h.replies.Load()
+	f.T.Logf("%s: %d of %d pings lost", what, lost, n)
+	if lost < 0 || lost > int64(len(f.Devices))*int64(limit/lanPause) || h.errors.Load() > 0 {
+		f.T.Errorf("%s: %d of %d pings lost, %d ICMP errors", what, lost, n, h.errors.Load())
+	}
+}
+
+// wantTrunk checks what the last gateway says of its trunk to another one.
+func wantTrunk(f *nodetest.Fleet, to *nodetest.Gateway, state string) api.Trunk {
+	f.T.Helper()
+	all, err1 := f.Last().ListGateways(f.T.Context())
+	checks, err2 := f.Last().Doctor(f.T.Context())
+	i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == to.Name })
+	if err1 != nil || err2 != nil || i < 0 {
+		f.T.Fatal(all, err1, err2)
+	}
+	warns := slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "trunk-fallback" })
+	if all[i].Trunk.State != state || warns != (state == api.TrunkMesh) {
+		f.T.Errorf("trunk to %s: %+v, doctor warns: %v; want %s", to.Name, all[i].Trunk, warns, state)
+	}
+	return all[i].Trunk
+}
+
+func TestAddressesFollowDevices(t *testing.T) {
+	t.Parallel()
+	var h lanHost
+	nodetest.WithFleet(t, "spread, drain, kill, restart", 2, 4, func(f *nodetest.Fleet) {
+		a, b, third := f.Gateways[0], f.Gateway(3, "c"), f.Last()
+		lan := api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.PrefixFrom(nodetest.LANAddr, 24).Masked()}, Via: []string{third.Name}}
+		if _, err := a.AddNetwork(f.T.Context(), lan); err != nil {
+			f.T.Fatal(err)
+		}
+		nodetest.AllowLAN(f.T, f.Last())
+		f.SteerToAnyAddress() // the files do not name b, so a drain would prefer the standby gateway
+		time.Sleep(time.Second)
+		drain := func(undo bool) {
+			if _, err := a.Drain(f.T.Context(), api.Drain{Undo: undo}); err != nil {
+				f.T.Error(err)
+			}
+		}
+		f.Gateways = []*nodetest.Gateway{a, b, third}
+		h.ping(f, "spread", 0, func() {
+			b.Start()
+			time.Sleep(8 * time.Second)
+		})
+		f.WantSessions(2, 2, 0)
+		h.ping(f, "drain", 0, func() { drain(false) })
+		f.WantSessions(0, 4, 0)
+		drain(true)
+		time.Sleep(3 * time.Second)
+		h.ping(f, "kill", 100*time.Millisecond, b.Kill)
+		f.WantSessions(4, 0, 0)
+		wantTrunk(f, b, api.TrunkNone)
+		h.ping(f, "restart, and the other stops", 0, func() {
+			b.Start()
+			f.WaitReady(15*time.Second, f.Gateways...)
+			a.Stop()
+		})
+		f.WantSessions(0, 4, 0)
+		if s := wantTrunk(f, b, api.TrunkDirect); s.MeshBytes > s.TxBytes/10 {
+			f.T.Errorf("much took the mesh: %+v", s)
+		}
+	}, h.behind)
+}
+
+func TestTrunkOverTheMesh(t *testing.T) {
+	t.Parallel()
+	var h lanHost
+	nodetest.WithFleet(t, "until UDP passes", 2, 1, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		public, other := "a.example.org:51820", netip.MustParseAddr("203.0.113.1")
+		f.Names.Store("a.example.org", other)
+		if _, err := a.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
+			f.T.Fatal(err)
+		}
+		nodetest.AllowLAN(f.T, f.Last())
+		seen := nodetest.NewTap(f.World)
+		f.Internet.Cut(a.Addr, f.Last().Addr, true)
+		h.ping(f, "without UDP", 0, func() { time.Sleep(8 * time.Second) })
+		if s := wantTrunk(f, a, api.TrunkMesh); s.MeshBytes != s.TxBytes || s.RxBytes != s.TxBytes {
+			f.T.Errorf("%+v", s)
+		}
+		if !slices.ContainsFunc(seen.Take(1), func(d vpntest.Datagram) bool { return d.To.Addr() == other }) {
+			f.T.Error("the public address was not tried")
+		}
+		f.Internet.Cut(a.Addr, f.Last().Addr, false)
+		h.ping(f, "with UDP", 0, func() { time.Sleep(5 * time.Second) })
+		wantTrunk(f, a, api.TrunkDirect)
+	}, h.behind)
+}
+
+func TestEvictionEndsTrunk(t *testing.T) {
+	t.Parallel()
+	var h lanHost
+	nodetest.WithFleet(t, "though the evicted one is not told", 2, 1, func(f *nodetest.Fleet) {
+		nodetest.AllowLAN(f.T, f.Last())
+		h.ping(f, "as a member", 0, func() {})
+		f.Net.CutOneWay(f.Sides(f.Gateways[0]))
+		it, others := f.Sides(f.Last())
+		f.Net.CutOneWay(it, others)
+		if _, err := f.Gateways[0].EvictGateway(f.T.Context(), f.Last().Name, api.EvictOptions{}); err != nil {
+			f.T.Fatal(err)
+		}
+		time.Sleep(10 * time.Millisecond)
+		d, seen := f.Devices[0], nodetest.NewTap(f.World)
+		before := d.Received()
+		h.tun.Inject(vpntest.Packet(nodetest.LANAddr, d.Inner, 17, make([]byte, 500)))
+		time.Sleep(50 * time.Millisecond)
+		sent := slices.ContainsFunc(seen.Take(4), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Last().Addr && len(m.Payload) > 500 })
+		if !sent || d.Received() != before {
+			f.T.Errorf("the evicted gateway has sent: %v; the device got %d packets", sent, d.Received()-before)
+		}
+	}, h.behind)
+}
