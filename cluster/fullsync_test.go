@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"testing"
+
+	"gatemesh/internal/testenv"
 )
 
 // When two full syncs end at once, everything that the members have is kept.
@@ -18,7 +20,7 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 	c.round(c.all...)
 	c.round(c.all...)
 	c.want("all forgot", 0, 0)
-	for range 150 {
+	for range testenv.Size(20, 150) {
 		restored := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 		for _, p := range backup {
 			_, err := restored.Merge(p)

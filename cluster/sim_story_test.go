@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/testenv"
 )
 
 // fairWorld is a world without random faults.
@@ -21,6 +22,7 @@ func fairWorld(t *testing.T, seed uint64, gateways int) *world {
 // after the partition heals. As in package mesh, peers reconnect within 5 seconds and exchange digests every 5
 // seconds.
 func TestSplitOf48Hours(t *testing.T) {
+	testenv.SkipUnlessLong(t, "two days of edits")
 	w := fairWorld(t, 48, 6)
 	w.say = nil
 	check(t, w.run(func() {

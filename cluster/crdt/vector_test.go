@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 // vectorOfRuns returns a vector in which each gateway has the same number of runs.
@@ -84,6 +85,7 @@ func TestLargestVectorsFit(t *testing.T) {
 
 // Deltas, purges and full syncs work with more runs than an encoded vector holds.
 func TestManyRuns(t *testing.T) {
+	testenv.SkipUnlessLong(t, "thousands of restarts")
 	synctest.Test(t, func(t *testing.T) {
 		ctx, thing := t.Context(), RefOf("thing", []byte("a"))
 		schema := testSchema()

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/internal/testenv"
 )
 
 // TestSync checks the option on which durability rests. Killing a process would not reveal its absence, only a power
@@ -142,6 +144,7 @@ func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
 
 // TestOverdueCompactionAtOpen checks that a store with an overdue compaction opens with Badger's own compactors.
 func TestOverdueCompactionAtOpen(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it writes many tables")
 	dir := t.TempDir()
 	crowd(t, dir, overdueTables)
 	db, v, err := Open(dir, nil, slog.Default())

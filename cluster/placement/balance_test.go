@@ -223,6 +223,9 @@ func TestPlacement(t *testing.T) {
 		}, 1.12, 0},
 	} {
 		t.Run(sc.name, func(t *testing.T) {
+			if len(sc.capacities) > 3 {
+				testenv.SkipUnlessLong(t, "10,000 devices at 16 gateways")
+			}
 			seeds := testenv.Size[float64](2, 5)
 			var ratio, redirects, worst float64
 			for seed := range uint64(seeds) {

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh/discovery"
 	"gatemesh/mesh/meshtest"
 )
@@ -92,7 +93,7 @@ func TestSimultaneousStartersBeginOneCluster(t *testing.T) {
 	for _, loss := range []float64{0, 0.2} {
 		rng := rand.New(rand.NewPCG(7, uint64(loss*10)))
 		var worst time.Duration
-		for round := range 200 {
+		for round := range testenv.Size(40, 200) {
 			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(uint64(round))
 				n.Loss(loss)
