@@ -336,6 +336,9 @@ func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []
 // epochsChanged implements [crdt.Schema.EpochsChanged]. Membership, keys and credentials depend on the epochs, so subscribers are
 // notified of the admissions of this gateway and of the evicted gateways.
 func (s *Store) epochsChanged(t *crdt.Tx, was, is crdt.Epochs) error {
+	if _, err := crdt.ReadEpochs(t); err != nil { // after the commit, the snapshot must be able to decode them
+		return err
+	}
 	affected := []gateway.ID{s.node}
 	for _, e := range is.Chain.All() {
 		if was.Chain.Find(e.ID) == nil {

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
@@ -21,7 +20,7 @@ func (epochChanged) Error() string { return "the cluster has replaced its keys d
 // Hint says what to do.
 func (epochChanged) Hint() string { return "try again; you may have to log in again" }
 
-// epochPin holds the result of crdt.ReadRenewalState that a request expects. It holds nil if that could not be read.
+// epochPin holds the result of crdt.ReadRenewalState that a request expects.
 type epochPin struct{ state atomic.Pointer[string] }
 
 type epochPinKey struct{}
@@ -32,21 +31,10 @@ type epochPinKey struct{}
 // The function "check" returns the same error. Call it between reading data and sending that data.
 func (s *Store) PinEpoch(ctx context.Context) (_ context.Context, check func() error) {
 	pin := &epochPin{}
-	_ = s.View(func(txn snapshot) error { // after an error, every check fails
-		state, err := crdt.ReadRenewalState(txn)
-		if err == nil {
-			pin.state.Store(&state)
-		}
-		return err
-	})
+	state, _ := crdt.ReadRenewalState(s.config.Load()) // after an error, every check fails
+	pin.state.Store(&state)
 	ctx = context.WithValue(ctx, epochPinKey{}, pin)
-	return ctx, func() error {
-		err := s.View(func(txn snapshot) error { return checkPin(ctx, txn) })
-		if errors.Is(err, ErrClosed) {
-			return nil // a request that has stopped the gateway still gets its response
-		}
-		return err
-	}
+	return ctx, func() error { return checkPin(ctx, s.config.Load()) }
 }
 
 // checkPin returns ErrEpochChanged if ctx is pinned to other renewals than those of a state.
@@ -56,7 +44,7 @@ func checkPin(ctx context.Context, r reader) error {
 		return nil
 	}
 	state, err := crdt.ReadRenewalState(r)
-	if pinned := pin.state.Load(); err == nil && (pinned == nil || *pinned != state) {
+	if err == nil && *pin.state.Load() != state {
 		return ErrEpochChanged
 	}
 	return err

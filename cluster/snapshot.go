@@ -9,8 +9,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A configSnapshot is an immutable copy in memory of the epochs, and of the kinds that are small and often read: gateways, admissions,
-// settings, networks and keys. Reading it takes no lock, does no I/O and cannot fail.
+// A configSnapshot is an immutable copy in memory of the epochs, and of the kinds that are often read: gateways, admissions,
+// settings, networks and keys. Reading it does no I/O and cannot fail. Each change copies its maps, so it suits only kinds of which a
+// cluster has few entities.
 //
 // Each transaction that changes one of these entities raises the number at metaConfigVersion. The store then publishes a new
 // snapshot, at the earlier of two moments:
@@ -60,24 +61,28 @@ func (c *configSnapshot) entity(r ref) *entity {
 	return &entity{}
 }
 
-// with returns the snapshot after the given writes. It ignores the keys that do not belong in a snapshot.
-func (c *configSnapshot) with(writes crdt.Overlay) (_ *configSnapshot, err error) {
+// snapshotKeys are the keys of a configSnapshot that belong to no entity.
+var snapshotKeys = [][]byte{crdt.MetaEpochs, crdt.MetaEpochSummary, metaConfigVersion}
+
+// with returns the snapshot after a commit with the given writes and changes. It ignores what does not belong in a snapshot, and fails
+// only if the epochs cannot be decoded.
+func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity) (_ *configSnapshot, err error) {
 	next := &configSnapshot{values: crdt.Overlay{}, entities: map[ref]*entity{}}
 	maps.Copy(next.values, c.values)
 	maps.Copy(next.entities, c.entities)
-	for key, value := range writes {
-		switch r := ref(key[1:]); {
-		case key == string(crdt.MetaEpochs) || key == string(metaConfigVersion):
-			next.values[key] = value
-		case key[0] != crdt.AtEntity || !isInSnapshot(r):
-		case value == nil:
+	for _, key := range snapshotKeys {
+		if value, written := writes[string(key)]; written {
+			next.values[string(key)] = value
+		}
+	}
+	for _, changed := range changes {
+		switch key := string(crdt.EntityKey(changed.Ref)); {
+		case !isInSnapshot(changed.Ref):
+		case len(changed.Entity.Cells) == 0:
 			delete(next.values, key)
-			delete(next.entities, r)
+			delete(next.entities, changed.Ref)
 		default:
-			next.values[key] = value
-			if next.entities[r], err = crdt.DecodeEntity(value); err != nil {
-				return nil, err
-			}
+			next.values[key], next.entities[changed.Ref] = writes[key], changed.Entity
 		}
 	}
 	if next.membership, err = readMembership(next); err != nil {
@@ -99,9 +104,13 @@ func readConfigSnapshot(txn snapshot) (_ *configSnapshot, err error) {
 	for _, kind := range snapshotKinds {
 		txn.ListRefs(kind, refs)
 	}
-	keys := [][]byte{crdt.MetaEpochs, metaConfigVersion}
+	keys, all := slices.Clone(snapshotKeys), []crdt.ChangedEntity{}
 	for r := range refs {
-		keys = append(keys, crdt.EntityKey(r))
+		e, err := txn.Entity(r)
+		if err != nil {
+			return nil, err
+		}
+		keys, all = append(keys, crdt.EntityKey(r)), append(all, crdt.ChangedEntity{Ref: r, Entity: e})
 	}
 	values := crdt.Overlay{}
 	for _, key := range keys {
@@ -109,7 +118,7 @@ func readConfigSnapshot(txn snapshot) (_ *configSnapshot, err error) {
 			return nil, err
 		}
 	}
-	return new(configSnapshot).with(values)
+	return new(configSnapshot).with(values, all)
 }
 
 // raiseConfigVersion raises the version if the transaction has changed an entity of the snapshot.
@@ -125,10 +134,10 @@ func (t *tx) raiseConfigVersion(changed []ref) error {
 	return nil
 }
 
-// updateConfig publishes the snapshot after a commit with the given writes.
-func (s *Store) updateConfig(writes crdt.Overlay) {
+// updateConfig publishes the snapshot after a commit.
+func (s *Store) updateConfig(writes crdt.Overlay, changes []crdt.ChangedEntity) {
 	if _, changed := writes[string(metaConfigVersion)]; changed {
-		s.publishConfig(must(s.config.Load().with(writes))) // this process has encoded the writes
+		s.publishConfig(must(s.config.Load().with(writes, changes))) // epochsChanged has decoded the epochs
 	}
 }
 

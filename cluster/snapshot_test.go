@@ -1,9 +1,10 @@
 package cluster
 
 import (
+	"bytes"
 	"errors"
+	"maps"
 	"net/netip"
-	"reflect"
 	"sync/atomic"
 	"testing"
 
@@ -16,11 +17,22 @@ func soundSnapshot(t testing.TB, s *Store) {
 	check(t, s.View(func(txn snapshot) error {
 		got := s.config.Load()
 		want, err := readConfigSnapshot(txn)
-		if err == nil && got.version <= want.version && !reflect.DeepEqual(got.entities, want.entities) { // else a commit came in between
+		if err == nil && got.version <= want.version && !sameContent(got, want) { // else a commit came in between
 			t.Errorf("the snapshot of version %d differs from the store of version %d", got.version, want.version)
 		}
 		return err
 	}))
+}
+
+func sameContent(a, b *configSnapshot) bool {
+	for _, c := range []*configSnapshot{a, b} {
+		for key := range c.values {
+			if !bytes.Equal(a.values[key], b.values[key]) {
+				return false
+			}
+		}
+	}
+	return maps.EqualFunc(a.entities, b.entities, func(x, y *entity) bool { return bytes.Equal(x.Encode(), y.Encode()) })
 }
 
 // The snapshot has an eviction before the subscribers hear of it, and so before the write or the merge returns.

@@ -164,7 +164,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
-	s.config.Store(must(new(configSnapshot).with(nil)))
+	s.config.Store(must(new(configSnapshot).with(nil, nil)))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
 		Dropped: dropped, Reading: s.catchUpConfig,
@@ -210,7 +210,7 @@ func (s *Store) updateIndexes(t *tx) error {
 
 // remember updates the in-memory state after a commit.
 func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
-	s.updateConfig(group)
+	s.updateConfig(group, changes)
 	for k, v := range group {
 		switch k[0] {
 		case atAddressConflict, atMissingAddress:

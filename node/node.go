@@ -313,7 +313,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	setup = n.readSetup()
+	setup = n.readSetup() // the cluster's settings are known now
 	admission, _ := n.store.Admitted(n.self)
 	gossip, err := n.membership.GossipKeys()
 	if err != nil {
@@ -491,8 +491,7 @@ func (n *Node) reportStart(
 
 // isAlone reports whether the cluster has no other gateway.
 func (n *Node) isAlone() bool {
-	all := n.store.Admissions()
-	return len(all) < 2
+	return len(n.store.Admissions()) < 2
 }
 
 // readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.

@@ -32,15 +32,22 @@ const (
 // Deterministic CBOR (RFC 8949, section 4.2.1), with limits.
 var (
 	Encoder = must(cbor.CoreDetEncOptions().EncMode())
-	Decoder = must(cbor.DecOptions{
+	Decoder = newDecoder(maxArray)
+
+	// entityDecoder reads stored entities. Merging can give an entity any number of cells, as long as the entity fits a commit.
+	entityDecoder = newDecoder(maxBytes)
+)
+
+func newDecoder(maxElements int) cbor.DecMode {
+	return must(cbor.DecOptions{
 		DupMapKey:        cbor.DupMapKeyEnforcedAPF,
 		IndefLength:      cbor.IndefLengthForbidden,
 		TagsMd:           cbor.TagsForbidden,
 		MaxNestedLevels:  8,
-		MaxArrayElements: maxArray,
+		MaxArrayElements: maxElements,
 		MaxMapPairs:      64,
 	}.DecMode())
-)
+}
 
 func must[T any](v T, err error) T {
 	if err != nil {
@@ -312,7 +319,7 @@ func (e *Entity) Encode() []byte {
 // DecodeEntity reads the stored form.
 func DecodeEntity(b []byte) (e *Entity, err error) {
 	var raws []cbor.RawMessage
-	if err := Decoder.Unmarshal(b, &raws); err != nil {
+	if err := entityDecoder.Unmarshal(b, &raws); err != nil {
 		return nil, fmt.Errorf("decode entity: %w", err)
 	}
 	e = &Entity{Cells: make([]Cell, len(raws))}

@@ -175,7 +175,8 @@ func (s *Store) needsGreaterIncarnation() bool {
 // load initializes the in-memory state, and writes the format version to a new store.
 func (s *Store) load(now func() time.Time) error {
 	var found, ceiling uint64
-	err := s.read(func(txn Snapshot) error {
+	err := s.db.View(func(stored *badger.Txn) error { // not s.read: the schema must not see another format
+		txn := Snapshot{stored}
 		for key, to := range map[string]*uint64{
 			string(MetaFormat): &found, string(MetaCeiling): &ceiling,
 			string(MetaStateHash): &s.stateHash, string(MetaConflicts): &s.conflicts,

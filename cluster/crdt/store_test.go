@@ -13,11 +13,25 @@ func TestOtherFormat(t *testing.T) {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
 		check(t, s.flush(Overlay{string(MetaFormat): Number(format)}))
 		stop()
-		_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet}, testSchema())
+		schema := testSchema()
+		schema.Reading = func(Snapshot) error { return errors.New("the schema cannot decode this") }
+		_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet}, schema)
 		var other *FormatError
 		if !errors.As(err, &other) || other.Found != format || other.Known != Format || other.Dir != dir {
 			t.Fatal(format, err)
 		}
+	}
+}
+
+// Merged cells are not limited like local writes, so an entity can have more cells than any received array.
+func TestStoredEntityMayHaveManyCells(t *testing.T) {
+	var e Entity
+	for i := range maxArray + 1 {
+		c := Cell{Field: strconv.Itoa(i), Stamp: Stamp{1, NewReplicaID(testNode(0), 1)}, Seq: 1}
+		e.Cells = append(e.Cells, c.Encoded())
+	}
+	if got, err := DecodeEntity(e.Encode()); err != nil || len(got.Cells) != len(e.Cells) {
+		t.Errorf("cannot read %d cells again: %v", len(e.Cells), err)
 	}
 }
 

@@ -264,7 +264,8 @@ func TestLabDNSLoad(t *testing.T) {
 		table.Row(c.what, fmt.Sprintf("%.0f", rate*seconds/took), fmt.Sprintf("%.1f %%", share), fmt.Sprintf("%.0f %%", core))
 		l.Must(answered.Load() > 0, "%s: queries are answered: %d", c.what, answered.Load())
 		if c.what != "inside, all different" { // each of those costs a socket
-			l.Report(core <= 30 && share >= 99, "%s: %.0f %% of a core, at most 30; %.1f %% answered, at least 99", c.what, core, share)
+			l.Report(core <= 30, "%s: %.0f %% of a core, at most 30", c.what, core)
+			l.Measure(share >= 99, "%s: %.1f %% answered, at least 99", c.what, share)
 		}
 	}
 	t.Log(&table)

@@ -459,8 +459,7 @@ func (m *Manager) isCurrent() bool {
 	if m.store.TokensConfirmed() {
 		return true
 	}
-	all := m.store.Admissions()
-	return len(all) < 2
+	return len(m.store.Admissions()) < 2
 }
 
 // WarnUnconfirmedTokens logs a warning if valid tokens of this gateway cannot be used yet.

@@ -307,8 +307,7 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 // Proven implements [mesh.Adoptee].
 func (h *adoptionHandler) Proven(from netip.Addr) ([]byte, error) {
 	h.failures.Succeed(from.Unmap().String())
-	info := h.info()
-	return cbor.Marshal(info)
+	return cbor.Marshal(h.info())
 }
 
 func (h *adoptionHandler) info() adoptionInfo {

@@ -273,8 +273,7 @@ func createdAt(admissions []cluster.Admission) (at time.Time) {
 
 // clusterCreated returns when this cluster was created.
 func (m *Manager) clusterCreated() time.Time {
-	as := m.store.Admissions()
-	return createdAt(as)
+	return createdAt(m.store.Admissions())
 }
 
 // noteDuplicates updates the duplicates from the result of a LAN scan.

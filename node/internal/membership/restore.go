@@ -128,8 +128,7 @@ func inherit(own *cluster.Gateway, old cluster.Gateway) {
 
 // otherMembers returns the entries of the members other than self.
 func otherMembers(store *cluster.Store, self gateway.ID) []cluster.Gateway {
-	all := store.Members()
-	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self })
+	return slices.DeleteFunc(store.Members(), func(g cluster.Gateway) bool { return g.Node == self })
 }
 
 // findOther returns the member other than self whose name or ID is ref. Errors have a hint.

@@ -106,10 +106,10 @@ func (x *Exits) Update() {
 
 func (x *Exits) read() error {
 	networks, err := x.cfg.Store.Networks()
-	gateways := x.cfg.Store.Gateways()
 	if err != nil {
 		return fmt.Errorf("read networks: %w", err)
 	}
+	gateways := x.cfg.Store.Gateways()
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.networks, x.gateways = networks, map[gateway.ID]cluster.Gateway{}

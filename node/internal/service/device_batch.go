@@ -31,10 +31,10 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 		return plan, err
 	}
 	settings, err := s.fileSettings()
-	gateways := s.store.Gateways()
 	if err != nil {
 		return plan, err
 	}
+	gateways := s.store.Gateways()
 	plan.Common, plan.Branches = settings.enrolment(want[0].File, nil), map[string]api.Enrolment{}
 	if i := slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }); i > 0 {
 		plan.Common = settings.enrolment(want[i].File, nil)

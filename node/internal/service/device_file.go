@@ -341,8 +341,7 @@ func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
 
 // publicEndpoint returns the cluster's public name with its port; "" if it has none.
 func (s *Service) publicEndpoint() string {
-	d := s.store.DNS(nil)
-	return publicEndpointOf(d)
+	return publicEndpointOf(s.store.DNS(nil))
 }
 
 func publicEndpointOf(d cluster.DNS) string {

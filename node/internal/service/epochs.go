@@ -144,10 +144,10 @@ const splitHint = "decide which side is yours, and see \"Epochs that disagree\" 
 func (s *Service) checkEpochs() (found []api.Check) {
 	st := s.store.Epochs()
 	ignored, err := s.store.Ignored()
-	names := s.store.GatewayNames()
 	if err != nil {
 		return problem.Failed("epochs", err)
 	}
+	names := s.store.GatewayNames()
 	if len(st.Awaited) > 0 {
 		e := st.Awaited[0]
 		found = append(found, problem.EpochAwaited.New(

@@ -37,7 +37,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 
 // findEvictable returns the gateway that a name or an ID refers to, if this gateway can evict it.
 func (s *Service) findEvictable(ref string) (gateway.ID, error) {
-	all := s.store.AdmittedGateways()
+	all := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
 	g, err := cluster.MatchGateway(all, ref)
 	if v, ok := s.findEvicted(ref); ok && errors.Is(err, cluster.ErrNotFound) {
 		return g.Node, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",

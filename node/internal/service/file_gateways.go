@@ -236,12 +236,12 @@ type faultyDevices struct {
 }
 
 // of returns the result of find, which must not be modified. It calls find again only if state has changed, or if devices has changed
-// while the result is not empty. It returns nil if find fails; other checks report store errors.
-func (c *faultyDevices) of(state any, devices uint64, find func() ([]cluster.Key, error)) []cluster.Key {
+// while the result is not empty.
+func (c *faultyDevices) of(state any, devices uint64, find func() []cluster.Key) []cluster.Key {
 	if !c.some.Load() {
 		devices = 0
 	}
-	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, find)
+	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]cluster.Key, error) { return find(), nil })
 	c.some.Store(len(keys) > 0)
 	return keys
 }
@@ -262,19 +262,19 @@ const strandedHint = "`gatemesh device list --state stranded` lists them; give e
 	"or run `gatemesh connect --prefer HOST:PORT` there, with the address of a gateway"
 
 // findStranded returns the devices that know only former gateways, whether they are connected or not.
-func (s *Service) findStranded() (keys []cluster.Key, err error) {
+func (s *Service) findStranded() (keys []cluster.Key) {
 	gateways := s.fileGateways()
 	ever := s.store.AdmittedGateways()
 	evictions := s.store.Evictions()
 	if len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
-		return nil, nil
+		return nil
 	}
 	for _, d := range s.store.Devices() {
 		if f := d.File; s.isStranded(d, gateways) && (f.Client != nil || (gateways.problem(*f) == api.FileNamesFormer && !gateways.namesMember(*f))) {
 			keys = append(keys, d.Key)
 		}
 	}
-	return keys, nil
+	return keys
 }
 
 // hasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
@@ -308,14 +308,14 @@ func (s *Service) checkFilePorts() []api.Check {
 	if !pending { // new files have the right port
 		state.devices = 0
 	}
-	n := len(s.oldPorts.of(state, version.devices, func() ([]cluster.Key, error) {
+	n := len(s.oldPorts.of(state, version.devices, func() []cluster.Key {
 		gateways := s.fileGateways()
 		names := s.store.DNS(nil)
 		return s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
 			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.hasOldPort(*d.File, names, port)) && s.usesFile(d)
-		}), nil
+		})
 	}))
 	effect := "cannot connect"
 	if pending {

@@ -34,11 +34,11 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 		return api.Flows{}, err
 	}
 	r, err := s.started()
-	gateways := s.store.AdmittedGateways()
-	on := s.store.AdminSetting(cluster.SettingFlowLog)
 	if err != nil {
 		return api.Flows{}, err
 	}
+	gateways := s.store.AdmittedGateways()
+	on := s.store.AdminSetting(cluster.SettingFlowLog)
 	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
 
 	type found struct {

@@ -206,7 +206,7 @@ func (t *tracer) loginStep(o network.Outcome) api.Check {
 	case d.OwnerID == "":
 		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`", "%s is locked, and has no owner who could log in", d.Name)
 	}
-	page := t.loginURL(t.rules) // the hint is useful without it
+	page := t.loginURL(t.rules)
 	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"), "%s is locked until %s logs in", t.source.Name, t.source.Owner)
 }
 

@@ -135,8 +135,7 @@ func (m *Manager) expired(g cluster.Grant) bool { return !m.cfg.Now().Before(g.E
 
 // intSetting returns the value of an integer setting.
 func (m *Manager) intSetting(setting string) (int, error) {
-	text := m.store.AdminSetting(setting)
-	return strconv.Atoi(text)
+	return strconv.Atoi(m.store.AdminSetting(setting))
 }
 
 // lifetime validates a TTL from the API and converts it to a duration. If seconds is 0, it returns the default, which the
