@@ -90,8 +90,8 @@ func readDeployment(ctx context.Context, s *api.Client, now time.Time) (deployme
 // checklist returns one check for each item. It omits the item "boot" if that is unknown.
 func (d deployment) checklist() []api.Check {
 	all := []api.Check{
-		d.checkGateways(), d.checkFailover(), d.checkEndpoint(), d.checkProbes(), d.checkAlerts(), d.checkRules(),
-		d.checkSecondFactor(), d.checkJoins(), d.checkSigningKey(), d.checkBackup(),
+		d.checkGateways(), d.checkFailover(), d.checkConnections(), d.checkEndpoint(), d.checkProbes(), d.checkAlerts(),
+		d.checkRules(), d.checkSecondFactor(), d.checkJoins(), d.checkSigningKey(), d.checkBackup(),
 	}
 	if d.startsAtBoot {
 		all = append(all, problem.Passed("boot", "systemd runs this gateway, and starts it at boot"))
@@ -118,6 +118,15 @@ func (d deployment) checkFailover() api.Check {
 		return unmet("failover", failoverText(d.overview), d.overview.Hint)
 	}
 	return problem.Passed("failover", "%s", failoverText(d.overview))
+}
+
+// checkConnections always passes, because many sites cannot protect open connections, or need not. It only advises.
+func (d deployment) checkConnections() api.Check {
+	c := problem.Passed("connections", "%s", d.overview.Connections.Text)
+	if hint := d.overview.Connections.Hint; hint != "" {
+		c.Text += "; to protect more: " + hint
+	}
+	return c
 }
 
 // checkEndpoint accepts a private address that somebody has chosen, since all devices may be in that network.

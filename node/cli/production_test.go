@@ -82,3 +82,12 @@ func TestChecklistOmitsUnknownBoot(t *testing.T) {
 		t.Errorf("got %+v", all)
 	}
 }
+
+func TestChecklistAdvisesOnConnections(t *testing.T) {
+	d := readyDeployment()
+	d.overview.Connections = api.ConnectionVerdict{Text: "they end", Hint: "add a NAT address"}
+	want := api.Check{Name: "connections", Result: api.OK, Text: "they end; to protect more: add a NAT address"}
+	if all := d.checklist(); !slices.Contains(all, want) {
+		t.Errorf("got %+v", all)
+	}
+}

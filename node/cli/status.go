@@ -88,17 +88,13 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
-	if o.Because != "" {
+	switch {
+	case o.CanLoseOne:
 		row("failover", "%s", failoverText(o))
-		if !o.CanLoseOne {
-			row("", "hint: %s", o.Hint)
-		}
-	}
-	if c := o.Connections; c.Text != "" {
-		row("", "%s", c.Text)
-		if c.Hint != "" {
-			row("", "hint: %s", c.Hint)
-		}
+		row("", "%s", o.Connections.Text) // the checklist for production has the hint
+	case o.Because != "":
+		row("failover", "%s", failoverText(o))
+		row("", "hint: %s", o.Hint)
 	}
 	for _, v := range st.Virtual {
 		row("virtual", "%s", virtualText(v))
@@ -153,7 +149,7 @@ func statusText(st api.Status, o api.Overview) string {
 func failoverText(o api.Overview) string {
 	switch {
 	case o.CanLoseOne:
-		return "you can lose any one gateway, because " + o.Because
+		return "you can lose any one gateway: " + o.Because
 	case o.Unknown:
 		return "it is unknown whether you can lose a gateway, because " + o.Because
 	}

@@ -24,3 +24,13 @@ func TestStatusListsProblemsOfAllGateways(t *testing.T) {
 		}
 	}
 }
+
+func TestHealthyStatusGivesNoAdvice(t *testing.T) {
+	text := statusText(api.Status{}, api.Overview{
+		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionVerdict{Text: "connections end", Hint: "do more"},
+	})
+	const want = "\nfailover   you can lose any one gateway: b has room\n           connections end\ndevices "
+	if !strings.Contains(text, want) || strings.Contains(text, "do more") {
+		t.Errorf("got:\n%s", text)
+	}
+}

@@ -6,7 +6,6 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
-	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
@@ -38,7 +37,7 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 	}
 	slices.Sort(userspace)
 	v.Survive = len(v.Protected) == len(in.Networks) && len(defaults) == 2 // one for each IP version
-	v.Text = connectionsText(v, userspace, len(defaults) > 0)
+	v.Text = connectionsText(v, len(userspace) > 0)
 	if len(userspace) > 0 && !v.Survive {
 		v.Hint = "start " + api.Listed(userspace) + " as root with --dataplane tun"
 	}
@@ -48,29 +47,22 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 	return v
 }
 
-// connectionsText words a verdict. withDefault means that a protected network has a default route.
-func connectionsText(v api.ConnectionVerdict, userspace []string, withDefault bool) string {
-	if v.Survive {
-		return "open connections survive maintenance and the failure of any one gateway"
-	}
-	text := "open connections survive restarts and updates, but end if the gateway at which they leave fails"
-	if len(userspace) > 0 {
-		text = fmt.Sprintf("open connections end if the gateway at which they leave fails, and also at a restart of %s, which %s in userspace",
-			api.Listed(userspace), api.ByNumber(len(userspace), "runs", "run"))
-	}
-	if len(v.Protected) == 0 {
-		return text
-	}
+// connectionsText words a verdict in one short line. userspace means that a live gateway has the userspace data plane.
+func connectionsText(v api.ConnectionVerdict, userspace bool) string {
 	var names []string
 	for _, name := range v.Protected {
 		names = append(names, strconv.Quote(name))
 	}
-	others := "connections to other destinations, such as the internet,"
-	if withDefault {
-		others = "connections to other destinations"
+	switch {
+	case v.Survive:
+		return "open connections survive restarts and failures"
+	case len(names) > 0:
+		return fmt.Sprintf("open connections survive a failure only if they lead to %s %s",
+			api.ByNumber(len(names), "network", "networks"), api.NameFew(names))
+	case userspace:
+		return "open connections can end when their gateway restarts or fails"
 	}
-	return fmt.Sprintf("open connections to %s %s survive the failure of any one gateway; %s%s",
-		api.ByNumber(len(names), "network", "networks"), api.Listed(names), others, strings.TrimPrefix(text, "open connections"))
+	return "open connections survive a restart, but not a failure of their gateway"
 }
 
 // stepToFirstNetwork says how to protect connections in a cluster without networks.

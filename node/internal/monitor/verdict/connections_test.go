@@ -36,11 +36,10 @@ func newConnectionCase() *connectionCase {
 
 func TestAssessConnections(t *testing.T) {
 	const (
-		unprotected = "open connections survive restarts and updates, but end if the gateway at which they leave fails"
-		protected   = `open connections to network "lan" survive the failure of any one gateway; ` +
-			"connections to other destinations, such as the internet, survive restarts and updates, but end if the gateway at which they leave fails"
-		all       = "open connections survive maintenance and the failure of any one gateway"
-		userspace = "open connections end if the gateway at which they leave fails, and also at a restart of b, which runs in userspace"
+		unprotected = "open connections survive a restart, but not a failure of their gateway"
+		protected   = `open connections survive a failure only if they lead to network "lan"`
+		all         = "open connections survive restarts and failures"
+		userspace   = "open connections can end when their gateway restarts or fails"
 	)
 	routed := func(c *connectionCase) { c.Networks[0].NAT, c.Networks[0].Routed = nil, true }
 	for name, test := range map[string]struct {

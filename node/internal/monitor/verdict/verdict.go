@@ -191,14 +191,23 @@ func (m model) without(index int) hostFailure {
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
 	case rest.unknown.Text != "":
 		d.outcome, d.because, d.hint = unconfirmed, rest.unknown.Text, rest.unknown.Hint
-	case h.devices == 0 && load == 0:
-		d.because = fmt.Sprintf("%s would have room for %s if %s failed", accepting, api.CountDevices(rest.capacity), dead)
 	default:
-		percent := (100*load + rest.capacity - 1) / rest.capacity
-		d.because = fmt.Sprintf("%s would serve %s at %d %% of %s capacity if %s failed",
-			accepting, api.CountDevices(load), percent, api.ByNumber(len(rest.accepting), "its", "their"), dead)
+		d.because = explainFit(rest.accepting, load, rest.capacity)
 	}
 	return d
+}
+
+// explainFit says how well the remaining gateways would carry the load. Its length does not grow with the cluster.
+func explainFit(remaining []string, load, capacity int) string {
+	who, whose := "the others", "their"
+	if len(remaining) == 1 {
+		who, whose = remaining[0], "its"
+	}
+	if load == 0 {
+		return fmt.Sprintf("%s would have room for %s", who, api.CountDevices(capacity))
+	}
+	percent := (100*load + capacity - 1) / capacity
+	return fmt.Sprintf("%s would serve %s at %d %% of %s capacity", who, api.CountDevices(load), percent, whose)
 }
 
 // explainOutage explains why no gateway would accept devices. idle lists the gateways on other hosts.

@@ -31,12 +31,12 @@ func TestAssess(t *testing.T) {
 		because string
 	}{
 		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},
-		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "b would have room for 10 devices if a failed"},
-		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "a would serve 10 devices at 100 % of its capacity if b failed"},
+		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "b would have room for 10 devices"},
+		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "a would serve 10 devices at 100 % of its capacity"},
 		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "a would have 11 devices but capacity for only 10 if b failed"},
-		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "b and c would serve 18 devices at 90 % of their capacity if a failed"},
+		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "the others would serve 18 devices at 90 % of their capacity"},
 		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would fail together"},
-		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
+		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity"},
 		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "no gateway would accept devices if a failed: b is drained or not ready"},
 		{[]host{on("a", 1, 10)}, []peers.Gateway{absent("b", peers.Stopped)}, "a", "a is the only running gateway; b is down already"},
@@ -75,7 +75,7 @@ func TestAssessNeeds(t *testing.T) {
 		defective string
 		because   string
 	}{
-		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "c and d would serve 4 devices at 23 % of their capacity if the host of a and b failed"},
+		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "the others would serve 4 devices at 23 % of their capacity"},
 		{[]need{thing("x", "a b")}, "", "x would be unreachable if the host of a and b failed"},
 		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "x and y would be unreachable if c failed"},
 		{[]need{thing("x", "")}, "", "x is unreachable now"},
