@@ -64,6 +64,9 @@ type DeviceFile struct {
 	// was empty, or if the file has allowed IPs of its own.
 	RouteSetting uint64 `cbor:"18,keyasint,omitempty"`
 
+	// DefaultDNS says that the file names the gateways' resolver only because it routes everything through the tunnel.
+	DefaultDNS bool `cbor:"19,keyasint,omitempty"`
+
 	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
 	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
 	KeyInUse Key `cbor:"-"`

@@ -12,10 +12,17 @@ import (
 
 // Settings of the name servers.
 const (
-	SettingDNS           = "dns"             // "on" or "off"; enables the name server inside the tunnel
+	SettingDNS           = "dns"             // mode of the name server inside the tunnel: DNSForward, DNSOn or DNSOff
 	SettingDNSDomain     = "dns-domain"      // parent domain of device and gateway names
 	SettingDNSResolvers  = "dns-resolvers"   // see ParseResolvers; if empty, each gateway uses its host's resolvers
 	SettingDNSPublicName = "dns-public-name" // NAME or NAME:PORT; empty: the cluster has none
+)
+
+// Values of SettingDNS.
+const (
+	DNSForward = "forward" // only pass queries on to the resolvers
+	DNSOn      = "on"      // also answer for the names of devices and gateways
+	DNSOff     = "off"
 )
 
 const (
@@ -30,12 +37,16 @@ const DefaultDNSDomain = "gatemesh.internal"
 
 // DNS holds the name server settings. Domains are in lower case, without the final dot.
 type DNS struct {
-	Inside     bool
+	Inside     bool // the mode is DNSOn
+	Forward    bool // the mode is DNSForward
 	Domain     string
 	Resolvers  []Resolver
 	PublicName string // "": none
 	PublicPort uint16 // device port of the gateways under PublicName
 }
+
+// Answers reports whether the name server inside the tunnel runs, in either mode.
+func (d DNS) Answers() bool { return d.Inside || d.Forward }
 
 // Resolver is an upstream name server for a domain and its subdomains.
 type Resolver struct {
@@ -63,7 +74,8 @@ func (s *Store) DNS(changes map[string][]byte) (d DNS) {
 		return c.adminSetting(name)
 	}
 	domain, _ := parseDomain(value(SettingDNSDomain))
-	d.Inside, d.Domain = value(SettingDNS) == "on", cmp.Or(domain, DefaultDNSDomain)
+	mode := cmp.Or(value(SettingDNS), DNSForward)
+	d.Inside, d.Forward, d.Domain = mode == DNSOn, mode == DNSForward, cmp.Or(domain, DefaultDNSDomain)
 	d.Resolvers, _ = ParseResolvers(value(SettingDNSResolvers))
 	d.PublicName, d.PublicPort, _ = parsePublicName(value(SettingDNSPublicName))
 	port, _ := parsePort(value(SettingGatewayPort))

@@ -156,6 +156,13 @@ func (s *Store) endImport(ctx context.Context, im *Import) error {
 		if err := t.installPool(im.Pool); err != nil {
 			return err
 		}
+		_, chosen, err := readSetting(t, SettingDNS)
+		if err != nil {
+			return err
+		}
+		if !chosen { // the server's host may have a resolver at the tunnel's address, which the name server would hide
+			settings[SettingDNS] = []byte(DNSOff)
+		}
 		return t.setSettings(settings)
 	})
 }

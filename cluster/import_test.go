@@ -82,7 +82,19 @@ func TestImport(t *testing.T) {
 	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(SettingGatewayPort) != "443" {
 		t.Errorf("state %+v", state)
 	}
+	if d := b.DNS(nil); d.Answers() {
+		t.Errorf("the name server runs: %+v", d)
+	}
 	sound(t, b)
+}
+
+func TestImportKeepsChosenDNS(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.8.0.0/24")
+	check(t, s.SetSettings(t.Context(), map[string][]byte{SettingDNS: []byte(DNSOn)}))
+	check(t, s.Import(t.Context(), testImport(s, 1)))
+	if d := s.DNS(nil); !d.Inside {
+		t.Errorf("got %+v", d)
+	}
 }
 
 func TestImportRefused(t *testing.T) {

@@ -291,6 +291,9 @@ func isDefault(setting string) bool {
 	return setting == settingDefaultDevices || setting == settingDefaultNetworks
 }
 
+// Defaults returns the defaults of [Store.Rulebook], without reading the rules.
+func (s *Store) Defaults() Defaults { return must(readDefaults(s.config.Load())) }
+
 // DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule or a
 // default has been written.
 func (s *Store) DefaultsAfterImport() Defaults {

@@ -69,7 +69,7 @@ const (
 // Defaults for the configuration files of devices without a value of their own.
 const (
 	SettingDeviceAllowedIPs = "device-allowed-ips" // for ParseAllowedIPs; empty: all destinations
-	SettingDeviceDNS        = "device-dns"         // for ParseDNS; empty: the device keeps its resolver
+	SettingDeviceDNS        = "device-dns"         // for ParseDNS; empty: SettingDNS decides
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
@@ -162,9 +162,12 @@ var AdminSettings = []AdminSetting{
 	{SettingClientBalancers, "", "none", "load balancers that the client tries first, by device tag: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingClientKillSwitch, "", "none", "tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseKillSwitch)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
-	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
+	{SettingDeviceDNS, "", "auto", "resolvers and search domains of new devices, or none; auto: the setting dns decides", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu; used in new configuration files and by the gateways", orNone(between(1280, 1420))},
-	{SettingDNS, "off", "", "whether gateways answer DNS queries inside the tunnel: on or off", oneOf("on", "off")},
+	{
+		SettingDNS, DNSForward, "", "name server inside the tunnel: forward (to the resolvers), on (also names of devices) or off",
+		oneOf(DNSForward, DNSOn, DNSOff),
+	},
 	{SettingDNSDomain, DefaultDNSDomain, "", "DNS domain for the names of devices and gateways", parses(parseOwnDomain)},
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
 	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},

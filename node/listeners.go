@@ -295,6 +295,8 @@ func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Ga
 	return dns.New(dns.Config{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Outside: outside, Loads: n.sessions.Loads,
 		Resolve: n.cfg.Resolve, Dial: n.cfg.dialDNS, Log: n.log.With("component", "dns"),
+		MayForward: func(from netip.Addr) bool { return n.rules.Latest().AllowsPublicDNS(from) },
+		Changed:    n.clients.GatewaysChanged,
 	})
 }
 

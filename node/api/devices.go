@@ -275,9 +275,21 @@ type Enrolment struct {
 	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and virtual addresses,
 	// and the networks behind the device. It is set only for a renewed file or a new key.
 	Omitted []netip.Prefix `json:"omitted,omitempty"`
+	// DefaultDNS is true if DNS names the gateways' resolver only because the file routes everything through the tunnel.
+	DefaultDNS bool `json:"default_dns,omitempty"`
+	// Notes are to be shown with the file: what its client needs, and why the device will not or may not fail over. Their names are
+	// NoteResolvconf, NoteNoDNS and NoteFailover. Result is OK for a mere remark, and otherwise Warn.
+	Notes []Check `json:"notes,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
 }
+
+// Names of [Enrolment.Notes].
+const (
+	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
+	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver
+	NoteFailover   = "failover"   // the device will not or may not fail over
+)
 
 // KeyPlaceholder replaces the private key in a device's configuration file. No gateway ever sees that key.
 const KeyPlaceholder = "<private key>"

@@ -196,7 +196,8 @@ var ShowDNS = op[None, DNS]("GET /v1/dns", viewers, "Show the name servers, and 
 
 // DNS is the state of the in-tunnel and public name servers, as this gateway sees it.
 type DNS struct {
-	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel
+	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel, also for the names of devices
+	Forward   bool         `json:"forward"`   // the gateways only forward queries; never set together with Inside
 	Domain    string       `json:"domain"`    // DNS domain of devices and gateways
 	Addresses []netip.Addr `json:"addresses"` // name server addresses for devices
 	Resolvers []string     `json:"resolvers"` // [DOMAIN=]ADDRESS[:PORT]; the fallback is each gateway's system resolver

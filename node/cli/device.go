@@ -124,6 +124,7 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 		if err := printFile(c, e.Device.Name, wgquick.Text(e, file)); err != nil {
 			return api.Hintf("the key was replaced, but the new configuration could not be written: repeat the command", "%w", err)
 		}
+		printNotes(c, e.Notes)
 		return nil
 	})
 }

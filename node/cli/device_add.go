@@ -128,6 +128,9 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 			}
 			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
+		if err == nil {
+			printNotes(c, e.Notes) // after the file, or a QR code would push the notes off the screen
+		}
 		if err == nil && len(d.Networks) > 0 {
 			warnOfNoNetwork(c, s)
 			warnOfOldRoutes(c, s)
@@ -339,7 +342,7 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 		fmt.Fprintf(c.App.ErrWriter, "note: the files of %s with a public_key lack the private key; without that column, new keys are generated\n",
 			count(n, "device"))
 	}
-	return finishBatch(c, s, plan.Batch, dir, plan.Common.Endpoint)
+	return finishBatch(c, s, plan.Batch, dir, plan.Common)
 }
 
 func resumeBatch(c *cli.Context, dir batchDir) error {
@@ -361,11 +364,11 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}
-	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, "") })
+	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, api.Enrolment{}) })
 }
 
-// finishBatch adds devices whose files have been written. endpoint is the endpoint in those files, or "" if unknown.
-func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, endpoint string) error {
+// finishBatch adds devices whose files have been written. common is what those files share, or zero if unknown.
+func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, common api.Enrolment) error {
 	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
@@ -374,7 +377,8 @@ func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir,
 	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent --resume may have removed it
 		return err
 	}
-	warnOfAddress(c, s, endpoint)
+	warnOfAddress(c, s, common.Endpoint)
+	printNotes(c, common.Notes)
 	if i := slices.IndexFunc(b.Devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }); i >= 0 {
 		warnOfFileName(c, b.Devices[i].Name)
 	}

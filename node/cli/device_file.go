@@ -129,6 +129,17 @@ func warnOfFileName(c *cli.Context, name string) {
 		name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 }
 
+// printNotes prints [api.Enrolment.Notes] to standard error.
+func printNotes(c *cli.Context, notes []api.Check) {
+	for _, n := range notes {
+		label := "warning"
+		if n.Result == api.OK {
+			label = "note"
+		}
+		fmt.Fprintf(c.App.ErrWriter, "%s: %s\nhint: %s\n", label, n.Text, n.Hint)
+	}
+}
+
 func printFile(c *cli.Context, name, text string) error {
 	switch compact := wgquick.Compact(text); {
 	case c.Bool("qr") && len(compact) <= maxQR:
@@ -191,6 +202,7 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q restores the previous endpoint\n", e.Endpoint, was)
 		}
 		warnOfDroppedRoutes(c, old, e)
+		defer printNotes(c, e.Notes) // last, or a QR code would push the notes off the screen
 		if path := c.String("update"); path != "" {
 			return replaceFile(c, path, wgquick.Text(e, old))
 		}

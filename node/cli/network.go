@@ -195,11 +195,12 @@ func dnsCommand() *cli.Command {
 			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show the tunnel's and the public name server, and the records for your DNS zone"}, nil, printDNS),
 			{
 				Name: "set", Usage: "change the name servers",
-				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and forward other queries to the resolvers.\n" +
+				Description: "Inside the tunnel the gateways forward queries to the resolvers. With --inside on they also answer for NAME.DOMAIN of each\n" +
+					"device and gateway.\n" +
 					"Outside, gateways started with --dns ADDRESS:53 resolve the public name to healthy gateways.\n" +
 					"Device configurations that are generated afterwards use both.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "inside", Usage: "`on|off` answer inside the tunnel"},
+					&cli.StringFlag{Name: "inside", Usage: "`MODE` name server in the tunnel: forward (only to the resolvers), on (also names of devices) or off"},
 					&cli.StringFlag{Name: "domain", Usage: "`DOMAIN` domain of devices and gateways; initially gatemesh.internal"},
 					&cli.StringFlag{Name: "resolvers", Usage: "`LIST` upstream resolvers, such as 10.0.0.53,corp.example.org=10.1.0.53; host: each gateway's system resolvers"},
 					&cli.StringFlag{Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none"},
@@ -232,9 +233,12 @@ func printDNS(o *output, d api.DNS) error { return o.printf("%s", dnsText(d)) }
 func dnsText(d api.DNS) string {
 	var b strings.Builder
 	row := func(name, text string) { fmt.Fprintf(&b, "%-13s%s\n", name, text) }
-	if d.Inside {
+	switch {
+	case d.Inside:
 		row("inside", "on, at "+joinAddresses(d.Addresses))
-	} else {
+	case d.Forward:
+		row("inside", "forward, at "+joinAddresses(d.Addresses)+"; devices have no names")
+	default:
 		row("inside", "off")
 	}
 	row("domain", d.Domain)

@@ -111,7 +111,6 @@ func TestLabTutorialWgEasy(t *testing.T) {
 "update --restart=no wg-easy") echo wg-easy ;;
 *) exit 1 ;;
 esac`, volume))
-	r.install("resolvconf", `[ "$1" != -a ] || cat >/dev/null`) // wg-quick needs it for the DNS line
 	r.write("laptop/wg0.conf", `[Interface]
 PrivateKey = 6N80vxrDRxsBxj4GUQ+H/3vkjjawlvkS/1mSyoCF6GI=
 Address = 10.68.0.2/24

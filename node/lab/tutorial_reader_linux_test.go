@@ -60,11 +60,12 @@ type computer struct {
 	jobs  int      // processes started so far; each has its own log
 }
 
-// newReader makes a lab whose machines have gatemesh, and substitutes for sudo and scp.
+// newReader makes a lab whose machines have gatemesh, and substitutes for sudo, scp and resolvconf.
 func newReader(t *testing.T) *reader {
 	patient(t)
 	r := &reader{Lab: newLab(t), t: t, dir: t.TempDir(), machines: map[string]*computer{}}
 	r.install("sudo", `exec "$@"`)
+	r.install("resolvconf", `[ "$1" != -a ] || cat >/dev/null`) // wg-quick needs it for a DNS line
 	// A link, not a script: the program calls itself "gatemesh" in its hints only if that name in PATH leads to it.
 	if err := os.Symlink(r.Node("build", 0, 0).Gateway("build", 0).Program(), filepath.Join(r.dir, "bin", "gatemesh")); err != nil {
 		t.Fatal(err)

@@ -23,6 +23,7 @@ const (
 	keyComment    = "# PrivateKey = the private key of "
 	branchComment = "# branch: "
 	loginComment  = "# login: "
+	dnsComment    = "# default resolver, for which wg-quick needs resolvconf: "
 )
 
 // File is a device's configuration without its backup gateways.
@@ -86,13 +87,14 @@ func (s Section) withDefault(key, value string) Section {
 
 func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
-// Parse parses a device's configuration file. Backup peers are dropped, and of a router's own format only the private key is
-// kept. Errors never quote the input, since any line may hold a secret.
+// Parse parses a device's configuration file. Backup peers are dropped, and so is a DNS line that [api.Enrolment.DefaultDNS] has
+// caused and nobody has edited. Of a router's own format only the private key is kept. Errors never quote the input, since any line may hold a secret.
 func Parse(text string) (f File, err error) {
 	if f, ok := parseRouter(text); ok {
 		return f, nil
 	}
 	var peers []*Section
+	var defaultDNS string
 	current := &f.Interface
 	for line := range strings.Lines(wgconf.Normalize(text)) {
 		line = strings.TrimSpace(line)
@@ -100,6 +102,8 @@ func Parse(text string) (f File, err error) {
 		switch key, _ := wgconf.Split(line).Setting(); {
 		case begins(branchComment):
 			f.branch = true
+		case begins(dnsComment):
+			defaultDNS = strings.TrimPrefix(line, dnsComment)
 		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(loginComment) || begins(wgconf.BackupComment):
 		case key == "[interface]":
 			current = &f.Interface
@@ -109,6 +113,9 @@ func Parse(text string) (f File, err error) {
 		default:
 			*current = append(*current, line)
 		}
+	}
+	if f.Interface.Get("DNS") == defaultDNS {
+		f.Interface = f.Interface.With("DNS", "")
 	}
 	switch peers = slices.DeleteFunc(peers, func(p *Section) bool { return wgconf.IsBackup(p.Get("AllowedIPs")) }); len(peers) {
 	case 0:
@@ -131,6 +138,9 @@ func Text(e api.Enrolment, old File) string {
 	advice := branchAdvice(e.Device.Networks)
 	if l := e.Device.Login; l != nil && l.URL != "" {
 		advice += loginComment + "this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
+	}
+	if e.DefaultDNS && old.Interface.Get("DNS") == "" && f.Interface.Get("DNS") != "" {
+		advice += dnsComment + f.Interface.Get("DNS") + "\n"
 	}
 	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), advice, f.Interface)
 	for i, b := range e.Backups {
@@ -160,6 +170,9 @@ func renewed(e api.Enrolment, old File) File {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
 	}
 	dns := slices.DeleteFunc(slices.Clone(e.DNS), func(s string) bool { return e.IPv4Only && strings.Contains(s, ":") })
+	if kept := parsePrefixes(old.Peer.Get("AllowedIPs")); e.DefaultDNS && !RoutesEverything(kept) { // somebody has narrowed them
+		dns = nil
+	}
 	iface = iface.withDefault("DNS", oneLine(strings.Join(dns, ", ")))
 	if e.MTU != 0 {
 		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
@@ -172,6 +185,12 @@ func renewed(e api.Enrolment, old File) File {
 		peer = withRoute(peer, dns[0])
 	}
 	return File{Interface: iface, Peer: peer}
+}
+
+// RoutesEverything reports whether allowed IPs, as in [api.Enrolment.AllowedIPs], include the default route of IPv4.
+func RoutesEverything(allowedIPs []netip.Prefix) bool {
+	isDefault := func(p netip.Prefix) bool { return p.Bits() == 0 && p.Addr().Is4() }
+	return len(allowedIPs) == 0 || slices.ContainsFunc(allowedIPs, isDefault)
 }
 
 // Compact returns a file without comments, empty lines and blanks, which would make its QR code larger.

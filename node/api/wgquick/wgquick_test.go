@@ -95,3 +95,31 @@ func TestReplicatedTextAddsNoLine(t *testing.T) {
 		}
 	}
 }
+
+// A renewal must not mistake the default resolver for a line that somebody has added.
+func TestRenewDefaultDNS(t *testing.T) {
+	byDefault, chosen, split := testEnrolment, testEnrolment, testEnrolment
+	byDefault.DNS, byDefault.InsideDNS, byDefault.DefaultDNS = []string{"10.0.0.1"}, true, true
+	chosen.DNS = []string{"10.9.9.9"}
+	first := Text(byDefault, WithKey("secret="))
+	for name, tt := range map[string]struct {
+		old  string
+		e    api.Enrolment
+		want string // the DNS line's value
+	}{
+		"unchanged":         {first, byDefault, "10.0.0.1"},
+		"another resolver":  {first, chosen, "10.9.9.9"},
+		"no longer offered": {first, split, ""},
+		"edited line":       {strings.Replace(first, "DNS = 10.0.0.1", "DNS = 10.1.1.1", 1), chosen, "10.1.1.1"},
+		"edited routes":     {strings.Replace(first, "0.0.0.0/0, ::/0", "10.1.0.0/16", 1), byDefault, ""},
+	} {
+		old, err := Parse(tt.old)
+		text := Text(tt.e, old)
+		if got := Section(strings.Split(text, "\n")).Get("DNS"); err != nil || got != tt.want {
+			t.Errorf("%s: DNS %q, want %q; error %v", name, got, tt.want, err)
+		}
+		if name == "unchanged" && text != first {
+			t.Errorf("the file has changed:\n%s", text)
+		}
+	}
+}

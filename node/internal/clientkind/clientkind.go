@@ -51,6 +51,8 @@ type Kind struct {
 	Format   Format
 	Evidence Evidence
 	Note     string // for the documentation, in Markdown
+
+	RunsWGQuick bool // wg-quick itself may read the file, and needs resolvconf for a DNS line
 }
 
 // Names of the kinds that the program chooses by itself.
@@ -72,7 +74,7 @@ var All = []Kind{
 		Note: "The app's kill switch needs `--no-backup-gateways`.",
 	},
 	{Name: "macos", Title: "macOS", Evidence: Documented},
-	{Name: "wg-quick", Title: "Linux with wg-quick", Evidence: Run},
+	{Name: "wg-quick", Title: "Linux with wg-quick", Evidence: Run, RunsWGQuick: true},
 	{
 		Name: "networkmanager", Title: "Linux with NetworkManager", Evidence: Imitated,
 		Note: "`nmcli connection import type wireguard file NAME.conf`",
@@ -88,7 +90,10 @@ var All = []Kind{
 		Note: "Its firewall admits only the endpoint, which must be an IP address.",
 	},
 	{Name: "xray", Title: "Xray", Roaming: Never, OnePeer: true, Evidence: Run, Note: "Copy the values into the JSON file."},
-	{Name: Other, Title: "Another client", Evidence: Run, Note: "The default. Treated as wg-quick until the device fails to follow a gateway."},
+	{
+		Name: Other, Title: "Another client", Evidence: Run, RunsWGQuick: true,
+		Note: "The default. Treated as wg-quick until the device fails to follow a gateway.",
+	},
 }
 
 // Of returns the kind with the given name. For "" and for an unknown name it returns the kind Other.

@@ -479,6 +479,16 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
+// publicResolver stands for any resolver on the internet. Nothing is sent to it.
+var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
+
+// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. It ignores locks, because a locked
+// device must look up the page on which its owner logs in.
+func (c *CompiledRules) AllowsPublicDNS(from netip.Addr) bool {
+	d := c.filter.Explain(from, publicResolver, filter.UDP, 53)
+	return d.Allowed || d.Locked
+}
+
 // Grant names what allows a new flow: a rule, a default or "built in". It returns "" if the flow is denied.
 func (c *CompiledRules) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) string {
 	switch d := c.filter.Explain(from, to.Addr(), protocol, to.Port()); {

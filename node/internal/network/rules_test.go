@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"gatemesh/cluster"
 )
@@ -66,6 +67,28 @@ func TestRulePolicy(t *testing.T) {
 					t.Errorf("%+v and a rule to %s: to %s: %+v", c.defaults, c.to, to, got)
 				}
 			}
+		}
+	}
+}
+
+func TestAllowsPublicDNS(t *testing.T) {
+	closed, shop := cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, netip.MustParseAddr("100.64.0.9")
+	for _, c := range []struct {
+		defaults cluster.Defaults
+		rule     string
+		want     bool
+	}{
+		{cluster.FirstDefaults, "devices tag:nobody", true},
+		{closed, "devices network:dmz", false},
+		{closed, "devices internet:tcp/443", false},
+		{closed, "tag:other internet", false},
+		{closed, "tag:branch internet:udp/53", true},
+	} {
+		s := ruleState(t, c.defaults, c.rule)
+		unlocked := s.Compile().AllowsPublicDNS(shop)
+		s.LoginPolicy.Requirements = cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
+		if locked := s.Compile().AllowsPublicDNS(shop); unlocked != c.want || locked != c.want {
+			t.Errorf("%+v: %v, and %v while locked", c, unlocked, locked)
 		}
 	}
 }

@@ -22,7 +22,7 @@ const maxEnrolments = 256
 var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 
 // ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every gateway builds
-// the same result. It is not safe for concurrent use.
+// the same result, except that a gateway without a working resolver omits the default resolver. It is not safe for concurrent use.
 type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
@@ -40,6 +40,7 @@ type clientSettings struct {
 	killSwitch []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
+	noResolver bool // no default resolver answers this gateway
 }
 
 // ClientConfigs returns a builder. Call its Refresh first.
@@ -64,6 +65,9 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	}
 	files.gateways = gateways
 	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL, epochs: epochs.Chain.Encode()}
+	if r := s.running.Load(); r != nil {
+		next.noResolver = r.DNS.ResolversFail()
+	}
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
@@ -91,6 +95,8 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
 	}
 	backups := s.gateways.clientBackups(d.Key, from)
+	foreign := recorded.Imported || recorded.Endpoint == "" // the cluster did not generate this file
+	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
@@ -104,7 +110,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 			config.Claimed = append(config.Claimed, n.Local())
 		}
 	}
-	if recorded.Imported || recorded.Endpoint == "" { // the cluster did not generate this file
+	if foreign {
 		config.Keep = control.Keep{
 			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,
 			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.dns == "", MTU: e.MTU == 0,
@@ -175,7 +181,7 @@ func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) 
 // enrolment is like [fileSettings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
 // are valid.
 func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
-	options := fmt.Sprintf("%q %q %v %v %v %d %v", f.Endpoint, f.DNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	options := fmt.Sprintf("%q %q %v %v %v %v %d %v", f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
 	if ok {
 		return e

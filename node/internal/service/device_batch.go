@@ -35,10 +35,9 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 		return plan, err
 	}
 	gateways := s.store.Gateways()
-	plan.Common, plan.Branches = settings.enrolment(want[0].File, nil), map[string]api.Enrolment{}
-	if i := slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }); i > 0 {
-		plan.Common = settings.enrolment(want[i].File, nil)
-	}
+	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
+	plan.Common, plan.Branches = settings.enrolment(typical.File, nil), map[string]api.Enrolment{}
+	plan.Common.Notes = s.fileNotes(settings, typical.File, typical.Networks, "NAME")
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
 		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))

@@ -124,6 +124,7 @@ func (s *Service) planFileWith(
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
 	f.Routes, f.RouteSetting = routes.mark(f, own), routes.settingMark(f)
+	f.DefaultDNS = settings.offersResolver(f, own) && r.DNS.ResolversWork()
 	return f, err
 }
 
@@ -164,10 +165,12 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	e, err := s.commonEnrolment(f, d.Networks)
+	settings, err := s.fileSettings()
 	if err != nil {
-		return e, err
+		return api.Enrolment{}, err
 	}
+	e := settings.enrolment(f, d.Networks)
+	e.Notes = s.fileNotes(settings, f, d.Networks, d.Name)
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)
@@ -191,15 +194,6 @@ func (s *Service) renewedEnrolment(d cluster.Device) (api.Enrolment, error) {
 	return e, nil
 }
 
-// commonEnrolment is [fileSettings.enrolment] with the current settings.
-func (s *Service) commonEnrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) (api.Enrolment, error) {
-	settings, err := s.fileSettings()
-	if err != nil {
-		return api.Enrolment{}, err
-	}
-	return settings.enrolment(f, own), nil
-}
-
 // fileSettings holds the inputs common to all configuration files.
 type fileSettings struct {
 	gateways fileGateways
@@ -208,6 +202,7 @@ type fileSettings struct {
 	mtu      int          // the setting device-mtu; 0 if not set
 	names    cluster.DNS  // the cluster's own name servers
 	inner    []netip.Addr // the gateways' addresses inside the tunnel
+	closed   bool         // the rules deny networks and the internet by default
 }
 
 func (s *Service) fileSettings() (fileSettings, error) {
@@ -221,7 +216,7 @@ func (s *Service) fileSettings() (fileSettings, error) {
 		return fileSettings{}, err
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
-	return fileSettings{gateways, routes, dns, mtu, names, pool.InnerAddresses()}, nil
+	return fileSettings{gateways, routes, dns, mtu, names, pool.InnerAddresses(), s.store.Defaults().Networks == cluster.Deny}, nil
 }
 
 // enrolment returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
@@ -240,7 +235,31 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwor
 	if f.DNS == "" && s.names.Inside {
 		return withResolver(e, s.inner, s.names.Domain)
 	}
+	if f.DefaultDNS && s.offersResolver(f, own) {
+		e.DNS, e.InsideDNS, e.DefaultDNS = []string{s.innerIPv4().String()}, true, true
+	}
 	return e
+}
+
+// lacksResolver reports whether a file routes everything through the tunnel although nobody has chosen its resolvers. The device's
+// own resolver is then often out of reach, as on a mobile network.
+func (s fileSettings) lacksResolver(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
+	chosen := f.DNS != "" || s.dns != "" || s.names.Inside
+	return !chosen && len(own) == 0 && wgquick.RoutesEverything(s.routes.allowedIPs(f, own))
+}
+
+// offersResolver reports whether the settings call for [cluster.DeviceFile.DefaultDNS]. While the rules are closed they do not,
+// because the gateways may refuse the device's queries.
+func (s fileSettings) offersResolver(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
+	return s.names.Forward && !s.closed && s.innerIPv4().IsValid() && s.lacksResolver(f, own)
+}
+
+// innerIPv4 returns the gateways' IPv4 address for new devices; zero if there is none.
+func (s fileSettings) innerIPv4() netip.Addr {
+	if i := slices.IndexFunc(s.inner, netip.Addr.Is4); i >= 0 {
+		return s.inner[i]
+	}
+	return netip.Addr{}
 }
 
 // mark returns the value for [cluster.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file f uses
@@ -264,9 +283,12 @@ func (s fileSettings) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) ui
 }
 
 // outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the cluster did
-// not generate.
+// not generate, and for a file that merely lacks the default resolver, which depends on the gateway that writes the file.
 func (s fileSettings) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
-	return f.Client == nil && !f.Imported && f.Endpoint != "" && f.Settings != s.mark(f, own)
+	if f.Client != nil || f.Imported || f.Endpoint == "" {
+		return false
+	}
+	return f.Settings != s.mark(f, own) || (f.DefaultDNS && !s.offersResolver(f, own))
 }
 
 func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {

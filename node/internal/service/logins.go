@@ -192,7 +192,9 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		return api.Enrolment{}, deviceError(want.Name, err)
 	}
 	d.Note = ""
-	return s.enrolment(d)
+	e, err := s.enrolment(d)
+	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf }) // the others are for staff
+	return e, err
 }
 
 // RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does not exist.

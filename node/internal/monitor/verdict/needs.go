@@ -130,7 +130,7 @@ func (in Infrastructure) canBecomeNextHop(n Network, exit Member) bool {
 
 // resolverNeeds returns a need for each domain whose resolvers all depend on gateways.
 func (in Infrastructure) resolverNeeds() (all []need) {
-	if !in.Names.Inside {
+	if !in.Names.Answers() {
 		return nil
 	}
 	providers, independent := map[string][]gateway.ID{}, map[string]bool{}

@@ -104,6 +104,9 @@ func (s *Server) Check() (all []api.Check) {
 			}
 		}
 	}
+	if v.Forward {
+		all = s.checkForwarding(v)
+	}
 	return append(all, s.checkPublic(v)...)
 }
 
@@ -139,12 +142,16 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	return all
 }
 
-// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to Check.
+// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to Check. It
+// returns nil with default settings, because the host then needs no resolver.
 func (s *Server) Probe(ctx context.Context) []api.Check {
-	v := s.view.Load()
-	if !v.Inside {
-		return nil
+	if v := s.view.Load(); v.Inside || (v.Forward && len(v.Resolvers) > 0) {
+		return v.probeResolvers(ctx)
 	}
+	return nil
+}
+
+func (v *view) probeResolvers(ctx context.Context) []api.Check {
 	ctx, cancel := context.WithTimeout(ctx, attemptWait)
 	defer cancel()
 	resolvers := v.forwarder.all()
@@ -175,7 +182,7 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 
 // checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero Check.
 func (v *view) checkHiddenZone(ctx context.Context) api.Check {
-	if v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
+	if !v.Inside || v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
 		return api.Check{}
 	}
 	isForeignZone := func(rr dns.RR) bool { // ignore the cluster's own SOA, which a resolver may be forwarding
@@ -199,9 +206,12 @@ func (s *Server) Status(ctx context.Context) (api.DNS, error) {
 	}
 	v := s.view.Load()
 	out := api.DNS{
-		Inside: v.Inside, Domain: v.Domain, Addresses: v.inside.inner, Resolvers: []string{},
+		Inside: v.Inside, Forward: v.Forward, Domain: v.Domain, Addresses: v.inside.inner, Resolvers: []string{},
 		PublicName: v.PublicName, PublicAddresses: []netip.Addr{}, Servers: []api.NameServer{}, Records: []string{},
-		Checks: append([]api.Check{}, s.Probe(ctx)...),
+		Checks: []api.Check{},
+	}
+	if v.Answers() {
+		out.Checks = append(out.Checks, v.probeResolvers(ctx)...)
 	}
 	out.Checks = append(out.Checks, s.Check()...)
 	for _, r := range v.Resolvers {

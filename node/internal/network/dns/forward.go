@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/miekg/dns"
@@ -50,6 +51,7 @@ type forwarder struct {
 	log      *slog.Logger
 
 	asking singleflight.Group
+	tested atomic.Pointer[testResult] // nil before the first test
 
 	mu    sync.Mutex // guards cache
 	cache map[question]cachedAnswer

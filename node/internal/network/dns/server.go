@@ -6,6 +6,8 @@
 //
 //	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
 //
+// By default the inside server only forwards: it has no hosts, and answers only devices that may query resolvers on the internet.
+//
 // The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does not
 // compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
 package dns
@@ -59,15 +61,21 @@ type Config struct {
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
 	Log     *slog.Logger
+
+	// MayForward reports whether a device's address gets answers while the inside server only forwards. It must not block.
+	MayForward func(from netip.Addr) bool
+	// Changed is called when the result of [Server.ResolversFail] has changed.
+	Changed func()
 }
 
-// Server runs the inside and outside name servers of a gateway. While both are disabled it is idle and caches no devices.
+// Server runs the inside and outside name servers of a gateway. It caches the devices only while it answers for their names.
 type Server struct {
 	cfg     Config
 	view    atomic.Pointer[view]
 	host    hostResolvers
 	outside outside
 	count   counters
+	watch   resolverWatch
 
 	limits   limits
 	queries  chan waitingQuery
@@ -84,7 +92,7 @@ type view struct {
 	cluster.DNS
 	gateways  []cluster.Gateway
 	networks  []cluster.Network
-	inside    insideZone // has no hosts while the inside server is off
+	inside    insideZone // has no hosts unless Inside is set
 	forwarder *forwarder
 }
 
@@ -104,9 +112,11 @@ func New(cfg Config) (*Server, error) {
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
+	s.watch.wakeup = make(chan struct{}, 1)
 	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))
 	kindQuery.Handle(cfg.Mesh, s.onQuery)
+	kindForward.Handle(cfg.Mesh, s.onForward)
 	cfg.Store.Subscribe(s.onChange)
 	if err := s.readView(); err != nil {
 		return nil, fmt.Errorf("read names: %w", err)
@@ -120,6 +130,7 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return s.followLoop(ctx) })
 	g.Go(func() error { return s.forwardLoop(ctx) })
 	g.Go(func() error { return s.segmentLoop(ctx) })
+	g.Go(func() error { return s.watchLoop(ctx) })
 	if o := s.cfg.Outside; o != nil {
 		g.Go(func() error { return s.lookupLoop(ctx) })
 		g.Go(func() error { s.serveUDP(ctx, o.UDP); return nil })
@@ -231,7 +242,7 @@ func (s *Server) readView() error {
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."
 	}
-	if v.forwarder = old.forwarder; v.forwarder == nil || v.Inside != old.Inside || !slices.Equal(v.Resolvers, old.Resolvers) {
+	if v.forwarder = old.forwarder; v.forwarder == nil || v.Answers() != old.Answers() || !slices.Equal(v.Resolvers, old.Resolvers) {
 		v.forwarder = s.newForwarder(v.Resolvers)
 	}
 	var answered []netip.Addr
@@ -239,11 +250,14 @@ func (s *Server) readView() error {
 		if err := s.readHosts(v, old); err != nil {
 			return err
 		}
+	}
+	if v.Answers() {
 		answered = v.inside.inner
 	}
 	s.view.Store(v)
 	s.cfg.Engine.SetResolver(answered, s.query)
 	loop.Wake(s.outside.lookup)
+	loop.Wake(s.watch.wakeup)
 	return nil
 }
 
@@ -289,12 +303,21 @@ func (s *Server) Counters() Counters {
 
 // forward queries the resolvers and counts the outcome.
 func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
-	m, err := s.view.Load().forwarder.forward(ctx, from, r.question())
+	v := s.view.Load()
+	var m *dns.Msg
+	var err error
+	if v.Forward && v.forwarder.fails() {
+		m = s.forwardElsewhere(ctx, v, r)
+	}
+	if m == nil {
+		m, err = v.forwarder.forward(ctx, from, r.question())
+	}
 	switch {
 	case err != nil:
 		s.count.busy.Add(1)
 	case m == nil:
 		s.count.failed.Add(1)
+		s.watch.failed.Store(new(time.Now()))
 	default:
 		s.count.forwarded.Add(1)
 	}
@@ -345,7 +368,7 @@ func (s *Server) query(answer, packet []byte) []byte {
 		return nil
 	}
 	back := datagram{from: d.to, to: d.from}
-	m := s.answerAtOnce(r)
+	m := s.answerAtOnce(d.from.Addr(), r)
 	if m == nil {
 		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
 			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
@@ -359,21 +382,27 @@ func (s *Server) query(answer, packet []byte) []byte {
 }
 
 // answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
-func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
-	switch v := s.view.Load(); {
+func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
+	v := s.view.Load()
+	switch {
 	case r.fault != 0:
 		m = r.reply(r.fault)
-	case v.inside.hosts == nil: // the inside server was just disabled
+	case !v.Answers(): // the inside server was just disabled
 		m = r.reply(dns.RcodeRefused)
 	case isProbe(r.name):
 		m = answerProbe(r)
-	default:
-		if m = v.inside.answer(r); m == nil {
-			if m = v.forwarder.cached(r); m != nil {
-				s.count.cached.Add(1)
-			}
-			return m
+	case v.Inside:
+		m = v.inside.answer(r)
+	case !s.cfg.MayForward(from):
+		m = r.reply(dns.RcodeRefused)
+	case r.name == clientCheck && !v.forwarder.fails():
+		m = r.reply(dns.RcodeNameError)
+	}
+	if m == nil {
+		if m = v.forwarder.cached(r); m != nil {
+			s.count.cached.Add(1)
 		}
+		return m
 	}
 	s.count.own.Add(1)
 	m.RecursionAvailable = true
@@ -396,7 +425,7 @@ func (s *Server) forwardLoop(ctx context.Context) error {
 
 // answerInside answers a query that came over TCP.
 func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
-	if m := s.answerAtOnce(r); m != nil {
+	if m := s.answerAtOnce(from, r); m != nil {
 		return m
 	}
 	release := s.limits.waiting.Take(from)

@@ -1,0 +1,51 @@
+package assessment
+
+import (
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/clientkind"
+	"gatemesh/node/internal/session/core"
+)
+
+// Entry describes the cluster behind the endpoint of a device's file.
+type Entry struct {
+	Gateways int           // members of the cluster, alive or not
+	Holders  int           // members that have the endpoint as a virtual address
+	Balancer core.Balancer // the load balancer at the endpoint; zero: none
+	Unknown  bool          // the endpoint is no address of the cluster, so it may well move between gateways
+}
+
+// Assessments of a device that has not connected yet.
+var (
+	alone = assessment{
+		api.CutOff, "the cluster has only one gateway",
+		"add a gateway (`gatemesh token create`), then renew the file (`gatemesh device file NAME`)",
+	}
+	aloneAtVirtual = assessment{api.CutOff, alone.reason, "add a gateway with the same --virtual-address (`gatemesh token create`)"}
+	noBackups      = assessment{api.Uncertain, "the file lists no backup gateway, which a device behind a NAT needs", newFileHint}
+)
+
+// OfNewFile returns a warning, and true, if a device with this file will not or may not fail over. NAME in the warning's hint
+// stands for the device's name.
+func OfNewFile(f cluster.DeviceFile, e Entry) (api.Check, bool) {
+	backups := len(f.Backups) > 0
+	p := failoverOptions{
+		gateway: e.Gateways > 1, virtual: e.Holders > 1, balancer: e.Balancer, backend: true,
+		kind: clientkind.Of(f.Kind), backups: backups, path: backups,
+	}.assessment()
+	switch {
+	case p == noGateway && e.Holders > 0:
+		p = aloneAtVirtual
+	case p == noGateway:
+		p = alone
+	case p == untried:
+		p = noBackups
+	case e.Unknown && p.outcome == api.CutOff:
+		p.outcome = api.Uncertain
+	}
+	verb, atRisk := map[string]string{api.CutOff: "will", api.Uncertain: "may"}[p.outcome]
+	if !atRisk {
+		return api.Check{}, false
+	}
+	return api.Check{Name: api.NoteFailover, Result: api.Warn, Text: "the device " + verb + " not fail over: " + p.reason, Hint: p.hint}, true
+}

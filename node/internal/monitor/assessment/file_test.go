@@ -1,0 +1,38 @@
+package assessment
+
+import (
+	"strings"
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/node/internal/session/core"
+)
+
+func TestOfNewFile(t *testing.T) {
+	three := Entry{Gateways: 3}
+	for _, tt := range []struct {
+		kind    string
+		backups int
+		entry   Entry
+		want    string // part of the text and hint; "": no warning
+	}{
+		{"", 0, Entry{Gateways: 1}, "will not fail over: the cluster has only one gateway; add a gateway (`gatemesh token create`), then renew"},
+		{"", 0, Entry{Gateways: 1, Holders: 1}, "only one gateway; add a gateway with the same --virtual-address"},
+		{"", 3, three, ""},
+		{"", 0, three, "may not fail over: the file lists no backup gateway"},
+		{"android", 3, three, ""},
+		{"android", 0, three, "will not fail over: the Android app"},
+		{"android", 0, Entry{Gateways: 3, Unknown: true}, "may not fail over: the Android app"},
+		{"ios", 3, three, "may not fail over: after a change of network"},
+		{"ios", 0, Entry{Gateways: 3, Holders: 2}, ""},
+		{"gluetun", 0, three, "will not fail over: the device's client sends only"},
+		{"gluetun", 0, Entry{Gateways: 3, Holders: 1}, "will not fail over"},
+		{"gluetun", 0, Entry{Gateways: 3, Balancer: core.Balancer{Address: "lb:1", Checked: true}}, ""},
+		{"", 0, Entry{Gateways: 3, Balancer: core.Balancer{Address: "lb:1"}}, "will not fail over: a load balancer without"},
+	} {
+		c, warns := OfNewFile(cluster.DeviceFile{Kind: tt.kind, Backups: make([]cluster.BackupGateway, tt.backups)}, tt.entry)
+		if warns != (tt.want != "") || !strings.Contains(c.Text+"; "+c.Hint, tt.want) {
+			t.Errorf("%+v: got %+v", tt, c)
+		}
+	}
+}

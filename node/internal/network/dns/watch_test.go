@@ -1,0 +1,108 @@
+package dns
+
+import (
+	"context"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/miekg/dns"
+
+	"gatemesh/cluster/placement"
+)
+
+// forwardingServer returns a server with default settings, on a host with the given resolv.conf. It still has hosts, which it must
+// not reveal. The rules keep 100.64.0.66 from the internet.
+func forwardingServer(t *testing.T, resolvConf string) *Server {
+	s := testServer("")
+	v := s.view.Load()
+	v.Inside, v.Forward = false, true
+	s.cfg.MayForward = func(from netip.Addr) bool { return from != ip("100.64.0.66") }
+	s.cfg.Loads = func() []placement.Load { return nil }
+	s.host.path = filepath.Join(t.TempDir(), "resolv.conf")
+	if err := os.WriteFile(s.host.path, []byte(resolvConf), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func TestOnlyForwards(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := forwardingServer(t, "nameserver 127.0.0.53\n")
+		u := connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
+		wantAnswer(t, s, "www.example.org.", "NOERROR 192.0.2.7", 0)
+		wantAnswer(t, s, "printer.mesh.test.", "NOERROR 192.0.2.7", 0)
+		wantAnswer(t, s, clientCheck, "NXDOMAIN", 0)
+		u.want(t, "udp 127.0.0.53 www.example.org.", "udp 127.0.0.53 printer.mesh.test.")
+		if b := askAtOnce(s, "100.64.0.4", query("6.0.64.100.in-addr.arpa.", dns.TypePTR)); b != nil {
+			t.Errorf("a device's address has a name: %s", summary(b))
+		}
+		for _, name := range []string{"www.example.org.", "uncached.example.org."} {
+			if got := summary(askAtOnce(s, "100.64.0.66", query(name, dns.TypeA))); got != "REFUSED" {
+				t.Errorf("%s for a device without access to the internet: %s", name, got)
+			}
+		}
+	})
+}
+
+func TestResolverTest(t *testing.T) {
+	for _, tt := range []struct {
+		name, conf string
+		code       int // of the answer; -1: none
+		works      bool
+	}{
+		{"answers", "nameserver 10.0.0.1", dns.RcodeNameError, true},
+		{"serves some domains", "nameserver 10.0.0.1", dns.RcodeRefused, true},
+		{"the second answers", "nameserver 10.0.0.9\nnameserver 10.0.0.1", dns.RcodeNameError, true},
+		{"stub without upstream", "nameserver 127.0.0.53", dns.RcodeServerFailure, false},
+		{"silent", "nameserver 10.0.0.1", -1, false},
+		{"no route", "nameserver 10.0.0.9", dns.RcodeNameError, false},
+		{"none", "", dns.RcodeNameError, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := forwardingServer(t, tt.conf)
+			connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+				if tt.code < 0 {
+					return nil
+				}
+				return []*dns.Msg{new(dns.Msg).SetRcode(q, tt.code)}
+			})
+			if works := s.ResolversWork(); works != tt.works || s.ResolversFail() == works {
+				t.Errorf("%s: work %v, fail %v", tt.name, works, s.ResolversFail())
+			}
+			if problems := s.Check(); len(problems) > 0 {
+				t.Errorf("%s: no device has asked, but %v", tt.name, problems)
+			}
+		})
+	}
+}
+
+func TestResolverFailsAndReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := forwardingServer(t, "nameserver 10.0.0.1\n")
+		var code, changes atomic.Int32
+		s.cfg.Changed = func() { changes.Add(1) }
+		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{new(dns.Msg).SetRcode(q, int(code.Load()))} })
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		go func() { _ = s.watchLoop(ctx) }()
+		want := func(fails bool, changed int32) {
+			t.Helper()
+			time.Sleep(retestPeriod + time.Second)
+			if s.ResolversFail() != fails || (len(s.Check()) > 0) != fails || changes.Load() != changed {
+				t.Errorf("fails %v after %d changes, problems %v", s.ResolversFail(), changes.Load(), s.Check())
+			}
+		}
+		want(false, 0)
+		code.Store(dns.RcodeServerFailure)
+		wantAnswer(t, s, "www.example.org.", "SERVFAIL", 0)
+		want(true, 1)
+		wantAnswer(t, s, clientCheck, "SERVFAIL", 0)
+		code.Store(dns.RcodeNameError)
+		want(false, 2)
+	})
+}
