@@ -273,8 +273,12 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	}
 	p.url.Store(new(p.linkURL(own)))
 	if is := p.describe(); is != nil && *is != p.logged {
+		level := slog.LevelInfo
+		if p.logged == (api.AdminPort{}) {
+			level = p.cfg.StartLevel
+		}
 		p.logged = *is
-		p.log.Info("web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
+		p.log.Log(ctx, level, "web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
 	}
 	return nil
 }

@@ -80,6 +80,9 @@ type Config struct {
 	Started   func(Started)         // called once the cluster is known; may be nil
 	Ready     func()                // called once the gateway serves devices; may be nil
 
+	// StartLevel is the level of the log records that say what the argument of Started says.
+	StartLevel slog.Level
+
 	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and all are
 	// new.
 	BootstrapExpect int

@@ -485,7 +485,7 @@ func (n *Node) reportStart(
 		}
 		n.cfg.Started(s)
 	}
-	n.log.Info("gateway starts", "name", own.Name, "id", n.self, "version", n.cfg.Version, "dataplane", dataplane,
+	n.log.Log(ctx, n.cfg.StartLevel, "gateway starts", "name", own.Name, "id", n.self, "version", n.cfg.Version, "dataplane", dataplane,
 		"listen", engine.Port(), "mesh", peers.Addr(), "public", own.Public, "created", joined.Created, "joined", joined.Joined)
 }
 

@@ -9,15 +9,17 @@ import (
 	"gatemesh/node/internal/membership"
 )
 
-// On a terminal the first start prints the command for the next gateway. The scripts test it without one.
+// On a terminal the first start prints the link and the command for the next gateway. The scripts test it without one.
 func TestGreetingOnTerminal(t *testing.T) {
 	var out strings.Builder
 	key := membership.NewClusterKey()
-	greeting{out: &out, cfg: &node.Config{}, terminal: true}.print(node.Started{Created: true, Key: key})
-	for _, before := range []string{"cluster key   ", " up --key "} {
-		if !strings.Contains(out.String(), before+key.String()) {
-			t.Errorf("no key after %q:\n%s", before, &out)
-		}
+	greeting{out: &out, cfg: &node.Config{}, terminal: true}.print(node.Started{
+		Created: true, Key: key, PrivateEndpoint: true, Admin: &api.AdminPort{},
+		SetupLink: func() (api.Link, error) { return api.Link{URL: "https://link"}, nil },
+	})
+	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
+	if len(lines) != 9 || lines[2] != "    https://link" || !strings.HasSuffix(lines[5], " up --key "+key.String()) {
+		t.Errorf("got:\n%s", &out)
 	}
 }
 
@@ -40,7 +42,7 @@ func TestGreetingHasSetupLink(t *testing.T) {
 func TestGreetingWithoutMulticastDNS(t *testing.T) {
 	var out strings.Builder
 	greeting{out: &out, cfg: &node.Config{}}.print(node.Started{Created: true, NeedsJoin: true})
-	if !strings.Contains(out.String(), " up --key KEY --join ADDRESS\n") {
+	if !strings.Contains(out.String(), " up --join ADDRESS --key KEY ") {
 		t.Errorf("the command has no --join:\n%s", &out)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/netip"
 	"path/filepath"
 	"runtime/debug"
@@ -94,6 +95,9 @@ func up(c *cli.Context) error {
 	}
 	g := greeting{out: c.App.Writer, cfg: &cfg, named: named, terminal: isTerminal(c.App.Writer)}
 	cfg.Started = g.print
+	if g.terminal && isTerminal(c.App.ErrWriter) { // the log would repeat the greeting
+		cfg.StartLevel = slog.LevelDebug
+	}
 	systemd := health.NewSystemd(cfg.Log)
 	cfg.Ready = func() {
 		defer systemd.Changed()
@@ -269,54 +273,48 @@ func (g greeting) print(s node.Started) {
 		ask += " --socket " + quote(filepath.Join(g.cfg.Data, node.SocketName))
 	}
 	var b strings.Builder
-	key := "KEY"
 	switch {
-	case s.Created && !g.terminal:
-		fmt.Fprintf(&b, "Created a new cluster.\n\n")
-		fmt.Fprintf(&b, "  cluster key   not shown without a terminal\n                (to see it: %s key show)\n", ask)
 	case s.Created:
-		key = s.Key.String()
-		fmt.Fprintf(&b, "Created a new cluster.\n\n")
-		fmt.Fprintf(&b, "  cluster key   %s\n                (to see it again: %s key show)\n", key, ask)
+		b.WriteString("Created a new cluster.\n")
 	case s.Joined:
-		fmt.Fprintf(&b, "Joined the cluster.\n\n")
+		b.WriteString("Joined the cluster.\n")
 	default:
-		fmt.Fprintf(&b, "Back in the cluster.\n\n")
+		b.WriteString("Back in the cluster.\n")
 	}
 	if s.Imported {
-		fmt.Fprintf(&b, "  imported      %s; active clients reconnect within 15 s\n                (to watch them: %s device list)\n",
-			count(len(g.cfg.Import.Peers), "device"), ask)
+		fmt.Fprintf(&b, "Imported %s; active clients reconnect within 15 s.\n", count(len(g.cfg.Import.Peers), "device"))
 	}
-	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
-	if s.PrivateEndpoint {
-		b.WriteString(privateEndpointText(s.Public, g.cfg.Container) + "\n")
-	}
-	if s.Created {
-		printJoin(&b, s, me+" up --key "+key)
-	}
-	fmt.Fprintf(&b, "To add a device:\n\n    %s device add NAME >NAME.conf      (or --for android --qr, or --for ios --qr)\n\n", ask)
 	if s.Admin != nil {
 		g.printPage(&b, s, ask)
+	}
+	if s.Created {
+		g.printJoin(&b, s, me, ask)
+	}
+	fmt.Fprintf(&b, "To add a device:\n    %s device add NAME >NAME.conf      (or --for android --qr, or --for ios --qr)\n", ask)
+	fmt.Fprintf(&b, "Devices connect to %s (UDP), gateways to %s (TCP and UDP). Data: %s\n", s.Public, s.Mesh, g.cfg.Data)
+	if s.PrivateEndpoint && g.cfg.Container { // elsewhere the address may well be right, and `device add` mentions it
+		b.WriteString(privateEndpointText(s.Public, true))
 	}
 	_, _ = io.WriteString(g.out, b.String()) // stdout may be closed
 }
 
-// printJoin prints instructions for adding a gateway. The up argument is the `gatemesh up` command line, without --join.
-func printJoin(w io.Writer, s node.Started, up string) {
-	join := "ADDRESS"
+// printJoin prints the command that adds a gateway. me is the program's name, and ask the command prefix that targets this gateway.
+func (g greeting) printJoin(w io.Writer, s node.Started, me, ask string) {
+	join, key := "ADDRESS", "KEY    ("+ask+" key show prints KEY)"
 	if s.Mesh.Addr().IsGlobalUnicast() {
 		join = s.Mesh.String()
 	}
-	if s.NeedsJoin {
-		fmt.Fprintf(w, "To add a gateway, run on another machine:\n\n    %s --join %s\n\n", up, join)
-	} else {
-		fmt.Fprintf(w, "To add a gateway, run on another machine of this LAN:\n\n    %s\n\nElsewhere add --join %s. ", up, join)
+	if g.terminal {
+		key = s.Key.String()
 	}
-	fmt.Fprintf(w, "To keep the key out of the process list\nuse --key file:PATH or GATEMESH_KEY.\n\n")
+	if s.NeedsJoin {
+		fmt.Fprintf(w, "To add a gateway, run on another machine:\n    %s up --join %s --key %s\n", me, join, key)
+		return
+	}
+	fmt.Fprintf(w, "To add a gateway, run on another machine of this LAN (elsewhere add --join %s):\n    %s up --key %s\n", join, me, key)
 }
 
-// printPage prints how to open the web page. It is printed last, where the user is most likely to see it. The ask argument is
-// the command prefix that targets this gateway.
+// printPage prints how to open the web page. The ask argument is the command prefix that targets this gateway.
 func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	var link api.Link
 	if s.SetupLink != nil && g.terminal {
@@ -324,13 +322,15 @@ func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	}
 	switch {
 	case link.URL != "":
-		fmt.Fprintf(w, "Or set everything up in a browser. This link works once, for 15 minutes:\n\n    %s\n\n", link.URL)
+		fmt.Fprintf(w, "Set it up in a browser; the link works once, for 15 minutes:\n    %s\n", link.URL)
 	case s.SetupLink != nil:
-		fmt.Fprintf(w, "The web page is at %s. To get a setup link:\n\n    %s user setup-link\n\n", s.Admin.URL, ask)
+		fmt.Fprintf(w, "The web page is at %s. To get a setup link:\n    %s user setup-link\n", s.Admin.URL, ask)
 	default:
-		fmt.Fprintf(w, "The web page:\n\n    %s\n\n", s.Admin.URL)
+		fmt.Fprintf(w, "The web page:\n    %s\n", s.Admin.URL)
 	}
-	fmt.Fprintf(w, "%s\n\n", certificateText(s.Admin))
+	if !s.Admin.Proxied { // the browser sees the proxy's certificate
+		fmt.Fprintf(w, "    If the browser warns, compare the SHA-256: %s\n", s.Admin.Fingerprint)
+	}
 }
 
 // quote quotes s, if necessary, so that a shell treats it as one word.
