@@ -158,7 +158,7 @@ func checkWindowsService(t *testing.T, lab *labtest.Lab, w *wine, linux *labtest
 	if audit := w.shell("gatemesh.exe audit list --json"); !strings.Contains(audit, "control socket, process ") {
 		t.Errorf("the audit log does not name the process at the pipe:\n%s", audit)
 	}
-	if disk := w.shell("gatemesh.exe doctor | grep disk"); !strings.Contains(disk, "free") {
+	if disk := w.shell("gatemesh.exe doctor --verbose | grep disk"); !strings.Contains(disk, "free") {
 		t.Errorf("doctor does not know the free space: %s", disk)
 	}
 	w.shell(page[1])

@@ -215,6 +215,7 @@ func doctorCommand() *cli.Command {
 			"and the role admin. The exit status is then 1 unless every line is ok.",
 		Flags: []cli.Flag{
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that is not running", EnvVars: env("DATA")},
+			&cli.BoolFlag{Name: "verbose", Aliases: []string{"v"}, Usage: "list the checks that pass, instead of counting them"},
 			&cli.BoolFlag{Name: "production", Usage: "also check that the cluster is ready for production"},
 			jsonFlag,
 		},
@@ -237,7 +238,20 @@ func doctor(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return printChecks(c, checks, "follow the hints above and run it again")
+	listed := checks
+	if !c.Bool("verbose") && !c.Bool("json") {
+		listed = countPassed(checks)
+	}
+	if err := writeChecks(c, listed); err != nil {
+		return err
+	}
+	return failedChecks(checks, "follow the hints above and run it again")
+}
+
+// countPassed returns the checks that do not pass, followed by one line that counts the others.
+func countPassed(checks []api.Check) []api.Check {
+	rest := slices.DeleteFunc(slices.Clone(checks), func(k api.Check) bool { return k.Result == api.OK })
+	return append(rest, problem.Passed("checks", "%d of %d pass; --verbose lists them", len(checks)-len(rest), len(checks)))
 }
 
 // printChecks prints the checks. If a check fails, it returns an error with the given hint.

@@ -313,7 +313,7 @@ func (c *balancedCluster) checkDoctor() {
 		return
 	}
 	for _, g := range c.gateways {
-		out, _ := g.TryCLI("doctor") // other checks may fail
+		out, _ := g.TryCLI("doctor", "--verbose") // other checks may fail
 		c.lab.Must(strings.Contains(out, "is reached by 2 of 2 gateways"), "doctor at %s finds the public port open", g.Name)
 	}
 }

@@ -42,7 +42,7 @@ func waitPrints(t *testing.T, lab *labtest.Lab, g *labtest.Gateway, command, tex
 	t.Helper()
 	var out string
 	lab.Eventually(hostLimit, command+" says "+text, func() bool {
-		out, _ = g.TryCLI(command)
+		out, _ = g.TryCLI(strings.Fields(command)...)
 		return strings.Contains(out, text)
 	})
 	t.Logf("%s:\n%s", command, out)

@@ -51,7 +51,7 @@ func TestLabRelay(t *testing.T) {
 	lab.Cut(nodesOf(gws[1:2]), nodesOf(gws[2:]))
 	joinThrough(relay, a, b)
 	formed := waitOneCluster(lab, gws)
-	for _, command := range [][]string{{"gateway", "list"}, {"status"}, {"doctor"}} {
+	for _, command := range [][]string{{"gateway", "list"}, {"status"}, {"doctor", "--verbose"}} {
 		out, _ := a.TryCLI(command...)
 		if t.Log("\n" + out); !strings.Contains(out, "alive via gw1") && !strings.Contains(out, "(relayed by gw1)") {
 			t.Errorf("%v does not name the relay", command)

@@ -29,7 +29,7 @@ func TestLabServiceUser(t *testing.T) {
 	c := gatewayWithClient(t, lab, g, "--open-firewall", "--virtual-address", virtualLAN.String(), "--dns", ":53")
 	waitEcho(lab, c, host.LAN, "through a gateway that is not root")
 	waitPrints(t, lab, g, "status", virtualLAN.Addr().String()+" held by gw1") // root asks at the user's socket
-	waitPrints(t, lab, g, "doctor", "the host does not forward other")
+	waitPrints(t, lab, g, "doctor --verbose", "the host does not forward other")
 
 	_, err = g.TryCLI("cluster", "set", "pool", "10.77.0.0/16")
 	lab.Must(err != nil && strings.Contains(err.Error(), "overlaps routes"), "a pool that the host routes is refused: %v", err)
