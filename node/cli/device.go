@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
-	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 	"go4.org/netipx"
 
@@ -33,11 +32,13 @@ func deviceCommand() *cli.Command {
 				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key,\n" +
 					"or an address behind it.\n" +
 					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.\n" +
+					"--wide adds LOSS, RTT, RECEIVED, SENT and ID. The column that the list is sorted by comes early.\n" +
 					"RECEIVED and SENT cover the last 24 hours, at all gateways. RATE is the traffic of the last seconds, in both directions.\n" +
 					"LOSS is that of the upload in the last minute, and RTT is the round trip of the last handshake.",
 				Flags: slices.Concat(filterFlags, []cli.Flag{
 					&cli.StringFlag{Name: "sort", Usage: "`FIELD` sort by this field, or -FIELD for descending order: " + strings.Join(api.DeviceSorts, ", ")},
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
+					&cli.BoolFlag{Name: "wide", Usage: "show all columns, even if they do not fit"},
 				}),
 			}, readDeviceQuery, printDeviceList),
 			selecting(cli.Command{
@@ -139,7 +140,7 @@ func printDeviceList(o *output, devices []api.Device) error {
 	if o.json != nil { // skip the table, which is slow for thousands of devices
 		return nil
 	}
-	err := printDevices(o.stdout, devices, time.Now())
+	err := printDevices(o.stdout, devices, time.Now(), o.String("sort"), o.Bool("wide"))
 	if slices.ContainsFunc(devices, needsFile) {
 		o.notef("hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices\n")
 	}
@@ -147,56 +148,6 @@ func printDeviceList(o *output, devices []api.Device) error {
 		o.notef("hint: a locked device needs a login of its owner; `gatemesh device show NAME` says where\n")
 	}
 	return err
-}
-
-// printDevices prints the device table. The tags, networks, expiry and note columns appear only if some device has a value.
-func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
-	const maxNote = 32 // columns
-	var tagged, branches, expiries, notes bool
-	for i := range devices {
-		d := &devices[i]
-		tagged, branches = tagged || len(d.Tags) > 0, branches || len(d.Networks) > 0
-		expiries, notes = expiries || d.Expires != nil, notes || valueOf(d.Note) != ""
-	}
-	endRow := func(r table.Row, tags, networks, expires, note, id string) table.Row {
-		if tagged {
-			r = append(r, tags)
-		}
-		if branches {
-			r = append(r, networks)
-		}
-		if expiries {
-			r = append(r, expires)
-		}
-		if notes {
-			r = append(r, note)
-		}
-		return append(r, id)
-	}
-	header := table.Row{"name", "address", "gateway", "endpoint", "seen", "rate", "loss", "rtt", "received", "sent"}
-	header = endRow(header, "tags", "networks", "expires", "note", "id")
-	rows := make([]table.Row, 0, len(devices))
-	for _, d := range devices {
-		state := dash(d.Gateway)
-		if d.Enrolment != nil && d.Enrolment.Pending {
-			state = "pending"
-		} else if !d.Enabled {
-			state = "disabled"
-		} else if d.Expired {
-			state = "expired"
-		}
-		rate, line := "-", valueOf(d.Quality).Line
-		if d.Rate != nil {
-			rate = rateText(d.Rate.Rx + d.Rate.Tx)
-		}
-		row := table.Row{
-			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastSeen, now),
-			rate, lossText(line), roundTripText(line.RoundTrip), bytesText(d.RxBytes), bytesText(d.TxBytes),
-		}
-		rows = append(rows, endRow(row, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
-			expiryText(d), dash(text.Snip(valueOf(d.Note), maxNote, "…")), d.ID))
-	}
-	return printList(w, "No devices found.", header, rows)
 }
 
 func needsFile(d api.Device) bool {
