@@ -32,7 +32,7 @@ func (u User) Codes() Codes {
 }
 
 var directoryAccountKind = declare(kind{
-	name: "directory-account", audit: dropIfUnchanged, // the ID is the PersonID, decoded
+	name: "directory-account", noun: "directory account", audit: dropIfUnchanged, // the ID is the PersonID, decoded
 	Kind: crdt.Kind{NeedsEpoch: func(_ []byte, c *cell) bool { return c.Field == fieldTOTP && len(c.Value) == 0 }},
 	fields: []field{
 		{name: fieldName, flags: public},

@@ -35,10 +35,11 @@ var _ = declare(kind{
 		{name: "*", flags: revokes},
 	},
 	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
-	audit: auditAdmission, index: (*tx).indexAdmission,
+	noun: kindGateway, audit: auditAdmission, index: (*tx).indexAdmission,
 })
 
 func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
+	rec.Changes = nil // the action says it all
 	switch {
 	case slices.EqualFunc(was.Cells, is.Cells, func(a, b cell) bool { return a.Compare(&b) == 0 }):
 		rec.Action = "" // see epochsChanged
@@ -47,7 +48,7 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 	case hasRemoval(is) && !hasRemoval(was):
 		rec.Action = "remove"
 	case was.Get(fieldLeft) == nil && is.Get(fieldLeft) != nil:
-		rec.Action = "leave"
+		rec.Action, rec.Object = "leave", "the cluster as "+rec.Object
 	default:
 		rec.Action = "admit"
 	}

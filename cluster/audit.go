@@ -268,7 +268,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	if k.flags&unaudited != 0 {
 		return AuditRecord{}
 	}
-	rec := AuditRecord{Level: AuditSecurity, Action: "change", Object: cmp.Or(titleOf(r, is), titleOf(r, was)), Changes: fieldChanges(r, was, is)}
+	object := cmp.Or(k.noun, r.Kind()) + " " + cmp.Or(titleOf(r, is), titleOf(r, was))
+	rec := AuditRecord{Level: AuditSecurity, Action: "change", Object: object, Changes: fieldChanges(r, was, is)}
 	switch {
 	case is.Alive() && !was.Alive():
 		rec.Action = "add"
@@ -278,7 +279,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	if k.audit != nil {
 		k.audit(&rec, r.ID(), was, is)
 	}
-	rec.Object = strings.Join(strings.Fields(r.Kind()+" "+rec.Object+" "+currentRef(r, is, was).ID), " ")
+	nameAction(&rec)
+	rec.Object = strings.Join(strings.Fields(rec.Object+" "+currentRef(r, is, was).ID), " ")
 	return rec
 }
 
@@ -286,6 +288,21 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 func dropIfUnchanged(rec *AuditRecord, _ []byte, _, _ *entity) {
 	if rec.Action == "change" && len(rec.Changes) == 0 {
 		rec.Action = ""
+	}
+}
+
+// nameAction replaces the action "change" if the record has only one change, and that change has a verb of its own.
+func nameAction(rec *AuditRecord) {
+	if rec.Action != "change" || len(rec.Changes) != 1 {
+		return
+	}
+	switch c := rec.Changes[0]; {
+	case c.Field == fieldName:
+		rec.Action = "rename"
+	case c.Field == "enabled" && c.After == yesNo(true), c.Field == fieldDisabled && c.After == flagText(false):
+		rec.Action = "enable"
+	case c.Field == "enabled", c.Field == fieldDisabled:
+		rec.Action = "disable"
 	}
 }
 

@@ -62,8 +62,8 @@ func TestAudit(t *testing.T) {
 	rs := records(t, a)
 	d, id := rs[0].Changes, "device notebook "+KeyString(testKey(0))
 	want := fmt.Sprintf(`security anna add: device laptop %[1]s; created "" %[2]q; ip4 "" %[3]q; ip6 "" %[4]q; name "" "laptop"
-all anna change: %[5]s; name "laptop" "notebook"
-security bob change: %[5]s; enabled "yes" "no"
+all anna rename: %[5]s; name "laptop" "notebook"
+security bob disable: %[5]s; enabled "yes" "no"
 security anna change: %[5]s; psk "" "set"
 security anna set: setting key; value "" "set"
 security anna set: setting audit-level; value "" "all"
@@ -112,9 +112,9 @@ func TestAuditOfConflicts(t *testing.T) {
 	all := sameConflicts(t, a, b)
 	_, err := a.ResolveConflict(by("anna"), all[0].ID, false)
 	check(t, err)
-	want := `all anna change: device left KEY; name "phone" "left"
+	want := `all anna rename: device left KEY; name "phone" "left"
 security anna resolve: conflict ID
-all bob change: device right KEY; name "phone" "right"
+all bob rename: device right KEY; name "phone" "right"
 `
 	converge(t, a, b)
 	told := strings.NewReplacer(KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))

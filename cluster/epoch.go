@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/cluster/crdt"
@@ -31,7 +32,8 @@ var _ = declare(kind{
 	name: kindEpoch, flags: unreviewed, automatic: true,
 	fields: []field{{name: fieldBegun, flags: public | revokes}, {name: "*", flags: crdt.Unbounded}},
 	audit: func(rec *AuditRecord, _ []byte, was, is *entity) {
-		rec.Action, rec.Object, rec.Changes = "begin", string(is.Value(fieldBegun)), nil
+		rec.Action, rec.Object, _ = strings.Cut(string(is.Value(fieldBegun)), " ")
+		rec.Changes = nil
 		if was.Get(fieldBegun) != nil || is.Get(fieldBegun) == nil {
 			rec.Action = ""
 		}
@@ -91,17 +93,17 @@ type EpochRequest struct {
 
 func (r *EpochRequest) renews() bool { return r.Renew || !r.Evict.IsZero() }
 
-// describe returns the value of fieldBegun.
+// describe returns the value of fieldBegun: the action of the audit record, a space, and its object.
 func (r *EpochRequest) describe() string {
 	switch {
 	case !r.Evict.IsZero():
-		return "eviction"
+		return "replace all keys for an eviction"
 	case r.Renew:
-		return "new keys"
+		return "replace all keys"
 	case len(r.Offline) > 0:
-		return "offline signing key"
+		return "take the signing key offline"
 	}
-	return "new WireGuard key"
+	return "announce a new WireGuard key"
 }
 
 // CreateCluster writes the first epoch and the first settings of a cluster in one transaction. It fails if the store has a chain.

@@ -144,7 +144,7 @@ func TestEvictAndRotateKeys(t *testing.T) {
 		check(t, err)
 		said[r.Action+" "+strings.Fields(r.Object)[0]] = true
 	}
-	if !said["evict admission"] || !said["rotate key"] || !said["begin epoch"] {
+	if !said["evict gateway"] || !said["rotate cluster"] || !said["replace all"] {
 		t.Errorf("audit: %v", said)
 	}
 }

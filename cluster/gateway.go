@@ -108,10 +108,17 @@ func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 
 const kindGateway = "gateway" // the ID is the gateway's
 
+// auditGateway keeps the record from reading like an admission or a removal, which have records of their own.
+func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
+	if rec.Level = AuditAll; rec.Action != "change" {
+		rec.Object = "settings of " + rec.Object
+	}
+}
+
 var gatewayTable = declareTable(
 	kind{
 		name: kindGateway, Kind: crdt.Kind{IDSize: len(gateway.ID{})}, automatic: true, fields: []field{{name: fieldReserved, flags: public}},
-		audit: func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Level = AuditAll },
+		audit: auditGateway,
 	},
 	columnOf(fieldName, public|conflicts, asText, func(g *Gateway) *string { return &g.Name }),
 	columnOf("public", public|conflicts, asText, func(g *Gateway) *string { return &g.Public }),

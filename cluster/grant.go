@@ -34,10 +34,10 @@ func (k GrantKind) IsLogin() bool { return k == GrantLogin || k == GrantDeviceLo
 
 var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
-	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken)}, revokes),
+	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken), noun: "API token"}, revokes),
 	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), fields: termFields}, revokes),
-	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
+	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), noun: "enrol key", fields: termFields}, revokes),
+	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), noun: "a device of", flags: unreviewed, automatic: true}, revokes),
 }
 
 // declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant. A restore

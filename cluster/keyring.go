@@ -205,11 +205,11 @@ var (
 
 func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
 	k, gone, _ := decodeSharedKey(id, is)
-	switch rec.Object = string(k.Kind); {
+	switch rec.Object = string(k.Kind) + " key"; {
 	case gone:
 		rec.Action, rec.Changes = "remove", nil
 	case was.Get(fieldSecret) != nil:
-		rec.Action = "force"
+		rec.Action, rec.Object = "force", "the rotation of "+rec.Object
 	default:
 		rec.Action, rec.Changes = "rotate", nil
 	}

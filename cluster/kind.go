@@ -27,6 +27,8 @@ type kind struct {
 	automatic bool // gateways write it on their own, so IsConfigured ignores it
 	silent    bool // subscribers are not notified
 
+	noun string // what the audit log calls an entity; "": name
+
 	// The functions may be nil.
 
 	// idText formats an ID; the default is hex.
@@ -37,7 +39,8 @@ type kind struct {
 	flagsOf func(id string) crdt.Flags
 	// title returns the display name of an entity; the default is the field "name", if that is public.
 	title func(id []byte, e *entity) string
-	// audit adjusts the audit record of a change. When it is called, the record's Object field holds only the entity's title.
+	// audit adjusts the audit record of a change. When it is called, the record's Object field holds the noun and the entity's
+	// title; the ID is appended afterwards. Action and Object must read as an order, such as "admit gateway gw3".
 	// Setting Action to "" drops the record.
 	audit func(rec *AuditRecord, id []byte, was, is *entity)
 	// index updates local indexes at the end of each transaction that has changed an entity.

@@ -203,7 +203,7 @@ func (t *tx) checkOwnerEnabled(device *entity) error {
 // auditOwner logs only that an owner was disabled or enabled.
 func auditOwner(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, after := decodeOwner(was), decodeOwner(is)
-	rec.Action, rec.Object, rec.Changes = "enable", after.Name, nil
+	rec.Action, rec.Object, rec.Changes = "enable", "the devices of "+after.Name, nil
 	if before.Disabled == after.Disabled {
 		rec.Action = ""
 	} else if after.Disabled {

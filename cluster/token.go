@@ -315,12 +315,12 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 func auditToken(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, minted := decodeToken(was)
 	now, there := decodeToken(is)
-	rec.Action, rec.Object = "use", now.Note
+	rec.Action, rec.Object = "use", "join token "+now.Note
 	switch {
 	case !minted:
 		rec.Action = "add"
 	case !there:
-		rec.Action, rec.Object = "remove", before.Note
+		rec.Action, rec.Object = "remove", "join token "+before.Note
 	case was.Get(fieldRevoked) == nil && is.Get(fieldRevoked) != nil:
 		rec.Action = "revoke"
 	}

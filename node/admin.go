@@ -46,7 +46,7 @@ func withActor(ctx context.Context, c api.Caller) context.Context {
 	if c.Role == "" {
 		return cluster.WithActor(ctx, cluster.Actor{Name: "unknown", Source: "https from " + c.Address.String()})
 	}
-	return cluster.WithActor(ctx, cluster.Actor{Name: c.Name, Source: c.Method + " from " + c.Address.String()})
+	return cluster.WithActor(ctx, cluster.Actor{Name: c.Name, Source: c.Credential() + " from " + c.Address.String()})
 }
 
 // validateAdmin checks and normalizes the options of the admin port.

@@ -87,7 +87,7 @@ type Login struct {
 	ID      string    `json:"id"`
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
-	Method  string    `json:"method"`           // see Caller.Method
+	Method  string    `json:"method"`           // see Caller.Credential
 	Address string    `json:"address"`          // client address at login
 	Device  string    `json:"device,omitempty"` // the device that the login unlocks; "" for a browser session
 	Created time.Time `json:"created"`

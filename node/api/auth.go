@@ -54,9 +54,18 @@ type Caller struct {
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 
+	ByLink  bool           `json:"-"` // the login was made with a login link; Method is ByPassword, since the user is local
 	Address netip.Addr     `json:"-"` // source address of the request
 	Local   netip.AddrPort `json:"-"` // local address of the connection
 	Origin  string         `json:"-"` // the web page's URL: the value set by WithPageURL, or else https://HOST[:PORT] of the request
+}
+
+// Credential names what the caller has presented, for people: Method, or "login link".
+func (c Caller) Credential() string {
+	if c.ByLink {
+		return "login link"
+	}
+	return c.Method
 }
 
 // CodeError returns the error for a caller whose TOTPMissing is set.

@@ -219,7 +219,11 @@ func readAuditQuery(c *cli.Context, q *api.AuditQuery) error {
 
 var auditTable = asTable("No audit records found.", table.Row{"time", "gateway", "actor", "source", "action", "object", "changes"},
 	func(r api.AuditRecord) table.Row {
-		return table.Row{localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, r.Object, changesText(r.Changes)}
+		object := r.Object
+		if r.Action == "log in" || r.Action == "log out" {
+			object = strings.TrimPrefix(object, "login ")
+		}
+		return table.Row{localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, object, changesText(r.Changes)}
 	})
 
 func changesText(changes []api.AuditChange) string {

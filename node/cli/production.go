@@ -245,7 +245,7 @@ func (d deployment) checkSigningKey() api.Check {
 
 func (d deployment) checkBackup() api.Check {
 	for _, r := range slices.Backward(d.audit) {
-		if r.Action == "backup" {
+		if r.Action == "back up" {
 			return problem.Passed("backup", "the last one was made at %s, %s", r.Gateway, ago(&r.Time, d.now))
 		}
 	}

@@ -23,7 +23,7 @@ func readyDeployment() deployment {
 		users:     []api.User{{Name: "anna", Role: api.RoleAdmin, TOTP: true}, {Name: "bob", Role: api.RoleAdmin, TOTPMissing: true, Disabled: true}},
 		settings:  map[string]string{"totp-roles": "operator,admin", "joins": "on", "join-hosts": "192.0.2.0/24"},
 		signing:   api.Signing{OfflineKeys: []string{"5f0c"}},
-		audit:     []api.AuditRecord{{Action: "backup", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
+		audit:     []api.AuditRecord{{Action: "back up", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
 
 		startsAtBoot: true, bootKnown: true,
 	}

@@ -27,7 +27,7 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return storeError("backup", "", err)
 	}
-	s.audit(ctx, "backup", "cluster")
+	s.audit(ctx, "back up", "cluster")
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
 	return nil
 }

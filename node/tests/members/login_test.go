@@ -153,7 +153,7 @@ func TestJoinByLogin(t *testing.T) {
 		records, err := a.ListAudit(ctx, api.AuditQuery{})
 		by := ""
 		for _, r := range records {
-			if r.Action == "add" && strings.HasPrefix(r.Object, "token ") {
+			if r.Action == "add" && strings.HasPrefix(r.Object, "join token ") {
 				by = r.Actor + " " + r.Source
 			}
 			for _, c := range r.Changes {

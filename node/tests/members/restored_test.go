@@ -257,7 +257,7 @@ func TestAuditReachesAll(t *testing.T) {
 		admitted := false
 		for _, r := range records {
 			other := map[string]string{"a": "b", "b": "a"}[r.Gateway] // either may have begun the cluster
-			admitted = admitted || (r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "admission "+other+" "))
+			admitted = admitted || (r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "gateway "+other+" "))
 		}
 		if !admitted {
 			t.Errorf("nothing tells that one admitted the other: %+v", records)

@@ -227,11 +227,17 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 	return c, nil
 }
 
+// recordedCaller returns the caller as a login records it, without any check.
+func recordedCaller(g cluster.Grant) api.Caller {
+	return api.Caller{
+		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
+		ByLink: g.Details[detailByLink] != "",
+	}
+}
+
 // callerOf returns the caller that a login belongs to, or an *api.Error that says why the login is no longer valid.
 func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
-	c := api.Caller{
-		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
-	}
+	c := recordedCaller(g)
 	switch {
 	case m.expired(g):
 		return c, api.Errorf(api.Unauthenticated, logInAgain, "your login has expired")

@@ -290,6 +290,24 @@ func TestLoginLink(t *testing.T) {
 	})
 }
 
+func TestLoginByLinkIsNoPassword(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleViewer)
+		link, err := g.CreateLoginLink(g.ctx, "anna", "https://a")
+		must(t, err)
+		l, err := g.LoginWithCode(g.ctx, codeIn(link))
+		must(t, err)
+		records, err := g.store.SearchAudit(cluster.AuditQuery{Last: 1})
+		must(t, err)
+		if r := records[0]; r.Action != "log in" || !strings.HasPrefix(r.Actor.Source, "login link from ") {
+			t.Errorf("audit record %+v", r)
+		}
+		if got := l.Caller.Credential(); got != "login link" {
+			t.Errorf("later requests are made by %q", got)
+		}
+	})
+}
+
 func TestAPITokens(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		want := api.NewAPIToken{Name: "ci", Role: api.RoleOperator, TTL: 60}

@@ -419,7 +419,7 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 	if o, err := m.store.Owner(c.ID); err != nil || (o.ID == "" && len(keys) == 0) {
 		return err
 	}
-	ctx = actAs(ctx, c.Name, c.Method)
+	ctx = actAs(ctx, c.Name, c.Credential())
 	if err := m.copyToOwner(ctx, c.Login); err != nil {
 		return err
 	}

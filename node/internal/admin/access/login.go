@@ -34,7 +34,8 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 	if err := m.writes.take(cluster.PersonID(g.Method, g.Person), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
 	}
-	ctx = actAs(ctx, g.Name, g.Method)
+	credential := recordedCaller(g).Credential()
+	ctx = actAs(ctx, g.Name, credential)
 	m.granting.Lock()
 	all, err := m.store.Grants(cluster.GrantLogin)
 	if old := displaced(all, g); err == nil && len(old) > 0 {
@@ -47,7 +48,7 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 	if err != nil {
 		return api.NewLogin{}, err
 	}
-	m.cfg.Log.Info("logged in", "name", g.Name, "method", g.Method, "role", g.Role, "from", g.From)
+	m.cfg.Log.Info("logged in", "name", g.Name, "method", credential, "role", g.Role, "from", g.From)
 	m.cfg.Spread(ctx)
 	c, err := m.Authenticate(ctx, token)
 	return api.NewLogin{Caller: c, Token: token}, err
@@ -115,7 +116,7 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 			return nil, err
 		}
 		out = append(out, api.Login{
-			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Method, Address: g.From, Device: g.Details[cluster.DetailDeviceName],
+			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Credential(), Address: g.From, Device: g.Details[cluster.DetailDeviceName],
 			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		})
 	}
@@ -210,13 +211,13 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if err := m.checkCode(ctx, u.Codes(), c.Code, who.browser != ""); err != nil { // last, because it consumes the code
 		return api.NewLogin{}, err
 	}
-	return m.storeUserLogin(ctx, u)
+	return m.storeUserLogin(ctx, u, nil)
 }
 
-// storeUserLogin stores a login for a local user who has been authenticated.
-func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User) (api.NewLogin, error) {
+// storeUserLogin stores a login for a local user who has been authenticated. details may be nil.
+func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User, details map[string]string) (api.NewLogin, error) {
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
-	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, GrantState: state})
+	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, Details: details, GrantState: state})
 }
 
 func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User, password string) error {
@@ -353,7 +354,7 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 		return api.NewLogin{}, api.Errorf(api.Unauthenticated,
 			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
 	}
-	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "log in", "setup link"); err != nil {
+	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "use", "setup link"); err != nil {
 		return api.NewLogin{}, err
 	}
 	m.cfg.Log.Info("setup link used", "from", api.CallerOf(ctx).Address)

@@ -9,6 +9,9 @@ import (
 	"gatemesh/node/api"
 )
 
+// detailByLink is set in the details of a login that was made with a login link.
+const detailByLink = "by-link"
+
 // loginLink is the latest link that logs a local user in. It exists only in this gateway's memory.
 type loginLink struct {
 	mu      sync.Mutex      // guards the fields below
@@ -50,7 +53,7 @@ func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin
 	if err != nil || u.Seal != linked.Seal || !mayUseLoginLink(u) {
 		return api.NewLogin{}, errSpent
 	}
-	return m.storeUserLogin(ctx, u)
+	return m.storeUserLogin(ctx, u, map[string]string{detailByLink: "yes"})
 }
 
 // spend invalidates the link and returns its user, if id identifies a link that is still valid.
