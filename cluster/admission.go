@@ -35,7 +35,7 @@ var _ = declare(kind{
 		{name: "*", flags: revokes},
 	},
 	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
-	noun: kindGateway, audit: auditAdmission, index: (*tx).indexAdmission,
+	noun:  kindGateway, audit: auditAdmission, index: (*tx).indexAdmission,
 })
 
 func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {

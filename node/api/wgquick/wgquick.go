@@ -31,6 +31,14 @@ type File struct {
 	Interface Section // [Interface]
 	Peer      Section // the cluster's [Peer]
 	branch    bool    // written for a device with networks behind it
+
+	defaultDNS string // the value that the DNS line got from [api.Enrolment.DefaultDNS]; "": none
+}
+
+// hasChosenDNS reports whether the file has a DNS line that a renewal must keep.
+func (f File) hasChosenDNS() bool {
+	dns := f.Interface.Get("DNS")
+	return dns != "" && dns != f.defaultDNS
 }
 
 // Section holds the lines below a heading. As in wg(8), keys are case-insensitive and # starts a comment.
@@ -87,14 +95,13 @@ func (s Section) withDefault(key, value string) Section {
 
 func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
-// Parse parses a device's configuration file. Backup peers are dropped, and so is a DNS line that [api.Enrolment.DefaultDNS] has
-// caused and nobody has edited. Of a router's own format only the private key is kept. Errors never quote the input, since any line may hold a secret.
+// Parse parses a device's configuration file. Backup peers are dropped, and of a router's own format only the private key is
+// kept. Errors never quote the input, since any line may hold a secret.
 func Parse(text string) (f File, err error) {
 	if f, ok := parseRouter(text); ok {
 		return f, nil
 	}
 	var peers []*Section
-	var defaultDNS string
 	current := &f.Interface
 	for line := range strings.Lines(wgconf.Normalize(text)) {
 		line = strings.TrimSpace(line)
@@ -103,7 +110,7 @@ func Parse(text string) (f File, err error) {
 		case begins(branchComment):
 			f.branch = true
 		case begins(dnsComment):
-			defaultDNS = strings.TrimPrefix(line, dnsComment)
+			f.defaultDNS = strings.TrimPrefix(line, dnsComment)
 		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(loginComment) || begins(wgconf.BackupComment):
 		case key == "[interface]":
 			current = &f.Interface
@@ -113,9 +120,6 @@ func Parse(text string) (f File, err error) {
 		default:
 			*current = append(*current, line)
 		}
-	}
-	if f.Interface.Get("DNS") == defaultDNS {
-		f.Interface = f.Interface.With("DNS", "")
 	}
 	switch peers = slices.DeleteFunc(peers, func(p *Section) bool { return wgconf.IsBackup(p.Get("AllowedIPs")) }); len(peers) {
 	case 0:
@@ -139,7 +143,7 @@ func Text(e api.Enrolment, old File) string {
 	if l := e.Device.Login; l != nil && l.URL != "" {
 		advice += loginComment + "this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
 	}
-	if e.DefaultDNS && old.Interface.Get("DNS") == "" && f.Interface.Get("DNS") != "" {
+	if e.DefaultDNS && !old.hasChosenDNS() && f.Interface.Get("DNS") != "" {
 		advice += dnsComment + f.Interface.Get("DNS") + "\n"
 	}
 	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), advice, f.Interface)
@@ -173,7 +177,9 @@ func renewed(e api.Enrolment, old File) File {
 	if kept := parsePrefixes(old.Peer.Get("AllowedIPs")); e.DefaultDNS && !RoutesEverything(kept) { // somebody has narrowed them
 		dns = nil
 	}
-	iface = iface.withDefault("DNS", oneLine(strings.Join(dns, ", ")))
+	if !old.hasChosenDNS() {
+		iface = iface.With("DNS", oneLine(strings.Join(dns, ", ")))
+	}
 	if e.MTU != 0 {
 		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
 	}
@@ -181,7 +187,7 @@ func renewed(e api.Enrolment, old File) File {
 	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey).
 		withDefault("AllowedIPs", cmp.Or(Join(e.AllowedIPs, e.IPv4Only), Join(everything, e.IPv4Only))).
 		With("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", strconv.Itoa(e.Keepalive))
-	if e.InsideDNS && len(dns) > 0 && old.Interface.Get("DNS") == "" {
+	if e.InsideDNS && len(dns) > 0 && !old.hasChosenDNS() {
 		peer = withRoute(peer, dns[0])
 	}
 	return File{Interface: iface, Peer: peer}

@@ -86,7 +86,9 @@ func TestResolverFailsAndReturns(t *testing.T) {
 		s := forwardingServer(t, "nameserver 10.0.0.1\n")
 		var code, changes atomic.Int32
 		s.cfg.Changed = func() { changes.Add(1) }
-		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{new(dns.Msg).SetRcode(q, int(code.Load()))} })
+		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			return []*dns.Msg{new(dns.Msg).SetRcode(q, int(code.Load()))}
+		})
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go func() { _ = s.watchLoop(ctx) }()
