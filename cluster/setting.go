@@ -45,7 +45,7 @@ func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
 	}
 	dropIfUnchanged(rec, id, was, is)
 	if rec.Action != "" {
-		rec.Action = "set"
+		rec.Action = "change"
 	}
 	summary := func(e *entity, otherwise string) string {
 		if line, _, ok := strings.Cut(string(e.Value(fieldValue)), "\n"); ok && isPrintable(line) {

@@ -391,6 +391,7 @@ export interface Credentials {
 
 export interface DNS {
   inside: boolean
+  forward: boolean
   domain: string
   addresses: Array<string> | null
   resolvers: Array<string> | null
@@ -678,6 +679,8 @@ export interface Enrolment {
   backup_gateways: Array<BackupGateway> | null
   follows_networks?: boolean
   omitted?: Array<string> | null
+  default_dns?: boolean
+  notes?: Array<Check> | null
   text?: string
 }
 
