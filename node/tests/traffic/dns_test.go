@@ -97,7 +97,7 @@ func TestDNSInside(t *testing.T) {
 			}
 		}
 		want("d1.gatemesh.internal", "SERVFAIL") // it is forwarded
-		changeSettings(t, b, map[string]string{"dns": "off"})
+		nodetest.ChangeSettings(t, b, map[string]string{"dns": "off"})
 		want("d1.gatemesh.internal", "no answer")
 		nodetest.ChangeSettings(t, b, map[string]string{"dns": "on"})
 		want("d1.gatemesh.internal", d.Inner.String())
@@ -143,12 +143,12 @@ func TestDNSInside(t *testing.T) {
 		if err := a.RemoveNetwork(t.Context(), "servers", true); err != nil {
 			t.Fatal(err)
 		}
-		changeSettings(t, a, map[string]string{"dns": "forward", "dns-resolvers": "10.99.0.54"})
+		nodetest.ChangeSettings(t, a, map[string]string{"dns": "forward", "dns-resolvers": "10.99.0.54"})
 		if got := lookUpInside(d, "www.example.org"); got != "10.99.0.54" || d.At(t, a) == nil {
 			t.Errorf("through the other gateway: %s", got)
 		}
 		_, atA := f.Enrol(a, "at-a")
-		_, atB := f.Enrol(f.gateways[1], "at-b")
+		_, atB := f.Enrol(f.Gateways[1], "at-b")
 		if len(atA.DNS) > 0 || !slices.Equal(atB.DNS, []string{nodetest.Inner.String()}) {
 			t.Errorf("DNS in the files: %q without a resolver, %q with one", atA.DNS, atB.DNS)
 		}
