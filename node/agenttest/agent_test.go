@@ -83,6 +83,7 @@ func TestFindsNextGatewayAndKeepsIt(t *testing.T) {
 }
 
 func TestFindsLastOfTen(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestFindsNextGatewayAndKeepsIt")
 	inWorld(t, 1, func(w *world) {
 		var want []netip.Addr
 		w.edit(func(s *agent.State) {
@@ -117,6 +118,7 @@ func TestSlowAttemptIsNotEnded(t *testing.T) {
 
 // Every gateway gets a copy of the initiation before the first response arrives.
 func TestCopiesAtSeveralGateways(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCopiesRaiseNoAlarm")
 	inWorld(t, 3, func(w *world) {
 		w.Internet.SetFaults(vpntest.Faults{Latency: 400 * time.Millisecond, Site: netip.PrefixFrom(w.gateways[0].Addr, 24).Masked()})
 		w.start()
@@ -427,6 +429,7 @@ func TestLocalFailuresAreShown(t *testing.T) {
 }
 
 func TestIdleCost(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it measures a long idle time")
 	inWorld(t, 3, func(w *world) {
 		w.connect()
 		stock := w.Device(1, "stock", w.gateways[0], w.gateways[0], nodetest.NewFile)

@@ -95,6 +95,7 @@ func (f *fleet) addresses() map[string][]string {
 }
 
 func TestStatelessFleetStaysItself(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRulesHoldAcrossBoots")
 	inFleet(t, 3, func(f *fleet) {
 		n := testenv.Size(4, 40)
 		key := f.createKey(api.NewEnrolKey{Uses: n, TTL: 60, Stateless: true})

@@ -89,6 +89,7 @@ func TestUDPBlocked(t *testing.T) {
 
 // UDP reaches the gateways and uses up each initiation, but nothing comes back.
 func TestUDPBlockedInbound(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestUDPBlocked")
 	inWorld(t, 2, func(w *world) {
 		w.connectOverTCP(2*time.Second, func() { w.Internet.Deafen(w.addr, true) })
 		w.keepsAnswering(10*time.Second, 500*time.Millisecond)
@@ -168,6 +169,7 @@ func TestFailoverOverTCP(t *testing.T) {
 }
 
 func TestGatewayVanishesOverTCP(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestFailoverOverTCP")
 	inWorld(t, 3, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 		owner, _ := w.serving()
@@ -207,6 +209,7 @@ func TestProxiedOverTCP(t *testing.T) {
 }
 
 func TestNetworkChangedOverTCP(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestNetworkChanged")
 	inWorld(t, 1, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 		before := w.shown().Endpoint

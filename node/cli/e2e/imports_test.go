@@ -34,6 +34,7 @@ var mayImport = map[string][]string{
 		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/kernel", "node/internal/monitor/diagnostics", "vpn/agent/control",
 		"node/internal/session/deviceport", "node/internal/peers", "node/internal/monitor/flowlog", "+vpn/packet",
+		"+mesh/meshtest", "+node/internal/monitor/alarm", "+vpn/vpntest",
 	},
 	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
@@ -132,7 +133,7 @@ var mayImport = map[string][]string{
 		"+cluster", "+mesh/meshtest", "+node", "+node/api", "+node/api/agefile",
 		"+node/internal/admin/directory/directorytest", "+node/internal/membership",
 		"+node/internal/membership/datadir", "+node/internal/monitor/alert/notify", "+node/internal/problem",
-		"+node/internal/service", "+node/nodetest", "+vpn/agent/control", "+vpn/vpntest",
+		"+node/nodetest", "+vpn/agent/control", "+vpn/vpntest",
 	},
 	"node/tests/failover": {
 		"+cluster", "+cluster/placement", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/membership",
@@ -361,7 +362,7 @@ var upInString = regexp.MustCompile(`(?m)^[^/\n]*"[^"\n]*\bgatemesh up\b`)
 
 // TestHintsNameCommands fails if a hint, a help text or the documentation names a command that does not exist.
 func TestHintsNameCommands(t *testing.T) {
-	found := 0
+	found, exists := 0, map[string]bool{}
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() || strings.HasSuffix(path, "_test.go") || (filepath.Ext(path) != ".go" && filepath.Ext(path) != ".md") {
 			return err
@@ -373,8 +374,12 @@ func TestHintsNameCommands(t *testing.T) {
 		}
 		for _, m := range commandIn.FindAllSubmatch(text, -1) {
 			found++
+			if exists[string(m[1])] {
+				continue
+			}
 			words := append(append([]string{"gatemesh"}, strings.Fields(string(m[1]))...), "--help")
-			if cli.Main(words, io.Discard, io.Discard) != 0 {
+			exists[string(m[1])] = cli.Main(words, io.Discard, io.Discard) == 0
+			if !exists[string(m[1])] {
 				t.Errorf("%s: there is no command %q", path, strings.Join(words[:len(words)-1], " "))
 			}
 		}

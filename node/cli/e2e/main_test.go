@@ -231,6 +231,7 @@ func saved(ts *testscript.TestScript, neg bool, args []string) {
 // TestImportSamples has the program import every sample, and compares the devices that the cluster has then with the
 // lines that were written by hand; node/cli/importer/testdata/README.md has their form.
 func TestImportSamples(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it starts a gateway for each sample, which the tests of package importer only read")
 	if os.Getenv(inside) == "" {
 		testenv.Missing(t, "the gateways call the samples' endpoints, so this needs a network namespace")
 	}

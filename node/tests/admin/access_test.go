@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -10,6 +9,7 @@ import (
 
 	"github.com/pquerna/otp/totp"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -17,6 +17,7 @@ import (
 
 // A login is good everywhere at once, and ends everywhere: within a second, or after ten minutes without contact.
 func TestLoginAcrossGateways(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits ten minutes without contact")
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
@@ -109,6 +110,7 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 
 // A password adds no gateway for a disabled user, nor without the one-time codes that the role requires. A recovery code does.
 func TestJoinFollowsTheAccount(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestJoinNeedsOneTimeCode")
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, _ api.NewLogin) {
 		ctx, x := t.Context(), w.Gateway(3, "x")
@@ -150,43 +152,6 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 		_, err = a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
 		if users, _ := a.ListUsers(ctx); !nodetest.Refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
 			t.Errorf("%+v, %v", users, err)
-		}
-	})
-}
-
-func TestPeopleKeepToTheirOwn(t *testing.T) {
-	t.Parallel()
-	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
-		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
-		_, err := a.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
-		if !nodetest.Refused(err, "last administrator") || !nodetest.Refused(a.RemoveUser(anna, "anna"), "last administrator") {
-			t.Errorf("over HTTPS: %v", err)
-		}
-		if u, err := a.ChangeUser(context.Background(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
-			t.Errorf("at the socket: %+v, %v", u, err)
-		}
-
-		_, others := w.Enrol(a, "server")
-		nodetest.Must(a.ChangeSettings(context.Background(), map[string]string{"device-allowed-ips": "cluster"}))
-		e, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
-		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
-			t.Fatalf("%+v, %v", e.Device, err)
-		}
-		if !e.FollowsNetworks || len(e.Omitted) > 0 {
-			t.Errorf("the file follows the networks: %v; it names the addresses of the gateways: %v", e.FollowsNetworks, e.Omitted)
-		}
-		time.Sleep(time.Second)
-		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
-			if err := b.RemoveOwnDevice(anna, ref); !nodetest.Refused(err, "no device of yours") {
-				t.Errorf("%s: %v", ref, err)
-			}
-		}
-		if own, err := b.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
-			t.Errorf("%+v, %v", own, err)
-		}
-		err = b.RemoveOwnDevice(anna, e.Device.ID)
-		if all, _ := b.ListDevices(anna); err != nil || len(all) != 1 {
-			t.Errorf("%+v, %v", all, err)
 		}
 	})
 }

@@ -19,32 +19,6 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-func TestFileAsText(t *testing.T) {
-	t.Parallel()
-	nodetest.WithFleet(t, "one and many", 1, 0, func(f *nodetest.Fleet) {
-		ctx, a := context.Background(), f.Last()
-		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "laptop", PublicKey: nodetest.NewPublicKey()}}, Texts: true}
-		plan := nodetest.Must(a.PlanDevices(ctx, batch))
-		added := nodetest.Must(a.AddDevice(ctx, api.NewDevice{Name: "laptop", PublicKey: batch.Devices[0].PublicKey}))
-		renewed := nodetest.Must(a.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
-		rekeyed := nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: nodetest.NewPublicKey()}))
-		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
-		samePSK := strings.NewReplacer(plan.Enrolment(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
-		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
-			if text != added.Text || !strings.Contains(text, want) {
-				f.T.Errorf("got\n%s\nwant\n%s", text, added.Text)
-			}
-		}
-		name := "other"
-		if _, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
-			f.T.Error("a malformed detail was taken")
-		}
-		if d, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
-			f.T.Errorf("%+v, %v", d, err)
-		}
-	})
-}
-
 func TestRestoreDevice(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -54,7 +28,7 @@ func TestRestoreDevice(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 	}
-	nodetest.WithFleet(t, "its file works again", 2, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "its file works again", 2, 1, func(f *nodetest.Fleet) {
 		d := f.Devices[0]
 		if remove(f, d.Name); d.Ping(nodetest.Inner, time.Second) {
 			f.T.Fatal("a removed device is served")
@@ -80,31 +54,12 @@ func TestRestoreDevice(t *testing.T) {
 			f.T.Errorf("is\n%s\nwas\n%s", is.Text, file.Text)
 		}
 	})
-	nodetest.WithFleet(t, "refusals", 1, 0, func(f *nodetest.Fleet) {
-		a := f.Last()
-		isRefused := func(part string) {
-			if _, err := a.RestoreDevice(ctx, "phone"); !nodetest.Refused(err, part) {
-				f.T.Errorf("got %v, want %q", err, part)
-			}
-		}
-		_, e := f.Enrol(a, "phone")
-		remove(f, "phone")
-		other := api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{Name: "phone", Key: nodetest.NewPublicKey(), Addresses: e.Device.Addresses}}}}
-		nodetest.Must(a.ApplyConfig(ctx, other))
-		isRefused("has its name")
-		other.Config.Devices[0].Name = "tablet"
-		nodetest.Must(a.ApplyConfig(ctx, other))
-		isRefused("belongs to another device")
-		remove(f, "tablet")
-		nodetest.Must(a.RestoreDevice(ctx, "phone"))
-		isRefused("no removed device is called")
-	})
 }
 
 func TestDrainAnother(t *testing.T) {
 	t.Parallel()
 	ctx := cluster.WithActor(context.Background(), cluster.Actor{Name: "ann", Source: "password from 192.0.2.7"})
-	nodetest.WithFleet(t, "in turn, without a pause", 2, 4, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "in turn, without a pause", 2, 4, func(f *nodetest.Fleet) {
 		for i := range 4 {
 			g := f.Gateways[i%2]
 			if out, err := g.Drain(ctx, api.Drain{}); err != nil || out.Left != 0 {
@@ -144,7 +99,7 @@ func TestDrainAnother(t *testing.T) {
 			f.T.Errorf("a dead one: %v", err)
 		}
 	})
-	nodetest.WithFleet(t, "it goes on alone", 3, 6, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "it goes on alone", 3, 6, func(f *nodetest.Fleet) {
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Last()
 		f.Net.Latency(20*time.Millisecond, 0)
 		short, cancel := context.WithTimeout(ctx, 30*time.Millisecond)

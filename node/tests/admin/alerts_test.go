@@ -196,15 +196,13 @@ func TestAlertOnce(t *testing.T) {
 				a.T.Errorf("resolved: %v", resolved)
 			}
 		})
-	}
-	withAlerts(t, "the sender reaches no receiver", 3, func(a *alerted) {
-		a.with(func() { a.cut[a.Gateways[0].Name] = true })
-		a.kill(a.Last())
-		if m := a.want(30*time.Second, down(a.Last().Name))[0]; m.Sender != a.Gateways[1].Name {
-			a.T.Errorf("sent by %s", m.Sender)
-		}
-	})
-	if testenv.Long() {
+		withAlerts(t, "the sender reaches no receiver", 3, func(a *alerted) {
+			a.with(func() { a.cut[a.Gateways[0].Name] = true })
+			a.kill(a.Last())
+			if m := a.want(30*time.Second, down(a.Last().Name))[0]; m.Sender != a.Gateways[1].Name {
+				a.T.Errorf("sent by %s", m.Sender)
+			}
+		})
 		withAlerts(t, "all restart", 3, func(a *alerted) {
 			victim, all := a.Last(), a.Gateways
 			a.kill(victim)

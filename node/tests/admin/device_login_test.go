@@ -135,18 +135,20 @@ func (f loginFleet) failOver() {
 
 func TestDeviceLogin(t *testing.T) {
 	t.Parallel()
-	withLoginFleet(t, "opens and closes within a second, across failovers", 3, "tag:laptop", func(f loginFleet) {
-		f.wantEnd(f.unlock(f.other()))
+	if testenv.Long() {
+		withLoginFleet(t, "opens and closes within a second, across failovers", 3, "tag:laptop", func(f loginFleet) {
+			f.wantEnd(f.unlock(f.other()))
 
-		until := f.unlock(f.laptop.At(f.T, f.Gateways...))
-		f.failOver()
-		f.wantOpen("after the gateway that stored the login has failed", true)
-		f.wantEnd(until)
+			until := f.unlock(f.laptop.At(f.T, f.Gateways...))
+			f.failOver()
+			f.wantOpen("after the gateway that stored the login has failed", true)
+			f.wantEnd(until)
 
-		f.failOver()
-		f.staysLocked("after a failover")
-		f.unlock(f.Gateways[0])
-	})
+			f.failOver()
+			f.staysLocked("after a failover")
+			f.unlock(f.Gateways[0])
+		})
+	}
 
 	withLoginFleet(t, "needs the owner's explicit and recent request", 1, "group:staff", func(f loginFleet) {
 		g, admin := f.Gateways[0], f.T.Context()
@@ -242,17 +244,19 @@ func TestDeviceLogin(t *testing.T) {
 		f.wantOpen("after the requirement was removed", true)
 	})
 
-	withLoginFleet(t, "ends with the eviction of its gateway", 2, "tag:laptop", func(f loginFleet) {
-		owner, evicted := f.laptop.At(f.T, f.Gateways...), f.other()
-		f.unlock(evicted)
-		nodetest.Must(owner.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
-		_ = evicted.Failure(time.Minute)
-		f.Wait("the server is served", 30*time.Second, func() bool { return f.server.Ping(nodetest.Inner, 50*time.Millisecond) })
-		if d := nodetest.Must(owner.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
-			f.T.Errorf("%+v", d.Login)
-		}
-		f.wantOpen("after the eviction", false)
-	})
+	if testenv.Long() {
+		withLoginFleet(t, "ends with the eviction of its gateway", 2, "tag:laptop", func(f loginFleet) {
+			owner, evicted := f.laptop.At(f.T, f.Gateways...), f.other()
+			f.unlock(evicted)
+			nodetest.Must(owner.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
+			_ = evicted.Failure(time.Minute)
+			f.Wait("the server is served", 30*time.Second, func() bool { return f.server.Ping(nodetest.Inner, 50*time.Millisecond) })
+			if d := nodetest.Must(owner.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
+				f.T.Errorf("%+v", d.Login)
+			}
+			f.wantOpen("after the eviction", false)
+		})
+	}
 }
 
 // loggedIn reports at which gateways a device is unlocked.

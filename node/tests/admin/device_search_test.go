@@ -1,8 +1,6 @@
 package admin
 
 import (
-	"fmt"
-	"net/netip"
 	"reflect"
 	"slices"
 	"strings"
@@ -15,9 +13,9 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-func TestSearchDevices(t *testing.T) {
+// Queries that need no connected device are tested in package service.
+func TestSearchConnectedDevices(t *testing.T) {
 	t.Parallel()
-	words := func(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Search: s}} }
 	sorted := func(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Sort: s}} }
 	nodetest.WithFleet(t, "queries", 2, 0, func(f *nodetest.Fleet) {
 		a, b, ctx := f.Gateways[0], f.Last(), f.T.Context()
@@ -31,7 +29,7 @@ func TestSearchDevices(t *testing.T) {
 			return e.Device
 		}
 		in := func(d time.Duration) string { return time.Now().Add(d).Format(time.RFC3339) }
-		printer := add("printer", map[string]string{"note": "Zürich, 2nd floor"})
+		add("printer", map[string]string{"note": "Zürich, 2nd floor"})
 		add("guest", map[string]string{"expires": in(2 * time.Second)})
 		add("intern", map[string]string{"expires": in(time.Hour)})
 		add("lost", map[string]string{"owner": strings.Repeat("0", 32) + " Anna"})
@@ -49,48 +47,23 @@ func TestSearchDevices(t *testing.T) {
 		}
 		time.Sleep(11 * time.Second)
 		for q, want := range map[api.DeviceQuery]string{
-			{}:                          "guest intern laptop lost phone printer",
-			words("ZÜR  print"):         "printer",
-			words("anna"):               "lost",
-			words("print phone"):        "",
-			words(printer.ID[:8]):       "printer",
-			words(printer.ID[2:10]):     "",
-			words(printer.Addresses[0]): "printer",
-			sorted("-name"):             "printer phone lost laptop intern guest",
-			sorted("-expires"):          "intern guest laptop lost phone printer",
-			sorted("-traffic"):          "phone laptop guest intern lost printer",
-			sorted("gateway"):           "phone laptop guest intern lost printer",
-			sorted("-last_handshake"):   "laptop phone guest intern lost printer",
-			{State: "offline"}:          "intern printer",
-			{State: "disabled"}:         "lost",
-			{State: "expired"}:          "guest",
-			{State: "problems"}:         "intern",
-			{Gateway: "b"}:              "laptop",
-			{Gateway: "nobody"}:         "",
-
-			{Page: api.Page{Limit: 2}}:            "guest intern",
-			{Page: api.Page{Offset: 1, Limit: 2}}: "intern laptop",
+			{}:                        "guest intern laptop lost phone printer",
+			sorted("-traffic"):        "phone laptop guest intern lost printer",
+			sorted("gateway"):         "phone laptop guest intern lost printer",
+			sorted("-last_handshake"): "laptop phone guest intern lost printer",
+			{State: "offline"}:        "intern printer",
+			{State: "problems"}:       "intern",
+			{Gateway: "b"}:            "laptop",
 		} {
 			if got := f.Search(a, q); got != want {
 				f.T.Errorf("%+v finds %q, want %q", q, got, want)
 			}
 		}
-		found, _, _ := a.SearchDevices(ctx, sorted("address"))
-		if !slices.IsSortedFunc(found, func(a, b api.Device) int {
-			return netip.MustParseAddr(a.Addresses[0]).Compare(netip.MustParseAddr(b.Addresses[0]))
-		}) {
-			f.T.Errorf("by address: %+v", found)
-		}
-		found, _, _ = a.SearchDevices(ctx, api.DeviceQuery{})
+		found, _, _ := a.SearchDevices(ctx, api.DeviceQuery{})
 		listed, _ := b.ListDevices(ctx)
 		for i, d := range found {
 			if shown, _ := a.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) || !reflect.DeepEqual(d, listed[i]) {
 				f.T.Errorf("found %+v\nshown %+v\nlisted %+v", d, shown, listed[i])
-			}
-		}
-		for _, q := range []api.DeviceQuery{{State: "asleep"}, sorted("-colour"), words(strings.Repeat("x ", 17))} {
-			if _, _, err := a.SearchDevices(ctx, q); err == nil {
-				f.T.Errorf("%+v is accepted", q)
 			}
 		}
 
@@ -100,25 +73,6 @@ func TestSearchDevices(t *testing.T) {
 		f.RepliesWithin(time.Second, laptop)
 		if moved := f.Shown(a, laptop).Since; connected == nil || moved == nil || moved.Sub(*connected) < 10*time.Second {
 			f.T.Errorf("since %v, then since %v", connected, moved)
-		}
-	})
-	nodetest.WithFleet(t, "each write is found at once", 1, 0, func(f *nodetest.Fleet) {
-		a, ctx := f.Last(), f.T.Context()
-		var want []string
-		for i := range 30 {
-			name := fmt.Sprintf("d%02d", i*7%30)
-			f.Enrol(a, "new")
-			_, err := a.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name})
-			if want = append(want, name); i%3 == 2 && err == nil {
-				err, want = a.RemoveDevice(ctx, want[1]), slices.Delete(want, 1, 2)
-			}
-			if i == 20 {
-				time.Sleep(7 * time.Minute) // the index is dropped
-			}
-			slices.Sort(want)
-			if got := f.Search(a, api.DeviceQuery{}); err != nil || got != strings.Join(want, " ") {
-				f.T.Fatalf("found %q, want %q; %v", got, want, err)
-			}
 		}
 	})
 	nodetest.WithFleet(t, "conflicts", 2, 0, func(f *nodetest.Fleet) {

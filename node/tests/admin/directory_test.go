@@ -18,6 +18,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
@@ -116,6 +117,7 @@ func (c *company) wantStatus(g *nodetest.Gateway, text string, want bool) {
 }
 
 func TestLDAPLogins(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits for several rounds of rechecks")
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {

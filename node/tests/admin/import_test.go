@@ -137,7 +137,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		}
 		wantImportRefused(f, api.Import{Server: s.WireGuardServer}, "imported already")
 	})
-	nodetest.WithFleet(t, "the gateway gets room for all clients", 1, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the gateway gets room for all clients", 1, 0, func(f *nodetest.Fleet) {
 		s := newOldServer(node.DefaultCapacity+1, nodetest.DevicePort)
 		for i := range s.Peers {
 			s.Peers[i].Addresses = nil

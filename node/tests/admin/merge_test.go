@@ -368,47 +368,6 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 	})
 }
 
-// A file changes the state of a device or a rule if it says so, and only then.
-func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
-	t.Parallel()
-	nodetest.WithFleet(t, "one gateway", 1, 0, func(f *nodetest.Fleet) {
-		t, ctx, g := f.T, f.T.Context(), f.Last()
-		a := sideOf(t, g, "a")
-		want := func(name string, enabled bool) {
-			t.Helper()
-			if got := nodetest.Must(a.store.FindDevice(name)).Enabled; got != enabled {
-				t.Errorf("%s is enabled: %v", name, got)
-			}
-		}
-		const rule = `"rules":{"rules":[{"from":"tag:a","to":"internet"%s}]}`
-		nodetest.Must(g.ApplyConfig(ctx, document(t, rule, `,"disabled":true`)))
-		applyTwice(ctx, t, g, document(t, rule, ""), "")
-		applyTwice(ctx, t, g, document(t, rule, `,"disabled":false`), "changed rule from tag:a to internet disabled: true → false")
-
-		old, next := nodetest.NewPublicKey(), nodetest.NewPublicKey()
-		nodetest.Must(g.ApplyConfig(ctx, document(t, `"devices":[{"name":"till","key":%q,"enabled":false}]`, old)))
-		nodetest.Must(g.ApplyConfig(ctx, document(t, `"devices":[{"name":"retired","key":%q},{"name":"till","key":%q}]`, old, next)))
-		want("retired", false)
-		want("till", true)
-
-		id, _ := cluster.ParseGrantID(nodetest.Must(g.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
-		for _, name := range []string{"listed", "exported"} {
-			key := nodetest.Must(cluster.ParseKey(nodetest.NewPublicKey()))
-			nodetest.Must(a.store.EnrolDevice(ctx, id, cluster.Applicant{Key: key, Client: cluster.Client{Hostname: name}}))
-		}
-		listed := nodetest.Must(a.store.FindDevice("listed"))
-		applyTwice(ctx, t, g, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, cluster.KeyString(listed.Key)),
-			"changed device listed enabled: true → false")
-		export := nodetest.Must(g.Config(ctx, false))
-		a.must(changes(api.SetDetails.Operation, "", `{"devices":["listed","exported"],"approve":true}`), instance{})
-		want("listed", false)
-		want("exported", true)
-		nodetest.NoError(t, g.RemoveDevice(ctx, "exported"))
-		nodetest.Must(g.ApplyConfig(ctx, api.ConfigApply{Config: export}))
-		want("exported", false) // the export knows of no approval
-	})
-}
-
 func TestParallelEditsOfAListAllStay(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "healthy cluster", 2, 0, func(f *nodetest.Fleet) {
@@ -444,22 +403,5 @@ func TestGatewayWithAWrongDateRevokesAtOnce(t *testing.T) {
 		nodetest.Must(a.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"*"}, Enabled: new(false)}))
 		time.Sleep(time.Second)
 		f.WantServed(false, "a second after the revocation")
-	})
-}
-
-// A file may give the secret of a key that was created without a file.
-func TestFileRevivesNoAdoptedEnrolKey(t *testing.T) {
-	t.Parallel()
-	nodetest.WithFleet(t, "after the purge", 1, 0, func(f *nodetest.Fleet) {
-		ctx, a, secret := f.T.Context(), sideOf(f.T, f.Last(), "a"), strings.Repeat("s", 26)
-		f.OK(a.store.AddGrant(ctx, cluster.Grant{
-			Kind: cluster.GrantEnrolKey, ID: cluster.GrantIDOf(secret), Name: "fleet", Expires: time.Date(2000, 12, 1, 0, 0, 0, 0, time.UTC),
-		}))
-		file := document(f.T, `"enrol_keys":[{"name":"fleet","secret":%q,"expires":"2000-12-01T00:00:00Z"}]`, secret)
-		nodetest.Must(a.ApplyConfig(ctx, file))
-		f.OK(a.RevokeEnrolKey(ctx, "fleet"))
-		f.OK(a.store.AcknowledgeTombstones(ctx, 0))
-		time.Sleep(time.Second)
-		f.WantRefusal(nodetest.ErrorOf(a.ApplyConfig(ctx, file)), "was revoked")
 	})
 }

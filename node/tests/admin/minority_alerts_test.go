@@ -95,6 +95,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 }
 
 func TestEvictedGatewayAlertsNobody(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAlertsOfAMinority")
 	t.Parallel()
 	evict := func(a *alerted) { a.must(a.Gateways[0].EvictGateway(a.T.Context(), a.Last().Name, api.EvictOptions{})) }
 	ends := func(a *alerted) {
@@ -123,6 +124,7 @@ func TestEvictedGatewayAlertsNobody(t *testing.T) {
 // A gateway whose link has just broken misses the goodbye of a gateway that is stopped. That is no death, so the
 // outage of a network behind the stopped gateway needs its own alert.
 func TestMissedGoodbyeIsNoAlert(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAlertsOfAMinority")
 	t.Parallel()
 	withAlerts(t, "of three", 3, func(a *alerted) {
 		g := a.Last()

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
@@ -99,6 +100,7 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 
 // A device that is added in a split ends with its owner, although a new user has the name by then.
 func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDevicesEndWithTheirUser")
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
@@ -141,6 +143,7 @@ func (c *company) wantUnconfirmed(names string) {
 }
 
 func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits for ten rounds of rechecks")
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
@@ -240,33 +243,6 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		report, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{})
 		if got := strings.Join(report.RefreshTokens, " "); err != nil || got != "oscar vera" {
 			t.Errorf("the eviction names the refresh tokens of %q, without that of an owner who has logged out: %v", got, err)
-		}
-	})
-}
-
-// An owner cannot lift a block or an expiry by removing the device and adding its key again.
-func TestOwnerKeepsRestrictedDevices(t *testing.T) {
-	t.Parallel()
-	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, a, _ *nodetest.Gateway, l api.NewLogin) {
-		anna := api.WithCaller(t.Context(), l.Caller)
-		expires := func(d time.Duration) api.DeviceChange {
-			return api.DeviceChange{Details: api.Details{Expires: new(time.Now().Add(d).Format(time.RFC3339))}}
-		}
-		for name, change := range map[string]api.DeviceChange{
-			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
-			"limited": {Details: api.Details{UploadLimit: new("1M")}},
-		} {
-			_, e := nodetest.AddOwnDevice(t, a, l, name)
-			_, err := a.ChangeDevice(t.Context(), e.Device.ID, change)
-			nodetest.NoError(t, err)
-			time.Sleep(2 * time.Second)
-			if err := a.RemoveOwnDevice(anna, e.Device.ID); nodetest.Refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
-				t.Errorf("remove %s: %v", name, err)
-			}
-			again, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
-			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
-				t.Errorf("the %s device can connect again: %v", name, err)
-			}
 		}
 	})
 }

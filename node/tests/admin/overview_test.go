@@ -94,7 +94,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 
 func TestMovesOutliveRestarts(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "rolling update", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "rolling update", 2, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(4, f.Gateways...)
 		first := f.Overview(f.Last()).Losses[0].Devices
 		for _, g := range f.Gateways {

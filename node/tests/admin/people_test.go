@@ -9,6 +9,7 @@ import (
 
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
@@ -54,6 +55,7 @@ func wantExported(t *testing.T, g *nodetest.Gateway, from string) {
 }
 
 func TestRulesFollowLDAPGroups(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRulesByLocalUserAndGroup")
 	t.Parallel()
 	s, dn := directorytest.OpenLDAP(t), directorytest.DN
 	s.AddGroup(t, "ops", "ursula") // has no role

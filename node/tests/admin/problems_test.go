@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -94,6 +95,7 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 }
 
 func TestMissingGatewayIsAProblem(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAlertRules")
 	t.Parallel()
 	withAlerts(t, "dead, stopped and cut off", 3, func(f *alerted) {
 		a := f.Gateways[0]

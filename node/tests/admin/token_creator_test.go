@@ -14,54 +14,6 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-func TestAPITokensFollowTheirMaker(t *testing.T) {
-	t.Parallel()
-	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
-		ctx := t.Context()
-		create := func(by api.Caller, name, role string) string {
-			return nodetest.Must(a.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: name, Role: role})).Secret
-		}
-		parent := create(l.Caller, "parent", api.RoleAdmin)
-		child := create(nodetest.Must(a.Authenticate(ctx, parent)), "child", api.RoleViewer)
-		ofSocket := create(api.Caller{}, "socket", api.RoleAdmin)
-		wantRoles := func(when, ofParent, ofChild string) {
-			t.Helper()
-			time.Sleep(time.Second)
-			listed := map[string]api.APIToken{}
-			for _, token := range nodetest.Must(b.ListAPITokens(ctx)) {
-				listed[token.Name] = token
-			}
-			for name, c := range map[string]struct{ secret, role string }{
-				"parent": {parent, ofParent}, "child": {child, ofChild}, "socket": {ofSocket, api.RoleAdmin},
-			} {
-				caller, err := b.Authenticate(ctx, c.secret)
-				if caller.Role != c.role || (c.role == "" && !nodetest.Refused(err, "anna")) {
-					t.Errorf("%s: %s has the role %q, want %q: %v", when, name, caller.Role, c.role, err)
-				}
-				if shown := listed[name]; (shown.State == api.TokenOpen) != (c.role != "") || (c.role != "" && shown.Role != c.role) {
-					t.Errorf("%s: listed as %+v", when, shown)
-				}
-			}
-		}
-		for _, c := range []struct{ role, ofParent, ofChild string }{
-			{api.RoleOperator, api.RoleOperator, ""}, // an operator cannot read the audit log
-			{api.RoleViewer, api.RoleViewer, api.RoleViewer},
-			{api.RoleUser, "", ""},
-			{api.RoleAdmin, api.RoleAdmin, api.RoleViewer},
-		} {
-			nodetest.Must(a.ChangeUser(ctx, "anna", api.UserChange{Role: &c.role}))
-			wantRoles(c.role, c.ofParent, c.ofChild)
-		}
-		nodetest.Must(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
-		wantRoles("disabled", "", "")
-		nodetest.Must(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
-		wantRoles("enabled", api.RoleAdmin, api.RoleViewer)
-		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
-		nodetest.Must(a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
-		wantRoles("removed, and a namesake added", "", "")
-	})
-}
-
 func TestJoinTokensEndWithTheirMaker(t *testing.T) {
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {

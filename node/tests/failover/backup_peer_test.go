@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -29,7 +30,7 @@ func callsIn(seen *nodetest.Tap) int {
 
 func TestBackupPeerSteering(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "a crowd boots at once", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a crowd boots at once", 3, 0, func(f *nodetest.Fleet) {
 		const n = 18
 		var boots []func() *nodetest.Device
 		for i := range n {
@@ -54,7 +55,7 @@ func TestBackupPeerSteering(t *testing.T) {
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
 	})
-	for _, mesh := range []time.Duration{0, 2 * time.Millisecond} { // either initiation may reach the target first
+	for _, mesh := range []time.Duration{2 * time.Millisecond, 0}[:testenv.Size(1, 2)] { // either initiation may reach the target first
 		nodetest.WithFleet(t, fmt.Sprint("a symmetric NAT costs no round trip, mesh latency ", mesh), 2, 0, func(f *nodetest.Fleet) {
 			const roundTrip = 40 * time.Millisecond
 			f.AddHomes(1, f.Gateways...)
@@ -100,7 +101,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		killUnnoticed(f, a)
 		nodetest.AtRest(f.T, f.Devices, b)
 	})
-	nodetest.WithFleet(t, "the router forgets after the successor has restarted", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the router forgets after the successor has restarted", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
 		f.AddHomes(1, a, b)
 		b.Kill()
@@ -123,7 +124,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		time.Sleep(26 * time.Second)
 		killUnnoticed(f, a)
 	})
-	nodetest.WithFleet(t, "a drain tries every path", 4, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a drain tries every path", 4, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(1, f.Gateways...)
 		for _, g := range f.Gateways[1:3] {
 			f.Internet.Cut(f.Devices[0].Addr, g.Addr, true)
@@ -135,7 +136,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Last())
 	})
-	nodetest.WithFleet(t, "the router forgets just before", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the router forgets just before", 2, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(1, f.Gateways...)
 		f.Devices[0].Router.Restart()
 		f.Suffer(f.Gateways[0], 25*time.Second, 0, func() { // until the next keepalive
@@ -148,7 +149,7 @@ func TestBackupPeerFailover(t *testing.T) {
 func TestBackupPeerInitiation(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "lost": (*nodetest.Gateway).Disconnect} {
-		for _, n := range []int{2, 3} {
+		for _, n := range testenv.Size([]int{2}, []int{2, 3}) {
 			nodetest.WithFleet(t, fmt.Sprintf("the configured gateway of %d is %s", n, name), n, 0, func(f *nodetest.Fleet) {
 				boots := []func() *nodetest.Device{f.AtHome(1, vpntest.Symmetric, f.Gateways...), f.AtHome(2, vpntest.PortKept, f.Gateways...)}
 				end(f.Gateways[0])
@@ -208,6 +209,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 // A device restarts with a renewed file, while the paths of its old file still seem open. That it does not follow through such
 // a path does not show that its client follows nobody.
 func TestStalePathDoesNotPin(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBackupPeerSteering")
 	t.Parallel()
 	nodetest.WithFleet(t, "behind a symmetric NAT", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Last() // a standby, which steers the device to the other gateway
@@ -228,6 +230,7 @@ func TestStalePathDoesNotPin(t *testing.T) {
 // A client that follows nobody still runs its old file, and ignores a path that its renewed file lacks. That path is no reason
 // to promise that the device survives its proxy.
 func TestIgnoredPathIsNoFailover(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBackupPeerFailover")
 	t.Parallel()
 	nodetest.WithFleet(t, "behind a symmetric NAT", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Last() // a standby, which steers the device to the other gateway
@@ -250,6 +253,7 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 // A gateway restarts just after a device has got a file that lacks this gateway. The NAT mapping returns only if the device still
 // runs its old file.
 func TestRestartDoesNotRestoreStaleMapping(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBackupPeerFailover")
 	t.Parallel()
 	for _, loaded := range []bool{true, false} {
 		nodetest.WithFleet(t, fmt.Sprint("new file loaded: ", loaded), 2, 0, func(f *nodetest.Fleet) {

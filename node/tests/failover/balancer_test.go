@@ -12,6 +12,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -136,6 +137,7 @@ func (b *balancer) wantNoDirectAnswers() {
 }
 
 func TestBalancerStop(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBalancerDrain")
 	t.Parallel()
 	withBalancer(t, "rolling update", "health-checked", 3, 3, func(f *nodetest.Fleet, b *balancer) {
 		f.Net.Latency(3*time.Millisecond, 0) // answers overtake the requests for their channels
@@ -174,33 +176,36 @@ func TestBalancerDrain(t *testing.T) {
 			f.T.Errorf("when the balancer moves the flow: %+v", d)
 		}
 	})
-	withBalancer(t, "a quiet device", "health-checked", 2, 1, func(f *nodetest.Fleet, b *balancer) {
-		a := f.Gateways[0]
-		if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 1 {
-			f.T.Errorf("while the balancer moves nothing: %+v", d)
-		}
-		b.leaveOut(a)
-		if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
-			f.T.Errorf("when the balancer moves the flow: %+v", d)
-		}
-	})
-	withBalancer(t, "a device that is offline is not blamed on a NAT", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
-		a := f.Gateways[0]
-		f.Devices[0].Close()
-		d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{}))
-		if d.Left != 1 || strings.Contains(d.LeftBehind[0].Reason, "NAT") {
-			f.T.Errorf("%+v", d)
-		}
-	})
-	withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
-		time.AfterFunc(time.Second, f.Devices[0].Close)
-		if d := nodetest.Must(f.Gateways[0].Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
-			f.T.Errorf("%+v", d)
-		}
-	})
+	if testenv.Long() {
+		withBalancer(t, "a quiet device", "health-checked", 2, 1, func(f *nodetest.Fleet, b *balancer) {
+			a := f.Gateways[0]
+			if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 1 {
+				f.T.Errorf("while the balancer moves nothing: %+v", d)
+			}
+			b.leaveOut(a)
+			if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
+				f.T.Errorf("when the balancer moves the flow: %+v", d)
+			}
+		})
+		withBalancer(t, "a device that is offline is not blamed on a NAT", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
+			a := f.Gateways[0]
+			f.Devices[0].Close()
+			d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{}))
+			if d.Left != 1 || strings.Contains(d.LeftBehind[0].Reason, "NAT") {
+				f.T.Errorf("%+v", d)
+			}
+		})
+		withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
+			time.AfterFunc(time.Second, f.Devices[0].Close)
+			if d := nodetest.Must(f.Gateways[0].Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
+				f.T.Errorf("%+v", d)
+			}
+		})
+	}
 }
 
 func TestBalancerSpread(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRebalanceToNewcomer")
 	t.Parallel()
 	withBalancer(t, "a new backend gets its share", "health-checked", 2, 12, func(f *nodetest.Fleet, b *balancer) {
 		f.Gateways = append(f.Gateways, f.Gateway(3, "c"))
@@ -230,7 +235,7 @@ func TestBalancerFailover(t *testing.T) {
 		{"new port after the renewal has left", 2, 3500 * time.Millisecond, false},
 		{"claim outlasts a slow health check", 3, 8 * time.Second, false},
 		{"address is kept", 3, 3500 * time.Millisecond, true},
-	} {
+	}[:testenv.Size(1, 3)] {
 		withBalancer(t, c.name, "health-checked", c.gateways, 1, func(f *nodetest.Fleet, b *balancer) {
 			f.WantAssessment(true, "health check")
 			a, next := f.Gateways[0], f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor
@@ -256,38 +261,40 @@ func TestBalancerFailover(t *testing.T) {
 			a.Kill()
 		})
 	}
-	withBalancer(t, "the last survivor passes the health check", "health-checked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
-		a, other, survivor := f.Gateways[0], f.Gateways[1], f.Gateways[2]
-		if f.Shown(a, f.Devices[0]).Reach.Failures[0].Successor == other.Name {
-			other, survivor = survivor, other
-		}
-		f.Suffer(a, 7*time.Second, 7*time.Second, func() {
-			a.Disconnect()
-			other.Disconnect()
-			time.Sleep(6 * time.Second)
-			if role, why := survivor.Node.Health().State(); role != "active" {
-				f.T.Errorf("the survivor is %s: %s", role, why)
+	if testenv.Long() {
+		withBalancer(t, "the last survivor passes the health check", "health-checked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
+			a, other, survivor := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+			if f.Shown(a, f.Devices[0]).Reach.Failures[0].Successor == other.Name {
+				other, survivor = survivor, other
 			}
-			b.leaveOut(a, survivor)
-			time.Sleep(5 * time.Second)
-		})
-		a.Kill()
-		other.Kill()
-	})
-	withBalancer(t, "the successor has no keys", "health-checked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
-		b.change(func() { b.keepPort = true })
-		a, next := f.Gateways[0], f.Gateways[f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor[0]-'a']
-		f.Suffer(a, 3*time.Second, 3*time.Second, func() {
-			a.Kill()
-			next.Kill()
-			time.Sleep(2500 * time.Millisecond)
-			b.leaveOut(a, slices.DeleteFunc(slices.Clone(f.Gateways[1:]), func(g *nodetest.Gateway) bool { return g == next })...)
-			b.change(func() {
-				b.backends = slices.DeleteFunc(b.backends, func(g *nodetest.Gateway) bool { return g == next })
+			f.Suffer(a, 7*time.Second, 7*time.Second, func() {
+				a.Disconnect()
+				other.Disconnect()
+				time.Sleep(6 * time.Second)
+				if role, why := survivor.Node.Health().State(); role != "active" {
+					f.T.Errorf("the survivor is %s: %s", role, why)
+				}
+				b.leaveOut(a, survivor)
+				time.Sleep(5 * time.Second)
 			})
-			time.Sleep(2 * time.Second)
+			a.Kill()
+			other.Kill()
 		})
-	})
+		withBalancer(t, "the successor has no keys", "health-checked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
+			b.change(func() { b.keepPort = true })
+			a, next := f.Gateways[0], f.Gateways[f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor[0]-'a']
+			f.Suffer(a, 3*time.Second, 3*time.Second, func() {
+				a.Kill()
+				next.Kill()
+				time.Sleep(2500 * time.Millisecond)
+				b.leaveOut(a, slices.DeleteFunc(slices.Clone(f.Gateways[1:]), func(g *nodetest.Gateway) bool { return g == next })...)
+				b.change(func() {
+					b.backends = slices.DeleteFunc(b.backends, func(g *nodetest.Gateway) bool { return g == next })
+				})
+				time.Sleep(2 * time.Second)
+			})
+		})
+	}
 }
 
 func TestBalancerWithoutHealthCheck(t *testing.T) {
@@ -365,6 +372,7 @@ func bypassing(f *nodetest.Fleet, i int, g *nodetest.Gateway) *nodetest.Device {
 }
 
 func TestBalancerIsBypassed(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBalancerFailover")
 	t.Parallel()
 	withBalancer(t, "the device is taken over directly", "health-checked", 2, 0, func(f *nodetest.Fleet, _ *balancer) {
 		a := f.Gateways[0]
@@ -379,6 +387,7 @@ func TestBalancerIsBypassed(t *testing.T) {
 }
 
 func TestBalancerDeafGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDeafGateway")
 	t.Parallel()
 	withBalancer(t, "calls to other devices count", "unchecked", 2, 0, func(f *nodetest.Fleet, _ *balancer) {
 		bypassing(f, 1, f.Gateways[0])

@@ -127,6 +127,7 @@ func TestDeviceClockWentBack(t *testing.T) {
 
 // The timestamp from before a reset survives in table rows, standby copies, disks and recordings. None brings it back.
 func TestClockResetHolds(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDeviceClockWentBack")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1251)
@@ -180,6 +181,7 @@ func TestClockResetHolds(t *testing.T) {
 }
 
 func TestTwoMachinesWithOneFile(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of a case of TestBackupPeerInitiation")
 	t.Parallel()
 	for name, second := range map[string]int{"one gateway": 0, "each reaches another gateway": 1} {
 		if second == 0 && !testenv.Long() {

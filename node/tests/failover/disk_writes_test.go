@@ -4,12 +4,14 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/nodetest"
 )
 
 // A busy device causes commits only when it renews its keys, every two minutes: one commit for the clock's ceiling, and one for the
 // device's timestamp.
 func TestBusyDeviceRarelyWritesToDisk(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits for several rekeys")
 	t.Parallel()
 	nodetest.WithFleet(t, "single gateway", 1, 1, func(f *nodetest.Fleet) {
 		store := f.Last().Store()

@@ -80,6 +80,7 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 // If only the draining gateway can reach its devices, and cannot be their proxy, it keeps them, reports that, and tries
 // again later.
 func TestDrainKeepsUnreachable(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 802)
@@ -154,6 +155,7 @@ func TestDrainInHandshake(t *testing.T) {
 // If the successor dies before it has received anything from the devices, they move to the next one, without a
 // handshake by the gateway that stops.
 func TestSuccessorDiesDuringStop(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 901)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -75,7 +76,7 @@ func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int 
 
 func TestFailoverOptionsComeTrue(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "the configured gateway dies, and devices with one peer are untested", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the configured gateway dies, and devices with one peer are untested", 3, 0, func(f *nodetest.Fleet) {
 		everyKind(f)
 		if n := killAsForetold(f, f.Gateways[0]); n[api.Uncertain] < 12 {
 			f.T.Errorf("foretold: %v", n)
@@ -173,6 +174,7 @@ func TestDoctorOnProxies(t *testing.T) {
 }
 
 func TestCapacityIsWeight(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestSteerAndTakeOver")
 	t.Parallel()
 	nodetest.WithFleet(t, "behind routers", 3, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(20, f.Gateways...)

@@ -143,6 +143,7 @@ func TestDrainOfFarAwayDevices(t *testing.T) {
 
 // A device that makes new keys with a gateway during its drain is transferred with these keys.
 func TestDrainDuringHandshake(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 28)
@@ -199,6 +200,7 @@ var histories = flag.Int("node.histories", testenv.Size(1, 4), "histories of Tes
 // Gateways are killed, started, disconnected, split and drained at random. Once all run and reach each other, all
 // devices are served.
 func TestHistories(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's simulator has random histories, too")
 	t.Parallel()
 	for seed := range uint64(*histories) {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -278,6 +280,7 @@ func history(t *testing.T, seed uint64) {
 
 // Clocks that differ by half a minute delay no takeover, before and after a restart.
 func TestClockBehind(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script clock has this fault")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 27)
@@ -324,6 +327,7 @@ func TestClockBehind(t *testing.T) {
 // A gateway answers a device that another one passed on, and dies before the others hear of the session. The client
 // followed the answer and sends to the dead gateway only: the gateway that passed it on starts a handshake.
 func TestKillBeforeSessionIsKnown(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script answered-and-died has this fault")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 71)

@@ -139,7 +139,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 			}
 		}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
 	}
-	nodetest.WithFleet(t, "a wrong name does not keep a device from its last address", 1, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a wrong name does not keep a device from its last address", 1, 0, func(f *nodetest.Fleet) {
 		d := calledByName(f)
 		home := d.Addr
 		f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.98"))
@@ -149,7 +149,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 		before := f.Row(d).Handshake
 		f.Wait("a handshake", 35*time.Second, func() bool { return f.Row(d).Handshake.After(before) })
 	})
-	nodetest.WithFleet(t, "a wrong name does not end a successor's handshake at the last address", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a wrong name does not end a successor's handshake at the last address", 2, 0, func(f *nodetest.Fleet) {
 		d := calledByName(f)
 		home := d.Addr
 		f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.98"))

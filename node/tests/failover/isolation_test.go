@@ -46,7 +46,7 @@ func TestDeafGateway(t *testing.T) {
 	nodetest.WithLongFleet(t, "idle", 3, 4, deaf(nodetest.Unharmed, 10*time.Second), nodetest.AsStandby)
 	nodetest.WithLongFleet(t, "firewall", 3, 6, deaf(time.Second, 70*time.Second), answersARP)
 	nodetest.WithLongFleet(t, "firewall, idle", 3, 4, deaf(time.Second, 10*time.Second), answersARP, nodetest.AsStandby)
-	nodetest.WithFleet(t, "firewall, of two", 2, 4, deaf(time.Second, 10*time.Second), answersARP)
+	nodetest.WithLongFleet(t, "firewall, of two", 2, 4, deaf(time.Second, 10*time.Second), answersARP)
 	nodetest.WithLongFleet(t, "firewall, clock ahead", 3, 2, deaf(time.Second, 5*time.Second), answersARP, nodetest.AsStandby, func(c *node.Config) {
 		c.Now = func() time.Time { return time.Now().Add(10 * time.Second) }
 	})
@@ -54,6 +54,7 @@ func TestDeafGateway(t *testing.T) {
 
 // A gateway behind its own firewall tries again after a minute. Then too the owners re-handshake with their devices.
 func TestDeafGatewayTriesAgain(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDeafGateway")
 	t.Parallel()
 	deaf := func(f *nodetest.Fleet, g *nodetest.Gateway) {
 		f.Suffer(g, 2*time.Second, time.Second, func() {
@@ -65,7 +66,7 @@ func TestDeafGatewayTriesAgain(t *testing.T) {
 		f.Net.Reject(f.Last().Addr)
 		deaf(f, f.Last())
 	}, answersARP, nodetest.AsStandby)
-	nodetest.WithLongFleet(t, "the owner has restarted", 3, 2, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the owner has restarted", 3, 2, func(f *nodetest.Fleet) {
 		f.Deafen(f.Last())
 		for _, g := range f.Gateways[:2] {
 			time.Sleep(5 * time.Second)
@@ -99,10 +100,10 @@ func TestLoneSurvivor(t *testing.T) {
 		}
 	}
 	nodetest.WithFleet(t, "of two", 2, 4, survive(900*time.Millisecond))
-	nodetest.WithFleet(t, "of two, idle", 2, 4, survive(900*time.Millisecond), nodetest.AsStandby)
+	nodetest.WithLongFleet(t, "of two, idle", 2, 4, survive(900*time.Millisecond), nodetest.AsStandby)
 	nodetest.WithFleet(t, "of three", 3, 6, survive(3*time.Second))
-	nodetest.WithFleet(t, "of three, idle", 3, 4, survive(3*time.Second), nodetest.AsStandby)
-	nodetest.WithFleet(t, "of three, idle of late", 3, 3, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "of three, idle", 3, 4, survive(3*time.Second), nodetest.AsStandby)
+	nodetest.WithLongFleet(t, "of three, idle of late", 3, 3, func(f *nodetest.Fleet) {
 		f.Suffer(f.Last(), nodetest.Unharmed, nodetest.Unharmed, func() {})
 		f.Devices = slices.DeleteFunc(f.Devices, func(d *nodetest.Device) bool { return d.At(f.T, f.Last()) != nil })
 		survive(3 * time.Second)(f)
@@ -111,6 +112,7 @@ func TestLoneSurvivor(t *testing.T) {
 
 // A gateway dies while it is cut off from the others, which never learn what it has claimed.
 func TestDeathWhileCutOff(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script death-while-cut-off has this fault")
 	t.Parallel()
 	// Of two, one gets all devices. If that one dies, the other learns it when the split ends, or tries after a minute.
 	pair := func(split, limit time.Duration) func(*nodetest.Fleet) {
@@ -131,6 +133,7 @@ func TestDeathWhileCutOff(t *testing.T) {
 
 // A gateway that comes back to the network draws no device away from the others.
 func TestReturnDisturbsNobody(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDeafGateway")
 	t.Parallel()
 	nodetest.WithFleet(t, "of three", 3, 6, func(f *nodetest.Fleet) {
 		for i, away := range []time.Duration{1500, 2500, 5900, 6100} {
@@ -164,6 +167,7 @@ var splits = flag.Int("node.splits", 1, "histories of TestSplitHistories")
 
 // Splits of every shape and length, some with a death in them, silence no device for more than 3 s.
 func TestSplitHistories(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's simulator has random histories, too")
 	t.Parallel()
 	for seed := range uint64(*splits) {
 		rnd := rand.New(rand.NewPCG(seed, 12))

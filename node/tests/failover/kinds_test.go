@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
@@ -37,7 +38,7 @@ func addOfKind(f *nodetest.Fleet, n int, o api.FileOptions) {
 func TestAndroid(t *testing.T) {
 	t.Parallel()
 	android := api.FileOptions{For: new("android")}
-	for victim := range 3 {
+	for victim := range testenv.Size(1, 3) {
 		nodetest.WithFleet(t, fmt.Sprint("gateway ", victim, " is killed"), 3, 0, func(f *nodetest.Fleet) {
 			addOfKind(f, 3, android)
 			f.WantAssessment(true, "would serve 3 devices")
@@ -70,7 +71,7 @@ func TestIPhone(t *testing.T) {
 		d.Close()
 		switchOn()
 	})
-	nodetest.WithFleet(t, "connects again after it was found not to roam", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "connects again after it was found not to roam", 3, 0, func(f *nodetest.Fleet) {
 		_, switchOn := ofKind(f, 1, ios)
 		d := switchOn()
 		d.NoticeNetworkChange()
@@ -83,21 +84,24 @@ func TestIPhone(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		switchOn()
 	})
-	withVirtual(t, "survives behind a virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		file, switchOn := ofKind(f, 20, ios)
-		if strings.Count(file.Text, "[Peer]") != 1 || !strings.Contains(file.Text, "Endpoint = "+nodetest.Virtual.String()) {
-			f.T.Errorf("the file should have only the virtual address:\n%s", file.Text)
-		}
-		f.Devices = append(f.Devices, switchOn())
-		time.Sleep(4 * time.Second)
-		f.WantAssessment(true, "would serve 7 devices")
-		f.Devices[6].NoticeNetworkChange()
-		outlast(f, 300*time.Millisecond, holder.Kill)
-	})
+	if testenv.Long() {
+		withVirtual(t, "survives behind a virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			file, switchOn := ofKind(f, 20, ios)
+			if strings.Count(file.Text, "[Peer]") != 1 || !strings.Contains(file.Text, "Endpoint = "+nodetest.Virtual.String()) {
+				f.T.Errorf("the file should have only the virtual address:\n%s", file.Text)
+			}
+			f.Devices = append(f.Devices, switchOn())
+			time.Sleep(4 * time.Second)
+			f.WantAssessment(true, "would serve 7 devices")
+			f.Devices[6].NoticeNetworkChange()
+			outlast(f, 300*time.Millisecond, holder.Kill)
+		})
+	}
 }
 
 // A device without an endpoint never initiates, so a gateway must find the cluster key that its file has.
 func TestFileWithoutEndpointAfterKeyRotation(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAndroid")
 	t.Parallel()
 	nodetest.WithFleet(t, "old and new key", 2, 0, func(f *nodetest.Fleet) {
 		_, old := ofKind(f, 1, api.FileOptions{For: new("android")})

@@ -62,6 +62,7 @@ func known(g *nodetest.Gateway, d *nodetest.Device) bool {
 // devices that others took over: each device is back at its gateway after that gateway's next handshake, and all
 // gateways agree.
 func TestVanish(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script power-off has this fault")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 2)
@@ -146,6 +147,7 @@ func TestBlink(t *testing.T) {
 
 // Half an hour of pings (five minutes in a small run) across rekeys, with lost, duplicated and late packets, and clocks that differ.
 func TestHalfAnHour(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it pings for half an hour")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 3)
@@ -245,6 +247,7 @@ func TestInitiationIsReturned(t *testing.T) {
 
 // Both sides of a split accept changes and serve devices. Afterwards all gateways have all changes.
 func TestSplit(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestConflictsAfterASplit")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 5)

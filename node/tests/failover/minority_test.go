@@ -79,7 +79,7 @@ func TestMinorityLeavesDevicesAlone(t *testing.T) {
 			f.T.Errorf("%s has called %d devices of the others", g.Name, n)
 		}
 	}
-	nodetest.WithFleet(t, "the cable is back before the mesh", 3, 4, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the cable is back before the mesh", 3, 4, func(f *nodetest.Fleet) {
 		g := f.Last()
 		leaves(f, g, devicesOf(f, f.Gateways[:2]...), 2*time.Second, func() {
 			f.Net.Cut(f.Sides(g))
@@ -156,6 +156,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 
 // The last survivor does not mistake a distant or sleeping device for one that its owner has called back.
 func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLoneSurvivor")
 	t.Parallel()
 	othersFail := func(f *nodetest.Fleet) {
 		for _, g := range f.Gateways[:2] {
@@ -196,6 +197,7 @@ func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
 
 // Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.
 func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMinorityTriesOneDevice")
 	t.Parallel()
 	const takenBack = "a device was taken back"
 	split := func(f *nodetest.Fleet) (two, three []*nodetest.Gateway) {
@@ -243,6 +245,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 
 // A gateway that has lost its mesh port does not mute itself while it owns a quiet device that cannot move.
 func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMinorityLeavesDevicesAlone")
 	t.Parallel()
 	split := func(f *nodetest.Fleet, known placement.Roaming) {
 		f.AddOnePeerDevices(nodetest.Behind(vpntest.Symmetric))
@@ -267,7 +270,7 @@ func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
 		f.RepliesWithin(110*time.Millisecond, pinned)
 	}
 	nodetest.WithFleet(t, "it has one peer", 3, 0, func(f *nodetest.Fleet) { split(f, placement.RoamingUnknown) })
-	nodetest.WithLongFleet(t, "it has failed to follow", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "it has failed to follow", 3, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		split(f, placement.Filtered)
 	})

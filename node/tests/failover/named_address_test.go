@@ -45,7 +45,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		f.Outlast(300*time.Millisecond, f.Gateways[1].Kill)
 		wantEndpoint(f, f.Gateways[0].Addr)
 	})
-	nodetest.WithFleet(t, "a gateway that joins or returns gets its share through a proxy", 1, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a gateway that joins or returns gets its share through a proxy", 1, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(fullTunnel, roams, fullTunnel, roams)
 		f.Grow()
 		f.Suffer(f.Last(), 0, nodetest.Unharmed, func() { time.Sleep(5 * time.Second) })
@@ -67,7 +67,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		f.Outlast(nodetest.Unharmed, a.Stop)
 		wantEndpoint(f, f.Last().Addr)
 	})
-	nodetest.WithFleet(t, "a reset moves the devices, as a stop does", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a reset moves the devices, as a stop does", 2, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(roams)
 		f.Outlast(nodetest.Unharmed, func() { nodetest.Must(f.Gateways[0].ResetGateway(f.T.Context(), api.Reset{Force: true})) })
 		if err := f.Gateways[0].Failure(10 * time.Second); !strings.Contains(err.Error(), "has left") {
@@ -75,7 +75,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		}
 		wantEndpoint(f, f.Last().Addr)
 	})
-	nodetest.WithFleet(t, "any gateway answers when the entry gateway dies, which was not promised", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "any gateway answers when the entry gateway dies, which was not promised", 3, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(roams)
 		time.Sleep(2 * time.Second)
 		f.WantAssessment(false, "might be cut off")
@@ -95,7 +95,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		time.Sleep(time.Second)
 		wantEndpoint(f, f.Last().Addr)
 	})
-	nodetest.WithFleet(t, "the administrator allows any address, but not for a kind that keeps its endpoint", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the administrator allows any address, but not for a kind that keeps its endpoint", 3, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		f.AddOnePeerDevices(roams)
 		wantServing(f, 1, 1, 1)
@@ -128,6 +128,7 @@ func TestEntryGatewayLosesItsDataPlane(t *testing.T) {
 // While its gateway is away, the other gateways teach a router an address to which it has no route. A single server would serve the
 // router again after its restart, and so must the cluster.
 func TestRouterReturnsToItsGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestOnlyNamedAddressesAreLearned")
 	t.Parallel()
 	for _, outage := range testenv.Size([]time.Duration{3 * time.Second}, []time.Duration{3 * time.Second, time.Minute, 4 * time.Minute, 15 * time.Minute}) {
 		for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "stopped": (*nodetest.Gateway).Stop} {
@@ -147,6 +148,7 @@ func TestRouterReturnsToItsGateway(t *testing.T) {
 }
 
 func TestOnePeerStaysAtVirtualAddress(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestVirtualAddress")
 	t.Parallel()
 	nodetest.WithFleet(t, "after a power cut that one gateway does not survive", 1, 0, func(f *nodetest.Fleet) {
 		for i := 1; i < 3; i++ {
@@ -192,7 +194,7 @@ func TestSyncConfAfterFailover(t *testing.T) {
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.Device(3, "d3", f.Gateways[0], f.Gateways[0], nodetest.NewFile)))
 		reload(f, 5*time.Second, 26*time.Second)
 	})
-	nodetest.WithFleet(t, "a new port alone teaches no private address", 0, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a new port alone teaches no private address", 0, 0, func(f *nodetest.Fleet) {
 		for range 2 {
 			startIn(f, mapped, func(c *node.Config) { c.Public = oneLAN.public(f.Last().Addr).String() })
 		}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -27,7 +28,7 @@ func TestNATSeams(t *testing.T) {
 			time.Sleep(9 * time.Second)
 		})
 	})
-	nodetest.WithFleet(t, "a fixed client is claimed while its gateway is unplugged", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a fixed client is claimed while its gateway is unplugged", 2, 0, func(f *nodetest.Fleet) {
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.OnePeerDevice(1)(fixed)))
 		f.Suffer(f.Gateways[0], 10*time.Second, 0, func() {
 			f.Gateways[0].Disconnect()
@@ -63,17 +64,19 @@ func TestNATSeams(t *testing.T) {
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
 	})
-	withVirtual(t, "retries leave from the virtual address", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		time.Sleep(time.Second)
-		for _, d := range f.Devices {
-			f.Internet.Deafen(d.Addr, true)
-		}
-		holder.Kill()
-		time.Sleep(5 * time.Second)
-		seen := nodetest.NewTap(f.World)
-		time.Sleep(6 * time.Second)
-		if slices.ContainsFunc(seen.Take(1), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Holder().Addr }) {
-			f.T.Error("an initiation left from the gateway's own address")
-		}
-	})
+	if testenv.Long() {
+		withVirtual(t, "retries leave from the virtual address", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			time.Sleep(time.Second)
+			for _, d := range f.Devices {
+				f.Internet.Deafen(d.Addr, true)
+			}
+			holder.Kill()
+			time.Sleep(5 * time.Second)
+			seen := nodetest.NewTap(f.World)
+			time.Sleep(6 * time.Second)
+			if slices.ContainsFunc(seen.Take(1), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Holder().Addr }) {
+				f.T.Error("an initiation left from the gateway's own address")
+			}
+		})
+	}
 }

@@ -13,6 +13,7 @@ import (
 // One gateway receives nothing from another, while a third reaches both. None is considered dead, no device changes its
 // gateway, and every ping is answered.
 func TestOneWayCut(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRelayedGateways")
 	t.Parallel()
 	for i := range testenv.Size(1, 2) {
 		synctest.Test(t, func(t *testing.T) {
@@ -48,6 +49,7 @@ func TestOneWayCut(t *testing.T) {
 // A gateway receives from the others, but its own messages get lost. All consider it dead and take over its devices
 // once; meanwhile it sends nothing to them.
 func TestOutgoingCut(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCutOff")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 73)

@@ -71,7 +71,7 @@ func TestProxySteering(t *testing.T) {
 		}
 		f.WantProxied(3)
 	})
-	nodetest.WithFleet(t, "pinned is remembered, and ends with a new file", 2, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "pinned is remembered, and ends with a new file", 2, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.Symmetric)
 		f.RepliesWithin(110*time.Millisecond, boot(home)).Close()
@@ -83,7 +83,7 @@ func TestProxySteering(t *testing.T) {
 		recovers(f, f.Devices[0])
 		f.WantProxied(0)
 	})
-	nodetest.WithFleet(t, "a non-roaming device is served by its entry gateway", 2, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a non-roaming device is served by its entry gateway", 2, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.PortKept)
 		f.Devices[0] = f.RepliesWithin(110*time.Millisecond, boot(home))
@@ -96,7 +96,7 @@ func TestProxySteering(t *testing.T) {
 		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home))
 		f.WantProxied(0)
 	})
-	nodetest.WithFleet(t, "a lost or slow response pins nobody", 3, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a lost or slow response pins nobody", 3, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		boot, addr := f.OnePeerDevice(2), netip.MustParseAddr("10.1.0.2")
 		cut := func(on bool) {
@@ -116,7 +116,7 @@ func TestProxySteering(t *testing.T) {
 			}
 		}
 	})
-	nodetest.WithFleet(t, "a firewall between the gateways", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a firewall between the gateways", 2, 0, func(f *nodetest.Fleet) {
 		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)
 		time.Sleep(probesFail)
 		f.AddOnePeerDevices(stubborn...)
@@ -173,7 +173,7 @@ func TestProxyFailover(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		f.RepliesWithin(20*time.Millisecond, d)
 	})
-	nodetest.WithFleet(t, "the proxy drains, and only a third gateway has a path", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the proxy drains, and only a third gateway has a path", 3, 0, func(f *nodetest.Fleet) {
 		home := nodetest.Behind(vpntest.Symmetric)
 		f.SteerToAnyAddress()
 		f.RepliesWithin(time.Second, f.OnePeerDevice(1)())

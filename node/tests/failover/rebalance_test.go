@@ -87,6 +87,7 @@ func TestRebalanceToNewcomer(t *testing.T) {
 }
 
 func TestRebalanceAfterRollingUpdate(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRebalanceToNewcomer")
 	t.Parallel()
 	nodetest.WithFleet(t, "stock clients behind NAT", 3, 0, func(f *nodetest.Fleet) {
 		share := testenv.Size(3, 100)
@@ -111,12 +112,12 @@ func TestRebalanceAfterRollingUpdate(t *testing.T) {
 		f.WantProxied(0)
 		wantNoMove(f, testenv.Size(5*time.Second, time.Hour))
 	})
-	nodetest.WithLongFleet(t, "clients without backup peers lose no packet", 3, 9, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "clients without backup peers lose no packet", 3, 9, func(f *nodetest.Fleet) {
 		restartInTurn(f, f.Gateways...)
 		f.Suffer(f.Last(), nodetest.Unharmed, nodetest.Unharmed, func() { time.Sleep(stableAndRound + 4*time.Second) })
 		wantServing(f, 3, 3, 3)
 	})
-	nodetest.WithLongFleet(t, "several donors, and shares by capacity", 4, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "several donors, and shares by capacity", 4, 0, func(f *nodetest.Fleet) {
 		for i, g := range f.Gateways {
 			f.ChangeGateway(g, api.GatewayChange{Capacity: new([]int{100, 100, 100, 300}[i])})
 		}
@@ -153,6 +154,7 @@ func TestRebalanceFollowsFlows(t *testing.T) {
 }
 
 func TestRebalanceHoldsBack(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRebalanceToNewcomer")
 	t.Parallel()
 	// held restarts the second gateway. No device may return to it until release is called.
 	held := func(f *nodetest.Fleet, release func()) {
@@ -175,7 +177,7 @@ func TestRebalanceHoldsBack(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		wantServing(f, 2, 2)
 	})
-	nodetest.WithLongFleet(t, "a newcomer crashes right after it has joined", 1, 4, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "a newcomer crashes right after it has joined", 1, 4, func(f *nodetest.Fleet) {
 		f.Grow()
 		f.Last().Kill()
 		time.Sleep(time.Second)
@@ -187,12 +189,12 @@ func TestRebalanceHoldsBack(t *testing.T) {
 		nodetest.Set(f.T, f.Last(), cluster.SettingRebalance, "off")
 		held(f, func() { nodetest.Set(f.T, f.Last(), cluster.SettingRebalance, "on") })
 	})
-	nodetest.WithLongFleet(t, "the trunk is not direct", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the trunk is not direct", 2, 0, func(f *nodetest.Fleet) {
 		stockClients(f, 4)
 		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)
 		held(f, func() { f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, false) })
 	})
-	nodetest.WithLongFleet(t, "the gateway is a standby", 2, 4, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the gateway is a standby", 2, 4, func(f *nodetest.Fleet) {
 		setRole := func(role string) {
 			if _, err := f.Last().SetRole(f.T.Context(), "b", api.RoleChange{Role: role}); err != nil {
 				f.T.Fatal(err)
@@ -201,7 +203,7 @@ func TestRebalanceHoldsBack(t *testing.T) {
 		setRole(api.Standby)
 		held(f, func() { setRole(api.Active) })
 	})
-	nodetest.WithLongFleet(t, "the gateway does not reach the devices", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the gateway does not reach the devices", 2, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress() // otherwise the devices would move through a proxy, without a test
 		f.Last().Stop()
 		f.AddOnePeerDevices(stubborn...)
@@ -214,6 +216,7 @@ func TestRebalanceHoldsBack(t *testing.T) {
 }
 
 func TestRebalanceToSite(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRebalanceToNewcomer")
 	t.Parallel()
 	// outage kills the gateways of the first site, and starts them again.
 	outage := func(f *nodetest.Fleet, site ...*nodetest.Gateway) {
@@ -233,7 +236,7 @@ func TestRebalanceToSite(t *testing.T) {
 		outage(f, f.Gateways[0])
 		wantServing(f, 3, 0)
 	})
-	nodetest.WithLongFleet(t, "the site at which the devices connected, if their files name no gateway", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the site at which the devices connected, if their files name no gateway", 3, 0, func(f *nodetest.Fleet) {
 		nodetest.Set(f.T, f.Last(), cluster.SettingDNSPublicName, "vpn.example.com")
 		atSites(f, 8, "berlin", "berlin", "munich")
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.Device(9, "d9", f.Gateways[0], f.Last())))

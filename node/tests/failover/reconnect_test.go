@@ -52,7 +52,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		f.Last().Start()
 		f.AllReplyAfter(200 * time.Millisecond)
 	})
-	nodetest.WithFleet(t, "a device that is off gets 20 initiations, and is not shown as seen", 1, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a device that is off gets 20 initiations, and is not shown as seen", 1, 1, func(f *nodetest.Fleet) {
 		d := f.Devices[0]
 		d.Close()
 		cutPower(f)
@@ -67,7 +67,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 			f.T.Errorf("last handshake at %v, after the stop at %v", shown.LastHandshake, stopped)
 		}
 	})
-	nodetest.WithFleet(t, "not devices that are removed, disabled, expired, or whose session has ended", 1, 5, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "not devices that are removed, disabled, expired, or whose session has ended", 1, 5, func(f *nodetest.Fleet) {
 		g, ctx := f.Last(), f.T.Context()
 		f.Devices[0].Close()
 		time.Sleep(10 * time.Minute)
@@ -87,22 +87,24 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 			f.T.Errorf("initiations: %v", got)
 		}
 	})
-	withBalancer(t, "not behind a load balancer", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
-		cutPower(f)
-		seen := nodetest.NewTap(f.World)
-		for _, g := range f.Gateways {
-			g.Start(behindBalancer)
-		}
-		f.WaitReady(15*time.Second, f.Gateways...)
-		time.Sleep(2 * time.Second)
-		if got := nodetest.InitiationsTo(seen); got[balancerAddr.Addr()] > 0 {
-			f.T.Errorf("initiations: %v", got)
-		}
-		for end := time.Now().Add(20 * time.Second); time.Now().Before(end); time.Sleep(time.Second) {
-			f.Devices[0].Ping(nodetest.Inner, 100*time.Millisecond) // until the device gives up its keys
-		}
-		f.AllReplyAfter(0)
-	})
+	if testenv.Long() {
+		withBalancer(t, "not behind a load balancer", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
+			cutPower(f)
+			seen := nodetest.NewTap(f.World)
+			for _, g := range f.Gateways {
+				g.Start(behindBalancer)
+			}
+			f.WaitReady(15*time.Second, f.Gateways...)
+			time.Sleep(2 * time.Second)
+			if got := nodetest.InitiationsTo(seen); got[balancerAddr.Addr()] > 0 {
+				f.T.Errorf("initiations: %v", got)
+			}
+			for end := time.Now().Add(20 * time.Second); time.Now().Before(end); time.Sleep(time.Second) {
+				f.Devices[0].Ping(nodetest.Inner, 100*time.Millisecond) // until the device gives up its keys
+			}
+			f.AllReplyAfter(0)
+		})
+	}
 	nodetest.WithFleet(t, "not after a day", 1, 1, func(f *nodetest.Fleet) {
 		cutPower(f)
 		f.Last().Skew(25 * time.Hour)
@@ -110,7 +112,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		f.Last().Start()
 		wantSent(f, seen, 10*time.Second, 1, 0, f.Last())
 	})
-	nodetest.WithFleet(t, "a crowd at a limited rate", 1, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a crowd at a limited rate", 1, 0, func(f *nodetest.Fleet) {
 		crowd, contacts := testenv.Size(400, 10_000), map[cluster.Key]cluster.Contact{}
 		changeDevices(f, func(all []api.ConfigDevice) []api.ConfigDevice {
 			for i := range crowd {
@@ -136,6 +138,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 }
 
 func TestClusterContactsItsDevices(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRestartAll")
 	t.Parallel()
 	for _, n := range []int{2, 3} {
 		nodetest.WithFleet(t, fmt.Sprintf("one of %d does not survive a power cut", n), n, 2*n, func(f *nodetest.Fleet) {
@@ -165,6 +168,7 @@ func TestClusterContactsItsDevices(t *testing.T) {
 
 // A gateway that starts leaves the devices of running gateways alone, even if it cannot link to these gateways.
 func TestStartTakesNoDevices(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRestartAll")
 	t.Parallel()
 	restart := func(name string, limit int, cut func(f *nodetest.Fleet, it, others []netip.Addr)) {
 		nodetest.WithFleet(t, name, 3, 9, func(f *nodetest.Fleet) {

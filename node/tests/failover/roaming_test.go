@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -39,7 +40,7 @@ func (p *phone) wantBack(watch, limit time.Duration) {
 
 func TestPhoneLeavesOffice(t *testing.T) {
 	t.Parallel()
-	for _, l := range []layout{mapped, twoAddresses} {
+	for _, l := range []layout{mapped, twoAddresses}[:testenv.Size(1, 2)] {
 		inOffice(t, "after a drain, "+string(l), l, officeWiFi, false, func(f *nodetest.Fleet, p *phone) {
 			drainLeaves(f, l == mapped)
 			p.wantBack(stepWatch, 0)
@@ -47,29 +48,33 @@ func TestPhoneLeavesOffice(t *testing.T) {
 			p.wantBack(time.Second, time.Second)
 		})
 	}
-	inOffice(t, "it is listed as silent if nobody finds it", mapped, officeWiFi, false, func(f *nodetest.Fleet, p *phone) {
-		p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
-		for _, want := range []bool{false, true} {
-			time.Sleep(30 * time.Second)
-			if got := nodetest.Must(f.Last().ShowDevice(f.T.Context(), "phone")).Silent; got != want {
-				f.T.Errorf("at the %s: silent is %t", p.at.name, got)
+	if testenv.Long() {
+		inOffice(t, "it is listed as silent if nobody finds it", mapped, officeWiFi, false, func(f *nodetest.Fleet, p *phone) {
+			p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
+			for _, want := range []bool{false, true} {
+				time.Sleep(30 * time.Second)
+				if got := nodetest.Must(f.Last().ShowDevice(f.T.Context(), "phone")).Silent; got != want {
+					f.T.Errorf("at the %s: silent is %t", p.at.name, got)
+				}
+				p.move(homeRouter)
 			}
-			p.move(homeRouter)
-		}
-	})
+		})
+	}
 	inOffice(t, "a backup gateway finds it", mapped, officeWiFi, true, func(f *nodetest.Fleet, p *phone) {
 		p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
 		p.move(homeRouter)
 		p.wantBack(time.Second, 26*time.Second)
 	})
-	inOffice(t, "a backup gateway finds it after its path has closed", mapped, officeWiFi, true, func(f *nodetest.Fleet, p *phone) {
-		p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
-		p.setOffline(true)
-		time.Sleep(65 * time.Second)
-		p.move(homeRouter)
-		p.setOffline(false)
-		p.wantBack(time.Second, 26*time.Second)
-	})
+	if testenv.Long() {
+		inOffice(t, "a backup gateway finds it after its path has closed", mapped, officeWiFi, true, func(f *nodetest.Fleet, p *phone) {
+			p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
+			p.setOffline(true)
+			time.Sleep(65 * time.Second)
+			p.move(homeRouter)
+			p.setOffline(false)
+			p.wantBack(time.Second, 26*time.Second)
+		})
+	}
 }
 
 // drainLeaves drains the first gateway, which must leave the device behind because of a NAT, or no device.
@@ -83,7 +88,7 @@ func drainLeaves(f *nodetest.Fleet, left bool) {
 
 func TestGatewaysBehindNAT(t *testing.T) {
 	t.Parallel()
-	for _, at := range []place{officeWiFi, unfiltered} {
+	for _, at := range []place{officeWiFi, unfiltered}[:testenv.Size(1, 2)] {
 		inOffice(t, "one-to-one, at "+at.name, mapped, at, false, func(f *nodetest.Fleet, p *phone) {
 			nodetest.ChangeSettings(f.T, f.Last(), map[string]string{"gateway-nat": "one-to-one"})
 			time.Sleep(time.Second)
@@ -103,20 +108,22 @@ func TestGatewaysBehindNAT(t *testing.T) {
 		}
 		p.wantBack(stepWatch, 0)
 	})
-	inOffice(t, "a stop after a drain loses no packet", mapped, unfiltered, false, func(f *nodetest.Fleet, p *phone) {
-		drainLeaves(f, true)
-		f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond, Site: netip.MustParsePrefix("10.0.0.0/24")})
-		p.wantBack(stepWatch, 0)
-		var stop sync.WaitGroup
-		stop.Go(f.Gateways[0].Stop)
-		defer stop.Wait()
-		for end := time.Now().Add(stepWatch); time.Now().Before(end); time.Sleep(time.Millisecond) {
-			if !p.Ping(nodetest.Inner, pingPause) {
-				f.T.Fatalf("a ping to %v was lost", p.Peer(f.T).Endpoint)
+	if testenv.Long() {
+		inOffice(t, "a stop after a drain loses no packet", mapped, unfiltered, false, func(f *nodetest.Fleet, p *phone) {
+			drainLeaves(f, true)
+			f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond, Site: netip.MustParsePrefix("10.0.0.0/24")})
+			p.wantBack(stepWatch, 0)
+			var stop sync.WaitGroup
+			stop.Go(f.Gateways[0].Stop)
+			defer stop.Wait()
+			for end := time.Now().Add(stepWatch); time.Now().Before(end); time.Sleep(time.Millisecond) {
+				if !p.Ping(nodetest.Inner, pingPause) {
+					f.T.Fatalf("a ping to %v was lost", p.Peer(f.T).Endpoint)
+				}
 			}
-		}
-	})
-	nodetest.WithFleet(t, "a gateway that joins gets no device that it would need a proxy for", 0, 0, func(f *nodetest.Fleet) {
+		})
+	}
+	nodetest.WithLongFleet(t, "a gateway that joins gets no device that it would need a proxy for", 0, 0, func(f *nodetest.Fleet) {
 		startIn(f, mapped)
 		f.WaitReady(15*time.Second, f.Gateways...)
 		names := []string{"anna", "ben", "carl", "dora"}
@@ -138,7 +145,7 @@ func TestGatewaysBehindNAT(t *testing.T) {
 			nodetest.ChangeSettings(f.T, f.Last(), map[string]string{"gateway-nat": "one-to-one"})
 		}
 	})
-	nodetest.WithFleet(t, "a standby that cannot be a proxy steers", 0, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a standby that cannot be a proxy steers", 0, 0, func(f *nodetest.Fleet) {
 		startIn(f, mapped)
 		startIn(f, mapped, nodetest.AsStandby)
 		f.WaitReady(15*time.Second, f.Gateways...)
@@ -189,7 +196,7 @@ func TestPublicNames(t *testing.T) {
 			p.wantBack(time.Second, time.Second)
 		})
 	}
-	nodetest.WithFleet(t, "a device that sends to the private address of a host keeps to private addresses", 0, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a device that sends to the private address of a host keeps to private addresses", 0, 0, func(f *nodetest.Fleet) {
 		startIn(f, twoAddresses)
 		startIn(f, twoAddresses)
 		f.WaitReady(15*time.Second, f.Gateways...)
@@ -207,6 +214,7 @@ func TestPublicNames(t *testing.T) {
 }
 
 func TestPhoneMovesInTakeover(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestPhoneLeavesOffice")
 	t.Parallel()
 	inOffice(t, "before a drain", oneLAN, homeRouter, false, func(f *nodetest.Fleet, p *phone) {
 		p.move(carrierNAT)
@@ -254,7 +262,7 @@ func ownerOf(f *nodetest.Fleet, d *nodetest.Device) *nodetest.Gateway {
 
 func TestOneMissIsNoProof(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "a new port, then drains in turn", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a new port, then drains in turn", 3, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
 		d := f.RepliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
 		f.Devices = append(f.Devices, d)
@@ -272,7 +280,7 @@ func TestOneMissIsNoProof(t *testing.T) {
 		}
 		killUnnoticed(f, ownerOf(f, d))
 	})
-	nodetest.WithFleet(t, "the path opens again at the same port", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the path opens again at the same port", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
 		d := f.RepliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Behind(vpntest.PortKept)))
 		f.Devices = append(f.Devices, d)
@@ -309,6 +317,7 @@ func TestOneMissIsNoProof(t *testing.T) {
 
 // A device has missed all its paths in a drain, and is pinned. One path works again when its proxy dies.
 func TestDeadProxyHasEveryPathTried(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestOneMissIsNoProof")
 	t.Parallel()
 	for i := range 2 {
 		nodetest.WithFleet(t, fmt.Sprint("path ", i), 4, 0, func(f *nodetest.Fleet) {

@@ -17,6 +17,7 @@ func byID(gateways []*nodetest.Gateway) []*nodetest.Gateway {
 
 // Two of five gateways lose power, and soon afterwards the mesh port of a third is blocked. The remaining two are the larger side.
 func TestBlockedMeshPortAfterTwoDeaths(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script two-deaths-and-a-block has this fault")
 	t.Parallel()
 	strike := func(f *nodetest.Fleet, blocked *nodetest.Gateway, dead []*nodetest.Gateway) {
 		for _, g := range dead {
@@ -48,6 +49,7 @@ func TestBlockedMeshPortAfterTwoDeaths(t *testing.T) {
 
 // A gateway loses power just before a partition heals. The other gateways do not wait for it as for a link that is slow to return.
 func TestDeathAsPartitionHeals(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script death-as-split-heals has this fault")
 	t.Parallel()
 	for _, before := range []time.Duration{1200, 800, 1500}[:testenv.Size(1, 3)] {
 		before *= time.Millisecond
@@ -70,6 +72,7 @@ func TestDeathAsPartitionHeals(t *testing.T) {
 
 // A gateway that is back in the majority leaves its devices to a gateway whose trunk is back before its link.
 func TestLinksReturnOneByOne(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBlockedMeshPort")
 	t.Parallel()
 	nodetest.WithFleet(t, "the last takes two seconds", 3, 6, func(f *nodetest.Fleet) {
 		all := byID(f.Gateways) // the others yield to the first
@@ -91,6 +94,7 @@ func TestLinksReturnOneByOne(t *testing.T) {
 
 // In an even split, the side with the lowest ID takes all devices. When that side dies, the other side also takes back its own devices.
 func TestWinnerOfEvenSplitDies(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script even-split-and-deaths has this fault")
 	t.Parallel()
 	nodetest.WithFleet(t, "two of four", 4, 8, func(f *nodetest.Fleet) {
 		all := byID(f.Gateways)
@@ -107,6 +111,7 @@ func TestWinnerOfEvenSplitDies(t *testing.T) {
 
 // The holder of the virtual address hears the other gateways, but they do not hear it and take the address.
 func TestHolderIsNotHeard(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestVirtualAddress")
 	t.Parallel()
 	withVirtual(t, "it yields to the majority", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 		if outlast(f, 2500*time.Millisecond, func() { f.CutOneWay(f.Sides(holder)) }) == holder {
@@ -117,6 +122,7 @@ func TestHolderIsNotHeard(t *testing.T) {
 
 // A gateway hears devices but no other gateway, while the other gateways hear it. It must not lock their devices out.
 func TestGatewayHearsOnlyDevices(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script holder-hears-no-gateway has this fault")
 	t.Parallel()
 	withVirtual(t, "it holds the virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 		roaming := f.RepliesWithin(150*time.Millisecond, f.OnePeerDevice(7)(nodetest.Toward(nodetest.Virtual)))
@@ -133,6 +139,7 @@ func TestGatewayHearsOnlyDevices(t *testing.T) {
 // The holder of the virtual address loses its mesh port, and later its power. By then the owners of its proxied devices have used up
 // their quick re-handshakes.
 func TestBlockedHolderDies(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the core's script blocked-holder-dies has this fault")
 	t.Parallel()
 	withVirtual(t, "the re-handshakes start over", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 		outlast(f, 2500*time.Millisecond, func() {

@@ -118,7 +118,7 @@ func TestPolicies(t *testing.T) {
 		f.Suffer(b, 0, 110*time.Millisecond, func() { time.Sleep(8 * time.Second) })
 		wantServing(f, 0, 3)
 	})
-	nodetest.WithFleet(t, "a preference goes before the site, and holds against spreading", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "a preference goes before the site, and holds against spreading", 2, 0, func(f *nodetest.Fleet) {
 		atSites(f, 0, "berlin")
 		var boots []func(...nodetest.Option) *nodetest.Device
 		for i := range 4 {

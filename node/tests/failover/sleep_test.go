@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -12,6 +13,7 @@ import (
 
 // A device that has slept until its session ended returns to the gateway that has its masqueraded connections.
 func TestWakeAtLastGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestBackupWaitsForLastGateway")
 	t.Parallel()
 	for name, kind := range map[string]nodetest.Option{
 		"roaming": nodetest.Behind(vpntest.PortKept), "proxied": nodetest.Behind(vpntest.Symmetric),
@@ -73,7 +75,11 @@ func TestNoProxyAfterLongSleep(t *testing.T) {
 func TestBackupWaitsForLastGateway(t *testing.T) {
 	t.Parallel()
 	for name, drained := range map[string]bool{"serving": false, "drained": true} {
-		nodetest.WithFleet(t, name, 2, 0, func(f *nodetest.Fleet) {
+		run := nodetest.WithFleet
+		if drained {
+			run = nodetest.WithLongFleet
+		}
+		run(t, name, 2, 0, func(f *nodetest.Fleet) {
 			last, backup := f.Gateways[0], f.Gateways[1]
 			private, file := f.Enrol(last, "laptop")
 			time.Sleep(time.Second)

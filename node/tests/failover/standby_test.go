@@ -73,6 +73,7 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 
 // The standby takes devices for which the active gateways have no room, also after one of them died.
 func TestStandbyTakesTheOverflow(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDemoteAndPromote")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1003)

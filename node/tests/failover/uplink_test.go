@@ -163,22 +163,22 @@ func TestUplink(t *testing.T) {
 		u.wantReady("restored", true, true, true)
 		u.wantEvents("unready: its probe of 10.99.0.5 fails (no answer)", "ready: it takes devices again")
 	})
-	withUplinks(t, "all are cut and restored, out of step", func(u *uplinks) {
-		u.Devices = nodetest.Connected(u.T, u.World, 3, u.Gateways[0])
-		for i := range u.cut {
-			u.cut[i].Store(true)
-			u.stayReady("being cut", 400*time.Millisecond)
-		}
-		u.stayReady("cut", 4*time.Second)
-		u.wantProblem(u.Last(), "keeps its devices")
-		for i := range u.cut {
-			u.cut[i].Store(false)
-			u.stayReady("being restored", 4*time.Second)
-		}
-		u.WantSessions(1, 1, 1)
-		u.wantEvents("probe: its probe of 10.99.0.5 fails (no answer); the gateway keeps", "probe: its probe of 10.99.0.5 is answered")
-	})
 	if testenv.Long() {
+		withUplinks(t, "all are cut and restored, out of step", func(u *uplinks) {
+			u.Devices = nodetest.Connected(u.T, u.World, 3, u.Gateways[0])
+			for i := range u.cut {
+				u.cut[i].Store(true)
+				u.stayReady("being cut", 400*time.Millisecond)
+			}
+			u.stayReady("cut", 4*time.Second)
+			u.wantProblem(u.Last(), "keeps its devices")
+			for i := range u.cut {
+				u.cut[i].Store(false)
+				u.stayReady("being restored", 4*time.Second)
+			}
+			u.WantSessions(1, 1, 1)
+			u.wantEvents("probe: its probe of 10.99.0.5 fails (no answer); the gateway keeps", "probe: its probe of 10.99.0.5 is answered")
+		})
 		withUplinks(t, "a mistyped address, a restart, and the others die", func(u *uplinks) {
 			u.Devices = nodetest.Connected(u.T, u.World, 3, u.Gateways[0])
 			u.setProbe("a", "10.99.0.55:443", api.ProbeFailing)

@@ -50,8 +50,6 @@ func TestVirtualAddress(t *testing.T) {
 			next := f.Gateways[s.Virtual[0].Next[0][0]-'a']
 			outlast(f, 1500*time.Millisecond, func() { holder.Kill(); next.Kill() })
 		})
-	}
-	if testenv.Long() {
 		withVirtual(t, "killed while devices are silent", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			time.Sleep(time.Second)
 			seen := nodetest.NewTap(f.World)
@@ -84,31 +82,29 @@ func TestVirtualAddress(t *testing.T) {
 		withVirtual(t, "deaf", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			outlast(f, 2500*time.Millisecond, func() { f.Deafen(holder) })
 		})
-	}
-	withVirtual(t, "another is deaf", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		outlast(f, 2500*time.Millisecond, func() { f.Deafen(f.Last()) })
-	})
-	withVirtual(t, "stopped while the mesh overtakes datagrams", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond})
-		stop := nodetest.PingSteadily(f.Devices)
-		time.Sleep(200 * time.Millisecond)
-		holder.Stop()
-		if lost, _ := stop(); lost > 0 {
-			f.T.Errorf("%d pings lost", lost)
-		}
-	})
-	if testenv.Long() {
+		withVirtual(t, "another is deaf", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			outlast(f, 2500*time.Millisecond, func() { f.Deafen(f.Last()) })
+		})
+		withVirtual(t, "stopped while the mesh overtakes datagrams", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond})
+			stop := nodetest.PingSteadily(f.Devices)
+			time.Sleep(200 * time.Millisecond)
+			holder.Stop()
+			if lost, _ := stop(); lost > 0 {
+				f.T.Errorf("%d pings lost", lost)
+			}
+		})
 		withVirtual(t, "mesh cut briefly", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			f.Devices = slices.DeleteFunc(f.Devices, func(d *nodetest.Device) bool { return !f.Row(d).Proxy.IsZero() })
 			outlast(f, unnoticed, func() { f.Net.Cut(f.Sides(holder)); time.Sleep(time.Second); f.Heal() })
 		})
+		withVirtual(t, "channels cut", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			outlast(f, 9*time.Second, func() { f.Internet.Cut(holder.Addr, f.Last().Addr, true); time.Sleep(7 * time.Second) })
+		})
+		withVirtual(t, "mesh cut", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
+			if outlast(f, 1500*time.Millisecond, func() { f.Net.Cut(f.Sides(holder)) }) != holder || outlast(f, time.Second, f.Heal) != holder {
+				f.T.Error("the address moved")
+			}
+		})
 	}
-	withVirtual(t, "channels cut", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		outlast(f, 9*time.Second, func() { f.Internet.Cut(holder.Addr, f.Last().Addr, true); time.Sleep(7 * time.Second) })
-	})
-	withVirtual(t, "mesh cut", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		if outlast(f, 1500*time.Millisecond, func() { f.Net.Cut(f.Sides(holder)) }) != holder || outlast(f, time.Second, f.Heal) != holder {
-			f.T.Error("the address moved")
-		}
-	})
 }

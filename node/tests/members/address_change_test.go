@@ -81,6 +81,7 @@ func TestAllAddressesChange(t *testing.T) {
 
 // A gateway that is made from a backup finds the members though none is where the backup says.
 func TestRestoredAfterAddressesChanged(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAddressChanges")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 93)

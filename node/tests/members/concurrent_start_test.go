@@ -47,6 +47,7 @@ func oneOf(t *testing.T, all ...*nodetest.Gateway) string {
 
 // Two clusters with different keys on one LAN do not notice each other.
 func TestTwoKeysOnOneLAN(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestManyAtOnce")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 82)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -82,7 +83,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		}
 	})
 	// Each process reaches one member directly. The members agree on the original, and the copy's write is kept.
-	nodetest.WithFleet(t, "connected while its original is cut off", 3, 3, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "connected while its original is cut off", 3, 3, func(f *nodetest.Fleet) {
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Last()
 		second := copyOf(f, c)
 		c.Disconnect()
@@ -114,6 +115,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 
 // An old image whose clock is behind started earlier than the original, by its own account. It waits until the original is gone.
 func TestCopyWaitsForItsOriginal(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCopyIsRefusedAndReported")
 	t.Parallel()
 	nodetest.WithFleet(t, "old image", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
@@ -139,6 +141,7 @@ func TestCopyWaitsForItsOriginal(t *testing.T) {
 
 // The only other member is off for a minute. After its start the copy reaches it before the original does.
 func TestCopyOutwaitsAnAbsentMember(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCopyIsRefusedAndReported")
 	t.Parallel()
 	nodetest.WithFleet(t, "old image", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
@@ -160,6 +163,7 @@ func TestCopyOutwaitsAnAbsentMember(t *testing.T) {
 }
 
 func TestOneProcessIsNoCopy(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCopyIsRefusedAndReported")
 	t.Parallel()
 	nodetest.WithFleet(t, "restarts, a relay and a move", 3, 0, func(f *nodetest.Fleet) {
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Last()
@@ -185,7 +189,7 @@ func TestOneProcessIsNoCopy(t *testing.T) {
 
 func TestResetOfACopy(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "keeps the original a member", 3, 3, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "keeps the original a member", 3, 3, func(f *nodetest.Fleet) {
 		ctx, c := f.T.Context(), f.Last()
 		second := copyOf(f, c)
 		second.Start()
@@ -234,7 +238,7 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 		f.AllReplyAfter(20 * time.Second)
 		nodetest.Must(g.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{})) // needs a valid membership
 	})
-	nodetest.WithFleet(t, "the other gateway is off", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the other gateway is off", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
 		a.Stop()
 		time.Sleep(5 * time.Second)
@@ -244,7 +248,7 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 		f.WaitReady(20*time.Second, a, b)
 		f.Wait("the device is replicated", 5*time.Second, func() bool { return strings.Contains(nodetest.NamesAt(f.T, a), "only-here") })
 	})
-	nodetest.WithFleet(t, "the other gateway was told", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "the other gateway was told", 2, 0, func(f *nodetest.Fleet) {
 		startSaved(f, f.Last())
 		if err := f.Last().Failure(time.Second); !strings.Contains(err.Error(), "has left its cluster") {
 			f.T.Error(err)
@@ -254,6 +258,7 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 
 // The members cannot tell a copy from a move while the original is away. So a copy can end the membership, and the original must stop.
 func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestCopyIsRefusedAndReported")
 	t.Parallel()
 	const left = "another host with this gateway's data has left the cluster"
 	for name, ephemeral := range map[string]bool{"reset": false, "stop of an ephemeral copy": true} {

@@ -17,6 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -27,6 +28,7 @@ import (
 // Each side of a split evicts a gateway of the other side. After the split the cluster makes keys that neither of the
 // two knows.
 func TestEvictOnBothSides(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestEvict")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 31)
@@ -97,6 +99,7 @@ func reportsSplit(t *testing.T, g *nodetest.Gateway) bool {
 
 // The thief evicts the evicting gateway. That captures the member that was off, which is reported, and changes nothing for the others.
 func TestEvictedGatewayEvicts(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestThiefWritesThroughAnAbsentMember")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
@@ -147,6 +150,7 @@ func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
 
 // One member evicts a gateway and suspends two. They stop serving, although they outnumber the member.
 func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestEvict")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 36)
@@ -219,6 +223,7 @@ func TestPasswordsAfterEviction(t *testing.T) {
 
 // A gateway made from a backup that contains an eviction is a member, and can admit others.
 func TestRestoredAfterEviction(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRestoredGateway")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 34)
@@ -279,6 +284,7 @@ func (c *shortConn) Read(b []byte) (int, error) {
 // A newcomer is cut off while it is handed the configuration. It resumes the join with that cluster, and
 // takes nothing from another one with the same key.
 func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLoginIsInterrupted")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 33)

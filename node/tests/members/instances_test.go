@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -160,6 +161,7 @@ func TestMaxInstancesCountsRunningGateways(t *testing.T) {
 
 // A member that has just restarted does not know yet how many others run.
 func TestMaxInstancesAtStartingMember(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMaxInstancesCountsRunningGateways")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -185,6 +187,7 @@ func TestMaxInstancesAtStartingMember(t *testing.T) {
 
 // The member that is asked has never seen the gateway that stopped first.
 func TestMaxInstancesInQuickReplacements(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMaxInstancesCountsRunningGateways")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -206,6 +209,7 @@ func TestMaxInstancesInQuickReplacements(t *testing.T) {
 
 // By the clock of the member that is asked, its newcomers are admitted before the member itself.
 func TestMaxInstancesAtMemberWithSlowClock(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMaxInstancesCountsRunningGateways")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -273,6 +277,7 @@ func TestEphemeralGatewayLeaves(t *testing.T) {
 
 // Ephemeral gateways that stop together keep their data, which is the only copy.
 func TestEphemeralGatewaysStopTogether(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestEphemeralGatewayLeaves")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -295,6 +300,7 @@ func TestEphemeralGatewaysStopTogether(t *testing.T) {
 }
 
 func TestEphemeralGatewayIsRemoved(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits until an absent gateway is removed")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -321,6 +327,7 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 
 // A split removes an ephemeral gateway only if the other side has a strict majority of the members from before the split.
 func TestSplitKeepsEphemeralGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits until an absent gateway would be removed")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -139,6 +140,7 @@ func TestRotate(t *testing.T) {
 
 // Both sides of a split rotate the keys, one of them with --force. After the split they are one cluster again.
 func TestRotateOnTwoSides(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRotate")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 22)
@@ -254,6 +256,7 @@ func TestEvict(t *testing.T) {
 // During a split a gateway is evicted on one side, and admits a new gateway on the other. After the split the new one
 // is suspended and sends nothing to devices, until a member admits it again.
 func TestEvictAcrossSplit(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestEvict")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 24)

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -75,6 +76,7 @@ func TestLoginIsInterrupted(t *testing.T) {
 }
 
 func TestJoinByLogin(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slower variant of TestLoginIsInterrupted and TestJoinNeedsOneTimeCode")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()

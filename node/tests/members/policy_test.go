@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -21,6 +22,7 @@ import (
 // Both sides of a split admit the last instance that max-instances allows. After the split the later one stops serving
 // and its devices move to the others, until the limit is raised. Lowering the limit stops no gateway.
 func TestMaxInstancesAcrossASplit(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestMaxInstancesCountsRunningGateways")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
@@ -192,6 +194,7 @@ func TestReset(t *testing.T) {
 
 // A gateway refuses changes from the moment its reset is recorded, so no acknowledged change is lost with it.
 func TestResetTakesNoChanges(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it adds a device every millisecond of a reset")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)

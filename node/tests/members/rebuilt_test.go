@@ -60,21 +60,24 @@ func TestRebuiltGateway(t *testing.T) {
 			wantExit(f, rebuilt, want)
 		})
 	}
-	withExit(t, "is told of --replace", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
-		c.Kill()
-		c.Reconnect()
-		rebuilt := f.Gateway(3, "rebuilt") // at the same address
-		rebuilt.Start(unnamed)
-		f.Wait("the advice", 30*time.Second, func() bool { return f.Logged("--replace c`") == 1 })
-		nodetest.Must(rebuilt.ResetGateway(f.T.Context(), api.Reset{Force: true}))
-		_ = rebuilt.Ended(time.Minute) // it has left
-		rebuilt.Start(unnamed, func(cfg *node.Config) { cfg.Replace = "c" })
-		f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced") == 1 })
-		wantExit(f, rebuilt, "c")
-	})
+	if testenv.Long() {
+		withExit(t, "is told of --replace", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
+			c.Kill()
+			c.Reconnect()
+			rebuilt := f.Gateway(3, "rebuilt") // at the same address
+			rebuilt.Start(unnamed)
+			f.Wait("the advice", 30*time.Second, func() bool { return f.Logged("--replace c`") == 1 })
+			nodetest.Must(rebuilt.ResetGateway(f.T.Context(), api.Reset{Force: true}))
+			_ = rebuilt.Ended(time.Minute) // it has left
+			rebuilt.Start(unnamed, func(cfg *node.Config) { cfg.Replace = "c" })
+			f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced") == 1 })
+			wantExit(f, rebuilt, "c")
+		})
+	}
 }
 
 func TestGatewayKeepsItsName(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestChangeGateway")
 	t.Parallel()
 	withExit(t, "and its preferences after up --name", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
 		c.Stop()
@@ -116,6 +119,7 @@ func TestGatewayKeepsItsName(t *testing.T) {
 
 // What `gateway set` has changed outlasts a reset as it outlasts a restart: until the flag changes.
 func TestResetKeepsChangedSettings(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestReset")
 	t.Parallel()
 	nodetest.WithFleet(t, "with the same flags", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
@@ -145,6 +149,7 @@ func TestResetKeepsChangedSettings(t *testing.T) {
 }
 
 func TestMemberLosesFiles(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDeletedFilesUndoNoEviction")
 	t.Parallel()
 	lose := func(f *nodetest.Fleet, g *nodetest.Gateway, name string) {
 		g.Stop()

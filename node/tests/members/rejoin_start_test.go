@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -60,6 +61,7 @@ func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 
 // A lone gateway keeps what an administrator has configured, unless it is given another cluster's credential and is admitted there.
 func TestConfiguredLoneGatewayStays(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLoneGatewayFollowsJoinFlags")
 	t.Parallel()
 	foreign := membership.NewClusterKey()
 	for name, c := range map[string]struct {
@@ -106,6 +108,7 @@ func TestConfiguredLoneGatewayStays(t *testing.T) {
 
 // The flags of a gateway that has changed its cluster may be those of the old cluster.
 func TestAdoptedLoneGatewayIgnoresOldKey(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLoneGatewayFollowsJoinFlags")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -67,6 +68,7 @@ func TestJoinCluster(t *testing.T) {
 }
 
 func TestJoinClusterRefused(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestJoinCluster")
 	t.Parallel()
 	withNewcomer(t, "and unchanged", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
 		ctx, was, at := context.Background(), nodetest.IDOf(x), a.Addr.String()
@@ -142,6 +144,7 @@ func isBack(f *nodetest.Fleet, x *nodetest.Gateway, was gateway.ID, why string) 
 }
 
 func TestJoinClusterInterrupted(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestAdoptionIsReverted")
 	t.Parallel()
 	ctx := context.Background()
 	for name, way := range map[string]func(*nodetest.Fleet, *nodetest.Gateway) api.Join{"key": byKey, "token": byToken} {

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -33,6 +34,7 @@ func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
 
 // Whatever doctor says about a dead gateway ends with its eviction, and does not begin again when it calls.
 func TestDoctorAfterEviction(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDoctor")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1201)
@@ -59,6 +61,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 
 // The gateway that created the cluster and admitted the others dies with its disk, and is replaced.
 func TestRemoveGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRemovedGatewayReturns")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, w := t.Context(), nodetest.New(t, 1202)
@@ -155,6 +158,7 @@ func TestRemovedGatewayReturns(t *testing.T) {
 
 // The statement of a removed gateway lets nobody in by itself: whoever has its disk can sign one.
 func TestAdmittedUnseenByRemoved(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRemovedGatewayReturns")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1204)

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -59,6 +60,7 @@ func TestReturningMemberTakesTheBaseOfANewcomer(t *testing.T) {
 
 // The store of a gateway that awaits an epoch cannot make a new member. The gateway says what to do instead.
 func TestLostKeyWhileAwaitingAnEpoch(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestNewKeyKeepsNoRemovedDevice")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 39)

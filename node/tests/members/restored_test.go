@@ -104,6 +104,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 
 // All gateways are lost. One is restored, two new ones replace the others, and no device's file changes.
 func TestRestoreAfterTotalLoss(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestRestoredGateway")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w, server := nodetest.New(t, 902), netip.MustParseAddr("10.99.0.5")

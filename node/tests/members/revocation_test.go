@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -116,7 +117,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		}
 	}, disk.use)
 
-	nodetest.WithFleet(t, "too many changes for the memory", 2, 3, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "too many changes for the memory", 2, 3, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
 		nodetest.Must(a.Drain(ctx, api.Drain{}))
 		d, client, server := f.Devices[0], f.Devices[1], f.Devices[2]
@@ -212,6 +213,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 // A thief joins one gateway with the stolen key before the eviction, and one afterwards at a member that is cut off. Neither
 // gets the new key until an administrator admits it.
 func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestThiefWritesThroughAnAbsentMember")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w, ctx := nodetest.New(t, 33), t.Context()

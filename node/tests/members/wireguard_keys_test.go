@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -125,6 +126,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 
 // The file of a device behind a router has a backup peer for a gateway that is evicted and ends.
 func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestWireGuardKeyAfterEviction")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 33)
@@ -182,6 +184,7 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 
 // A backup peer would tell a gateway that has joined with a stolen key where the device is, and open its router.
 func TestFileNamesNoSuspendedGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestWireGuardKeyAfterEviction")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 36)

@@ -38,6 +38,7 @@ const recoveryTime = 30 * time.Second
 // TestAssessmentAgainstKills builds random clusters, kills each host in turn, and compares what real packets reach before and
 // after with what the gateways had predicted. Nothing here uses the assessment's model.
 func TestAssessmentAgainstKills(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it kills each host of random clusters")
 	t.Parallel()
 	seeds := []uint64{2, 11, 33} // cheap clusters; the last has a NAT address
 	if n := cmp.Or(*assessmentClusters, testenv.Size(0, 16)); n > 0 {

@@ -7,12 +7,14 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
 
 // One plain server keeps its connections while the LAN's switch restarts.
 func TestConnectionsSurviveAnOutageOfTheLAN(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestConnectionsSurviveRepeatedMoves")
 	t.Parallel()
 	for _, outage := range []time.Duration{5 * time.Second, 20 * time.Second} {
 		for name, network := range map[string]*api.NewNetwork{"default": nil, "declared": lanNetwork()} {
@@ -63,6 +65,7 @@ func TestConnectionsSurviveRepeatedMoves(t *testing.T) {
 
 // The successor drains for a moment. The owner offers a copy to the third gateway, which begins to drain while the copy is on its way.
 func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestConnectionsSurviveRepeatedMoves")
 	t.Parallel()
 	for i := range 2 { // either gateway may be the successor
 		withOffice(t, fmt.Sprint("order ", i), nil, nil, func(o *office) {
@@ -88,6 +91,7 @@ func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
 }
 
 func TestConnectionOfAnAbsentDeviceEnds(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLostConnectionsEnd")
 	t.Parallel()
 	withOffice(t, "when the device is back", nil, nil, func(o *office) {
 		o.moveDevice()
@@ -100,6 +104,7 @@ func TestConnectionOfAnAbsentDeviceEnds(t *testing.T) {
 }
 
 func TestRestartOfAnExitProbesConnections(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestLostConnectionsEnd")
 	t.Parallel()
 	for name, stop := range map[string]func(*nodetest.Gateway){"crash": (*nodetest.Gateway).Kill, "stop": (*nodetest.Gateway).Stop} {
 		withOffice(t, name, nil, nil, func(o *office) {
@@ -115,6 +120,7 @@ func TestRestartOfAnExitProbesConnections(t *testing.T) {
 
 // After an import, only the importing gateway leaves the devices' addresses untranslated.
 func TestNoNATAtAnotherGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestConnectionsSurviveRepeatedMoves")
 	t.Parallel()
 	withOffice(t, "the exit still masquerades", nil, nil, func(o *office) {
 		noNAT := netip.PrefixFrom(o.Devices[0].Inner, 32).String()

@@ -151,6 +151,7 @@ func lanNetwork(natAddresses ...string) *api.NewNetwork {
 }
 
 func TestConnectionsSurviveMaintenance(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestConnectionsSurviveRepeatedMoves")
 	t.Parallel()
 	for name, network := range map[string]*api.NewNetwork{"default": nil, "declared": lanNetwork()} {
 		withOffice(t, name, network, nil, func(o *office) {
@@ -198,18 +199,22 @@ func TestLostConnectionsEnd(t *testing.T) {
 		o.exit.Disconnect()
 		o.wantReset(3*time.Second, 4500*time.Millisecond)
 	})
-	withOffice(t, "the process stays dead", lanNetwork(), nil, func(o *office) {
-		o.exit.Kill()
-		o.wantReset(15*time.Second, 16*time.Second)
-	})
+	if testenv.Long() {
+		withOffice(t, "the process stays dead", lanNetwork(), nil, func(o *office) {
+			o.exit.Kill()
+			o.wantReset(15*time.Second, 16*time.Second)
+		})
+	}
 	withOffice(t, "the process had the mappings", nil, func(c *node.Config) { c.Dataplane = node.DataplaneUserspace }, func(o *office) {
 		o.exit.Kill()
 		o.wantReset(0, time.Second)
 	})
-	withOffice(t, "its exit no longer serves the network", lanNetwork(), nil, func(o *office) {
-		nodetest.Must(o.other.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{Via: &[]string{o.other.Name}}))
-		o.wantReset(0, time.Second)
-	})
+	if testenv.Long() {
+		withOffice(t, "its exit no longer serves the network", lanNetwork(), nil, func(o *office) {
+			nodetest.Must(o.other.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{Via: &[]string{o.other.Name}}))
+			o.wantReset(0, time.Second)
+		})
+	}
 }
 
 func TestDrainCountsConnections(t *testing.T) {
@@ -247,7 +252,7 @@ func TestNATAddress(t *testing.T) {
 	withOffice(t, "each holder is powered off", network, nodetest.WithVirtual, func(o *office) {
 		o.wantVerdict(true, "")
 		o.wantOpen(o.exit, 0)
-		for range 3 {
+		for range testenv.Size(1, 3) {
 			holder := o.Holder()
 			holder.Disconnect()
 			holder.Kill()
@@ -260,27 +265,29 @@ func TestNATAddress(t *testing.T) {
 			o.busy(5 * time.Second)
 		}
 	})
-	withOffice(t, "the holder loses the mesh", network, nodetest.WithVirtual, func(o *office) {
-		o.Net.Cut(o.Sides(o.exit))
-		o.busy(3 * time.Second)
-		o.wantWorks("during the partition")
-		o.Heal()
-		o.busy(4 * time.Second)
-		o.wantWorks("after the partition")
-	})
-	withOffice(t, "a full table", network, nodetest.WithVirtual, func(o *office) {
-		h := o.hosts[o.other]
-		h.mu.Lock()
-		h.applyErr = conntrack.ErrFull
-		h.mu.Unlock()
-		o.conn = o.open()
-		o.wantWorks("with a full table at a peer")
-		o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
-		time.Sleep(100 * time.Millisecond) // for the problem to replicate
-		if alarms := o.Overview(o.exit).Problems; !slices.ContainsFunc(alarms, func(a api.GatewayProblem) bool { return a.Name == "nat-not-copied" && a.Gateway == o.other.Name }) {
-			o.T.Errorf("alarms: %+v", alarms)
-		}
-	})
+	if testenv.Long() {
+		withOffice(t, "the holder loses the mesh", network, nodetest.WithVirtual, func(o *office) {
+			o.Net.Cut(o.Sides(o.exit))
+			o.busy(3 * time.Second)
+			o.wantWorks("during the partition")
+			o.Heal()
+			o.busy(4 * time.Second)
+			o.wantWorks("after the partition")
+		})
+		withOffice(t, "a full table", network, nodetest.WithVirtual, func(o *office) {
+			h := o.hosts[o.other]
+			h.mu.Lock()
+			h.applyErr = conntrack.ErrFull
+			h.mu.Unlock()
+			o.conn = o.open()
+			o.wantWorks("with a full table at a peer")
+			o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
+			time.Sleep(100 * time.Millisecond) // for the problem to replicate
+			if alarms := o.Overview(o.exit).Problems; !slices.ContainsFunc(alarms, func(a api.GatewayProblem) bool { return a.Name == "nat-not-copied" && a.Gateway == o.other.Name }) {
+				o.T.Errorf("alarms: %+v", alarms)
+			}
+		})
+	}
 	withOffice(t, "the setting", lanNetwork(), nodetest.WithVirtual, func(o *office) {
 		o.wantVerdict(false, "run `gatemesh network set servers --nat-address 10.0.0.250`")
 		set := func(prefix string, addresses ...string) error {

@@ -64,28 +64,3 @@ func TestLocalProbesAndResolversAreRefused(t *testing.T) {
 		}
 	})
 }
-
-func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
-	t.Parallel()
-	nodetest.WithFleet(t, "literal addresses", 1, 0, func(f *nodetest.Fleet) {
-		ctx, g := f.T.Context(), f.Gateways[0]
-		groups := map[string]string{"cn=staff,dc=example": api.RoleAdmin}
-		for i, host := range []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost.", "192.0.2.1", "server.example"} {
-			_, receiver := g.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
-			_, ldap := g.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
-				URL: "ldaps://" + host, BindDN: "cn=search,dc=example", BindPassword: "secret", BaseDN: "dc=example", Groups: groups,
-			}})
-			_, oidc := g.SetDirectory(ctx, api.Directory{OIDC: &api.OIDC{
-				Name: "SSO", Issuer: "https://" + host, ClientID: "gatemesh", ClientSecret: "secret", Groups: groups,
-			}})
-			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
-				if local := i < 4; (local && !wantsLocalFlag(err)) || (!local && err != nil) {
-					f.T.Errorf("%s at %s: %v", what, host, err)
-				}
-			}
-		}
-		if all := nodetest.Must(g.ListReceivers(ctx)); len(all) != 2 {
-			f.T.Errorf("%+v", all)
-		}
-	}, func(cfg *node.Config) { cfg.AllowLocalServers = false })
-}

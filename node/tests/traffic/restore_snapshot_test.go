@@ -90,6 +90,7 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 // The devices do not roam, so most of them reach their owner through a proxy. The corrected clock is that of their entry gateway, and
 // then that of each other gateway.
 func TestClockStepKeepsConnections(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestClockStepReplacesAllKeys")
 	t.Parallel()
 	withOffice(t, "non-roaming devices", nil, nil, func(o *office) {
 		var phones []*nodetest.Device

@@ -86,7 +86,7 @@ func TestRules(t *testing.T) {
 		})
 	})
 
-	nodetest.WithFleet(t, "disabling wins over a later concurrent enabling", 2, 1, func(f *nodetest.Fleet) {
+	nodetest.WithLongFleet(t, "disabling wins over a later concurrent enabling", 2, 1, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
 		ids := []string{f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices", Disabled: new(true)}}}).Added[0].ID}
 		time.Sleep(time.Second)

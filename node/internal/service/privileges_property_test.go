@@ -1,4 +1,4 @@
-package admin
+package service_test
 
 import (
 	"bytes"
@@ -22,7 +22,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
-	"gatemesh/node/nodetest"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -30,33 +29,34 @@ import (
 // operations' types, so a later operation or field is covered without a change here.
 func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 	t.Parallel()
-	for _, withGroup := range []bool{false, true} { // a rule with a group forbids an operator much else
-		nodetest.WithFleet(t, fmt.Sprint("a rule names a group: ", withGroup), 1, 0, func(f *nodetest.Fleet) {
-			w := newRightsWorld(f, withGroup)
-			for range testenv.Size(12, 40) {
-				w.reset()
-				for range 80 {
-					w.sendAny()
+	for _, withGroup := range []bool{false, true}[:testenv.Size(1, 2)] { // a rule with a group forbids an operator much else
+		t.Run(fmt.Sprint("a rule names a group: ", withGroup), func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				w := newRightsWorld(s, withGroup)
+				for range testenv.Size(12, 40) {
+					w.reset()
+					for range 80 {
+						w.sendAny()
+					}
+					w.applyRulesAgain()
 				}
-				w.applyRulesAgain()
-			}
-			for _, op := range w.operations {
-				if !w.succeeded[op] && !slices.Contains(needSecrets, op) {
-					f.T.Errorf("%s has never succeeded; add values for its fields to rightsWorld.reset", op)
+				for _, op := range w.operations {
+					if !w.succeeded[op] && !slices.Contains(needSecrets, op) {
+						t.Errorf("%s has never succeeded; add values for its fields to rightsWorld.reset", op)
+					}
 				}
-			}
-		}, servePage)
+			}, servesPage)
+		})
 	}
 }
 
 // needSecrets are the operations that random input does not get past.
 var needSecrets = []*api.Operation{api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewOwnRecoveryCodes.Operation, api.ConfirmLogin.Operation}
 
-// rightsWorld is a gateway whose rules give access to one server for each kind of privilege.
+// rightsWorld is a service whose rules give access to one server for each kind of privilege.
 type rightsWorld struct {
 	t          *testing.T
-	g          *nodetest.Gateway
-	store      *cluster.Store
+	s          *testService
 	handler    http.Handler
 	random     *rand.Rand
 	operations []*api.Operation // those that may write, and that a role below administrator may call
@@ -74,10 +74,9 @@ type rightsWorld struct {
 	sent     []string                              // the successful requests
 }
 
-func newRightsWorld(f *nodetest.Fleet, withGroup bool) *rightsWorld {
-	w := &rightsWorld{t: f.T, g: f.Last(), random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
-	w.store = w.g.Store()
-	w.handler = api.RemoteHandler(w.g.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
+	w := &rightsWorld{t: s.t, s: s, random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
+	w.handler = api.RemoteHandler(w.s.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
 		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
 			continue
@@ -86,13 +85,13 @@ func newRightsWorld(f *nodetest.Fleet, withGroup bool) *rightsWorld {
 			w.operations = append(w.operations, op)
 		}
 	}
-	ctx := f.T.Context()
+	ctx := s.t.Context()
 	for name, role := range map[string]string{"anna": api.RoleAdmin, "olga": api.RoleOperator, "ursula": api.RoleUser, "vip": api.RoleUser} {
 		user := api.NewUser{Name: name, Role: role, Password: "korrekt pferd", Groups: []string{name + "s"}}
-		w.owners[name] = nodetest.Must(w.g.AddUser(ctx, user)).ID + " " + name
+		w.owners[name] = must(w.s.AddUser(ctx, user)).ID + " " + name
 	}
-	nodetest.Must(w.g.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
-	nodetest.Must(w.g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
+	must(w.s.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
+	must(w.s.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
 	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula"}
 	if withGroup {
 		sources = append(sources, "group:annas")
@@ -115,7 +114,7 @@ func (w *rightsWorld) reset() {
 		for pair := range slices.Chunk(details, 2) {
 			texts[pair[0]] = pair[1]
 		}
-		return api.ConfigDevice{Name: name, Key: nodetest.NewPublicKey(), Details: nodetest.Must(api.DetailsOf(texts))}
+		return api.ConfigDevice{Name: name, Key: newPublicKey(), Details: must(api.DetailsOf(texts))}
 	}
 	devices := []api.ConfigDevice{
 		device("addressed"), device("branch"), device("stopped", "tags", "admins"), device("tagged", "tags", "admins"), device("named"),
@@ -123,14 +122,14 @@ func (w *rightsWorld) reset() {
 		device("expired", "tags", "admins", "expires", "1999-01-01T00:00:00Z"), device("plain"), device("spare"),
 		device("olgas", "tags", "laptop", "owner", w.owners["olga"]), device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
 	}
-	devices[0].Addresses, devices[1].Networks, devices[2].Enabled = []string{"100.64.9.9"}, nodetest.BranchNetworks(netip.MustParsePrefix("10.20.0.0/16")), new(false)
+	devices[0].Addresses, devices[1].Networks, devices[2].Enabled = []string{"100.64.9.9"}, branchNetwork("10.20.0.0/16"), new(false)
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
-		nodetest.Must(w.g.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
+		must(w.s.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
 	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[cluster.Key]*cluster.DeviceRecord{}, nil
 	var names, keys []string
-	for _, d := range w.store.Devices() {
+	for _, d := range w.s.store.Devices() {
 		w.original[d.Key], names, keys = d, append(names, d.Name), append(keys, cluster.KeyString(d.Key))
 	}
 	w.granted, names = w.access(), append(names, "new1", "new2", "new3", "new4")
@@ -147,8 +146,8 @@ func (w *rightsWorld) reset() {
 func (w *rightsWorld) access() map[string]bool {
 	all := map[string]bool{}
 	for _, r := range w.rules {
-		for _, row := range nodetest.Must(w.g.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
-			if d, err := w.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
+		for _, row := range must(w.s.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
+			if d, err := w.s.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
 				all[cluster.KeyString(d.Key)+" reaches the server for "+r.From] = true
 			}
 		}
@@ -162,10 +161,10 @@ func (w *rightsWorld) fail(format string, args ...any) {
 
 // check tests the property. The role of the last sender is given.
 func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
-	if bytes.Equal(w.store.Digest(), w.digest) {
+	if bytes.Equal(w.s.store.Digest(), w.digest) {
 		return
 	}
-	w.digest = w.store.Digest()
+	w.digest = w.s.store.Digest()
 	now := w.access()
 	for access := range now {
 		if !w.granted[access] {
@@ -174,10 +173,10 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 	}
 	w.granted = now                                                                   // what was taken away must not come back
 	maps.DeleteFunc(w.original, func(key cluster.Key, _ *cluster.DeviceRecord) bool { // a plain device may get the key later
-		_, err := w.store.DeviceRecord(key)
+		_, err := w.s.store.DeviceRecord(key)
 		return err != nil
 	})
-	for _, d := range w.store.Devices() {
+	for _, d := range w.s.store.Devices() {
 		i := slices.IndexFunc(before, func(b *cluster.DeviceRecord) bool { return b.Key == d.Key })
 		if i >= 0 && onlyDisabled(before[i], d) {
 			continue
@@ -209,8 +208,8 @@ func onlyDisabled(was, is *cluster.DeviceRecord) bool {
 // applyRulesAgain is an administrator's job that applies the unchanged rules. The job may be refused.
 func (w *rightsWorld) applyRulesAgain() {
 	w.sent = append(w.sent, "config apply")
-	_, _ = w.g.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
-	w.check(api.RoleAdmin, w.store.Devices())
+	_, _ = w.s.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
+	w.check(api.RoleAdmin, w.s.store.Devices())
 }
 
 // sendAny sends one request, and uses the invitation or the enrol key that it yields.
@@ -219,10 +218,10 @@ func (w *rightsWorld) sendAny() {
 	if op.Audience.Has(api.RoleUser) && w.random.IntN(2) == 0 {
 		name, role = "ursula", api.RoleUser
 	}
-	if _, err := w.g.Authenticate(ctx, w.tokens[name]); err != nil {
-		w.tokens[name] = nodetest.Must(w.g.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"})).Token
+	if _, err := w.s.Authenticate(ctx, w.tokens[name]); err != nil {
+		w.tokens[name] = must(w.s.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"})).Token
 	}
-	before := w.store.Devices()
+	before := w.s.store.Devices()
 	for range 8 { // most random requests are refused
 		if out, ok := w.send(op, name); ok {
 			w.redeem(out)
@@ -237,7 +236,7 @@ func (w *rightsWorld) send(op *api.Operation, name string) (out any, ok bool) {
 	if op.In != nil {
 		in := reflect.New(op.In)
 		w.fill(in.Elem(), "")
-		body = nodetest.Must(json.Marshal(in.Interface()))
+		body = must(json.Marshal(in.Interface()))
 	}
 	path := strings.Replace(op.Path, "{ref}", url.PathEscape(pick(w.random, w.words["ref"])), 1)
 	r, answer := httptest.NewRequest(op.Method, "https://a"+path, bytes.NewReader(body)), httptest.NewRecorder()
@@ -262,13 +261,13 @@ func (w *rightsWorld) redeem(out any) {
 	ctx := w.t.Context()
 	switch out := out.(type) {
 	case api.MintedEnrolKey:
-		r := nodetest.EnrolRequest(nodetest.Must(control.ParseEnrolKey(out.Secret)))
+		r := enrolRequest(must(control.ParseEnrolKey(out.Secret)))
 		r.Enrol.Report.Hostname = pick(w.random, w.words["name"])
-		w.g.AnswerDevice(ctx, "", r)
+		w.s.AnswerDevice(ctx, "", r)
 		w.words["ref"] = append(w.words["ref"], out.Name)
 	case api.Link:
-		if guest, err := w.g.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
-			_, _ = w.g.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()})
+		if guest, err := w.s.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
+			_, _ = w.s.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
 		}
 	}
 }
@@ -291,7 +290,7 @@ func (w *rightsWorld) fill(v reflect.Value, name string) {
 		*target = 1280
 	case *string:
 		if name == "public_key" && w.random.IntN(4) > 0 {
-			*target = nodetest.NewPublicKey()
+			*target = newPublicKey()
 		} else if words := w.words[name]; len(words) > 0 {
 			*target = pick(w.random, words)
 		}

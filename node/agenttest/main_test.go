@@ -1,0 +1,9 @@
+package agenttest
+
+import (
+	"testing"
+
+	"gatemesh/node/nodetest"
+)
+
+func TestMain(m *testing.M) { nodetest.Main(m) }

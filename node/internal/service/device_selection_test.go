@@ -1,0 +1,207 @@
+package service_test
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// search returns the names that a query finds.
+func (s *testService) search(q api.DeviceQuery) string {
+	s.t.Helper()
+	page, total, err := s.SearchDevices(s.t.Context(), q)
+	if err != nil || (q.Limit == 0 && total != len(page)) {
+		s.t.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
+	}
+	var names []string
+	for _, d := range page {
+		names = append(names, d.Name)
+	}
+	return strings.Join(names, " ")
+}
+
+func (s *testService) wantFound(q api.DeviceQuery, want string) {
+	s.t.Helper()
+	if got := s.search(q); got != want {
+		s.t.Errorf("%+v finds %q, want %q", q, got, want)
+	}
+}
+
+func words(s string) api.DeviceQuery  { return api.DeviceQuery{Page: api.Page{Search: s}} }
+func sorted(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Sort: s}} }
+
+// Queries that need connected devices are tested with whole gateways, in node/tests/admin.
+func TestSearchDevices(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx, ownerID := t.Context(), strings.Repeat("0", 32)
+		s.search(api.DeviceQuery{}) // the index follows from here on
+		add := func(name string, d api.Details) api.Device {
+			return must(s.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: d})).Device
+		}
+		in := func(d time.Duration) *string { return new(time.Now().Add(d).Format(time.RFC3339)) }
+		printer := add("printer", api.Details{Note: new("Zürich, 2nd floor"), Tags: []string{"shops"}})
+		add("till", api.Details{Tags: []string{"shop"}})
+		add("guest", api.Details{Expires: in(2 * time.Second)})
+		add("intern", api.Details{Expires: in(time.Hour)})
+		add("lost", api.Details{Owner: new(ownerID + " Anna")})
+		must(s.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}))
+		time.Sleep(3 * time.Second)
+		for q, want := range map[api.DeviceQuery]string{
+			{}:                          "guest intern lost printer till",
+			words("ZÜR  print"):         "printer",
+			words("anna"):               "lost",
+			words("print till"):         "",
+			words("*l"):                 "till",
+			words(printer.ID[:8]):       "printer",
+			words(printer.ID[2:10]):     "",
+			words(printer.Addresses[0]): "printer",
+			sorted("-name"):             "till printer lost intern guest",
+			sorted("-expires"):          "intern guest lost printer till",
+			{State: "offline"}:          "intern printer till",
+			{State: "disabled"}:         "lost",
+			{State: "expired"}:          "guest",
+			{State: "problems"}:         "intern",
+			{Gateway: "nobody"}:         "",
+			{Tag: "shop"}:               "till",
+			{Owner: ownerID}:            "lost",
+			{Owner: "Anna"}:             "lost",
+
+			{Page: api.Page{Limit: 2}}:            "guest intern",
+			{Page: api.Page{Offset: 1, Limit: 2}}: "intern lost",
+		} {
+			s.wantFound(q, want)
+		}
+		found, _, err := s.SearchDevices(ctx, sorted("address"))
+		if err != nil || !slices.IsSortedFunc(found, func(a, b api.Device) int {
+			return netip.MustParseAddr(a.Addresses[0]).Compare(netip.MustParseAddr(b.Addresses[0]))
+		}) {
+			t.Errorf("by address: %+v, %v", found, err)
+		}
+		for _, q := range []api.DeviceQuery{{State: "asleep"}, sorted("-colour"), words(strings.Repeat("x ", 17))} {
+			if _, _, err := s.SearchDevices(ctx, q); err == nil {
+				t.Errorf("%+v is accepted", q)
+			}
+		}
+	})
+}
+
+func TestSearchFindsEachWriteAtOnce(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		var want []string
+		for i := range 30 {
+			name := fmt.Sprintf("d%02d", i*7%30)
+			s.add("new")
+			_, err := s.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name})
+			if want = append(want, name); i%3 == 2 && err == nil {
+				err, want = s.RemoveDevice(ctx, want[1]), slices.Delete(want, 1, 2)
+			}
+			if i == 20 {
+				time.Sleep(7 * time.Minute) // the index is dropped
+			}
+			slices.Sort(want)
+			if got := s.search(api.DeviceQuery{}); err != nil || got != strings.Join(want, " ") {
+				t.Fatalf("found %q, want %q; %v", got, want, err)
+			}
+		}
+	})
+}
+
+var everything = new(words("*"))
+
+func named(refs ...string) api.DeviceSelection { return api.DeviceSelection{Devices: refs} }
+
+// waitHook is a context that calls a function when a request first prepares to wait, for example for a lock.
+type waitHook struct {
+	context.Context
+	call func()
+}
+
+func (h waitHook) Done() <-chan struct{} {
+	h.call()
+	return h.Context.Done()
+}
+
+func TestEmptyAndConcurrentSelections(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		s.add("mine", "admins")
+		for _, sel := range []api.DeviceSelection{
+			{Filter: &api.DeviceQuery{}},
+			{Filter: &api.DeviceQuery{Page: api.Page{Search: " "}}, Except: []string{}},
+			{Filter: everything, Devices: []string{}},
+		} {
+			wantRefusal(t, errorOf(s.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: sel, DryRun: true})), "no device is selected")
+		}
+
+		s.changeRules(api.RuleChange{Add: []api.NewRule{
+			{From: "tag:admins", To: "10.99.0.5"}, {From: "group:staff", To: "10.99.0.6"},
+		}, Force: true})
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
+		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
+		b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
+		wantRefusal(t, s.AddDevices(operator, b), "f:2: the role operator may not add other: it may not choose this owner")
+
+		// An administrator removes the tag while the operator's request waits for the lock.
+		waiting := waitHook{operator, sync.OnceFunc(func() {
+			must(s.SetDetails(admin, api.DetailChange{Devices: []string{"mine"}, Untag: []string{"admins"}}))
+		})}
+		wantRefusal(t, errorOf(s.SetDetails(waiting, api.DetailChange{Devices: []string{"mine"}, Tag: []string{"admins"}})), "may not assign")
+		s.wantFound(api.DeviceQuery{Tag: "admins"}, "")
+	})
+}
+
+func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		s.add("boss", "admins")
+		s.add("till-1", "shop")
+		s.add("till-2", "shop")
+		s.changeRules(api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}, Add: []api.NewRule{
+			{From: "tag:admins", To: "gateways:tcp/8443"},
+			{From: "tag:shop", To: "10.99.0.5:tcp/443"},
+			{From: "tag:shop", To: "10.99.0.5:tcp/443", Expect: api.Allow},
+		}})
+		wantRefusal(t, errorOf(s.SetDetails(admin, api.DetailChange{Tag: []string{"x"}})), "no device is selected")
+		wantRefusal(t, errorOf(s.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: named("till-*")})), "would break")
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:tcp/443", Expect: api.Allow}}})
+		wantRefusal(t, errorOf(s.SetDetails(admin, api.DetailChange{Filter: everything, Untag: []string{"shop"}})), "would break")
+
+		address := netip.MustParseAddr(must(s.ShowDevice(admin, "boss")).Addresses[0])
+		boss := api.WithCaller(admin, api.Caller{Role: api.RoleAdmin, Address: address, Local: netip.AddrPortFrom(innerAddr, 8443)})
+		for _, c := range []api.DetailChange{
+			{Filter: everything, Untag: []string{"admins"}},
+			{Filter: everything, Enabled: new(false)},
+			{Filter: everything, Details: api.Details{Expires: new("1999-01-01T00:00:00Z")}},
+		} {
+			wantRefusal(t, errorOf(s.SetDetails(boss, c)), "lock you out")
+		}
+		wantRefusal(t, errorOf(s.RemoveDevices(boss, api.DeviceRemoval{DeviceSelection: named("b*")})), "lock you out")
+		s.wantFound(api.DeviceQuery{State: "offline"}, "boss till-1 till-2")
+		must(s.SetDetails(boss, api.DetailChange{Filter: everything, Enabled: new(false), Force: true}))
+
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
+		wantRefusal(t, errorOf(s.SetDetails(operator, api.DetailChange{Filter: everything, Tag: []string{"admins"}, Force: true})), "may not assign")
+		wantRefusal(t, errorOf(s.SetDetails(operator, api.DetailChange{Filter: everything, Enabled: new(true)})), "may not change boss")
+		for csv, want := range map[string]string{
+			"name,tags\nplain,\nmine,admins":                   "f:3: the role operator may not add mine: it may not assign the tag admins",
+			"name,networks\nplain,\nmine,10.20.0.0/16":         "f:3: ",
+			"name,addresses\nplain,\nmine," + address.String(): "f:3: ",
+		} {
+			b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
+			b.Devices[0].PublicKey, b.Devices[1].PublicKey = newPublicKey(), newPublicKey()
+			wantRefusal(t, errorOf(s.PlanDevices(operator, b)), want)
+		}
+		s.wantFound(api.DeviceQuery{Tag: "admins", State: "disabled"}, "boss")
+		must(s.RemoveDevices(operator, api.DeviceRemoval{DeviceSelection: named("*"), Force: true}))
+		wantRefusal(t, errorOf(s.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not add boss")
+		s.wantFound(*everything, "")
+	})
+}

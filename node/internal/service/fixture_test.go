@@ -1,0 +1,277 @@
+package service_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/mesh/meshtest"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/expiry"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/alarm"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/vip"
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+// testService is a Service on one store, as the only member of its cluster. The mesh and the engine exist, because the Service asks
+// them for addresses and counters, but they never run: there are no other gateways and no connected devices.
+type testService struct {
+	*service.Service
+	t     *testing.T
+	store *cluster.Store
+}
+
+// host describes the gateway of a testService.
+type host struct {
+	disk     func(dir string) (free, total uint64, err error) // see cluster.Config.Disk
+	outbound outbound.Dialer
+	noTCP    bool // it has no device port
+	page     bool // it serves the web page
+}
+
+func servesPage(h *host) { h.page = true }
+
+func TestMain(m *testing.M) {
+	access.PasswordMemory = 64
+	m.Run()
+}
+
+// withService runs a parallel test on the fake clock.
+func withService(t *testing.T, test func(*testing.T, *testService), options ...func(*host)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		h := host{outbound: outbound.Dialer{AllowLocal: true}}
+		for _, option := range options {
+			option(&h)
+		}
+		test(t, newTestService(t, h))
+	})
+}
+
+// withAnna is withService with the administrator anna, who is logged in.
+func withAnna(t *testing.T, test func(*testing.T, *testService, api.NewLogin)) {
+	withService(t, func(t *testing.T, s *testService) {
+		must(s.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		test(t, s, must(s.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})))
+	})
+}
+
+const devicePort = 51820
+
+var (
+	hostAddr  = meshtest.Addr(1)
+	innerAddr = netip.MustParseAddr("100.64.0.1") // of the gateway inside the tunnel
+)
+
+// wiring holds the parts of a testService while they are connected.
+type wiring struct {
+	service.Config
+	service.Running
+	t      *testing.T
+	key    ed25519.PrivateKey
+	net    mesh.Network
+	alarms *alarm.Monitor
+}
+
+func newTestService(t *testing.T, h host) *testService {
+	w := &wiring{t: t, net: meshtest.NewNetwork(1).Host(hostAddr)}
+	w.Config = service.Config{
+		Data: t.TempDir(), Mesh: mesh.DefaultListen, Capacity: membership.DefaultCapacity, Version: "test", Outbound: h.outbound,
+		Started: time.Now(), Now: time.Now, Log: slog.New(slog.NewTextHandler(t.Output(), nil)),
+		Peers: &peers.Tracker{Now: time.Now}, Events: service.NewEvents(time.Now),
+	}
+	noError(t, datadir.Create(w.Data))
+	w.key = must(datadir.Identity(w.Data))
+	w.Self = gateway.IDOf(w.key.Public().(ed25519.PublicKey))
+	w.Store = must(cluster.Open(cluster.Config{
+		Dir: t.TempDir(), Node: w.Self, Identity: w.key, Now: time.Now, Disk: h.disk, Log: w.Log,
+	}))
+	t.Cleanup(func() { noError(t, w.Store.Close()) })
+	w.run(w.Store.Run)
+
+	w.newComponents()
+	s := service.New(w.Config)
+	w.createCluster(h)
+	s.Start(w.Running)
+	w.run(s.Run, w.Access.Run, w.Access.RunOffboarding, w.Rules.Run)
+	w.run(func(ctx context.Context) error { return w.Expiry.Run(ctx, w.Engine.Refresh) })
+	return &testService{s, t, w.Store}
+}
+
+// run runs loops until the test ends.
+func (w *wiring) run(loops ...func(context.Context) error) {
+	ctx, cancel := context.WithCancel(cluster.WithActor(context.Background(), service.Actor))
+	var g errgroup.Group
+	for _, loop := range loops {
+		g.Go(func() error { return loop(ctx) })
+	}
+	w.t.Cleanup(func() {
+		cancel()
+		if err := g.Wait(); err != nil && !errors.Is(err, context.Canceled) {
+			w.t.Error(err)
+		}
+	})
+}
+
+// newComponents completes w.Config.
+func (w *wiring) newComponents() {
+	self, store, log := w.Self, w.Store, w.Log
+	w.Membership = membership.New(membership.Config{
+		Data: w.Data, Dir: must(datadir.Open(w.Data)), Identity: w.key, Store: store, Listen: mesh.DefaultListen,
+		Network: w.net, Peers: w.Peers, Now: time.Now, Log: log, Publish: w.Events.Publish,
+		Flags:     membership.Advertised{Name: "a", Capacity: w.Capacity},
+		CheckPool: func(netip.Prefix) error { return nil }, RoleChanged: func() {},
+	})
+	w.Virtual = vip.New(vip.Config{Self: self, Log: log})
+	w.Expiry = expiry.New(expiry.Config{Store: store, Now: time.Now, Publish: w.Events.Publish, Log: log})
+	w.Sessions = session.New(session.Config{
+		Self: self, Store: store, Peers: w.Peers, Virtual: w.Virtual, Now: time.Now, Log: log,
+		Offer: func() (int, bool) { return w.Capacity, false }, Silenced: w.Membership.Silenced, Expired: w.Expiry.HasExpired,
+	})
+	table := w.Sessions.Table()
+	w.alarms = alarm.New(alarm.Config{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
+	w.SessionStats = sessionstats.New(sessionstats.Config{
+		Self: self, Store: store, Peers: w.Peers, Sessions: w.Sessions, Alarms: w.alarms.Alarms, Now: time.Now, Log: log,
+	})
+	w.Silence = silence.New(silence.Config{
+		Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired,
+		Least: func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
+	})
+	w.Assessor = assessment.New(self, store, w.Sessions, w.SessionStats)
+	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
+	w.Access = access.New(access.Config{
+		Self: self, Store: store, Keys: w.Membership.GossipKeys, Spread: func(context.Context) {}, Dialer: w.Outbound,
+		Now: time.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
+	})
+	w.History = history.New(history.Config{
+		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: time.Now, Log: log,
+		Limits: func() history.Limits { return history.Limits{Days: 1, FineDays: 1, Bytes: 1e6} },
+		Spare:  func() int64 { return 1e9 },
+	})
+	w.t.Cleanup(func() { noError(w.t, w.History.Close()) })
+}
+
+// createCluster makes the gateway the first member of a cluster, and completes w.Running.
+func (w *wiring) createCluster(h host) {
+	t, ctx := w.t, cluster.WithActor(w.t.Context(), service.Actor)
+	w.Cluster = must(w.Membership.Join(ctx))
+	links := must(mesh.New(mesh.Config{Key: w.key, Cluster: w.Cluster.ID, Network: w.net, SingleGateway: true}))
+	t.Cleanup(func() { noError(t, links.Close()) })
+	w.Engine = must(vpn.New(vpn.Config{
+		PrivateKey: w.Store.WireGuardKeys()[0].Secret, Lookup: w.Sessions.Lookup,
+		Port: devicePort, Bind: vpntest.NewInternet(1).Bind(hostAddr), TUN: vpntest.NewEchoTUN(0),
+	}))
+	t.Cleanup(func() { noError(t, w.Engine.Close()) })
+	w.Sessions.Attach(w.Engine, links)
+	w.alarms.Attach(w.Engine, links)
+	w.SessionStats.Attach(w.Engine, links)
+	noError(t, w.Membership.Start(ctx, links, devicePort))
+	noError(t, w.Store.EditGateway(ctx, w.Self, h.publishPorts))
+
+	w.Running.Mesh = links
+	w.CheckPool = func(netip.Prefix) error { return nil }
+	w.Admin = func() *api.AdminPort { return nil }
+	w.Replication = replication.New(replication.Config{Self: w.Self, Store: w.Store, Mesh: links, Log: w.Log})
+	w.DNS = must(dns.New(dns.Config{Self: w.Self, Store: w.Store, Engine: w.Engine, Mesh: links, Log: w.Log}))
+	w.Alerts = alert.New(alert.Config{
+		Self: w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, Log: w.Log,
+	})
+	w.Rules = must(network.NewRules(network.RulesConfig{
+		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: time.Now, Log: w.Log,
+		Host:         func() (network.OwnHost, error) { return network.HostWith(w.net.Addrs(), nil), nil },
+		DeviceLogins: w.Access.DeviceLogins, LoginsChanged: func() {},
+	}))
+}
+
+// publishPorts writes the ports of the host into its gateway's entry.
+func (h host) publishPorts(g *cluster.Gateway) {
+	if h.noTCP {
+		g.TCP = cluster.TCPOff
+	}
+	if h.page {
+		g.Admin = "https://" + netip.AddrPortFrom(hostAddr, 7443).String()
+	}
+}
+
+// must returns v, and panics if err is not nil.
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// errorOf returns the error of a call that has two results.
+func errorOf[T any](_ T, err error) error { return err }
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// refused reports whether err is an API error with a hint, whose message contains part.
+func refused(err error, part string) bool {
+	e, ok := errors.AsType[*api.Error](err)
+	return ok && strings.Contains(e.Message, part) && e.Hint != ""
+}
+
+// wantRefusal fails the test unless err is refused with the text.
+func wantRefusal(t *testing.T, err error, text string) {
+	t.Helper()
+	if !refused(err, text) {
+		t.Errorf("got the error %v, want %q", err, text)
+	}
+}
+
+func newPublicKey() string {
+	_, public := vpntest.NewKey()
+	return cluster.KeyString(public)
+}
+
+// add adds a device with a new key.
+func (s *testService) add(name string, tags ...string) api.Enrolment {
+	return must(s.AddDevice(s.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: api.Details{Tags: tags}}))
+}
+
+// addOwn adds a device of the person who has a login.
+func (s *testService) addOwn(l api.NewLogin, name string) api.Enrolment {
+	return must(s.AddOwnDevice(api.WithCaller(s.t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: newPublicKey()}))
+}
+
+func (s *testService) changeRules(c api.RuleChange) { must(s.ChangeRules(s.t.Context(), c)) }
+
+// branchNetwork returns one network behind a device.
+func branchNetwork(prefix string) []api.BranchNetwork {
+	return []api.BranchNetwork{{Prefix: netip.MustParsePrefix(prefix)}}
+}

@@ -1,0 +1,310 @@
+package service_test
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// An operator may not write rules, and so may not get a device that rules give more than others.
+func TestOperatorGainsNoRights(t *testing.T) {
+	t.Parallel()
+	t.Run("tags, addresses and keys", func(t *testing.T) {
+		withService(t, func(t *testing.T, s *testService) {
+			admin := t.Context()
+			operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+			tags := func(list string) api.Details { return api.Details{Tags: strings.Split(list, ",")} }
+			add := func(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
+				d.PublicKey = newPublicKey()
+				return s.AddDevice(ctx, d)
+			}
+			var printer api.Enrolment
+			for _, d := range []api.NewDevice{
+				{Name: "plain"},
+				{Name: "named"},
+				{Name: "boss", Details: tags("admins")},
+				{Name: "kiosk", Details: tags("kiosk")},
+				{Name: "office", Networks: branchNetwork("10.20.0.0/16")},
+				{Name: "printer"},
+			} {
+				var err error
+				printer, err = add(admin, d)
+				noError(t, err)
+			}
+			s.changeRules(api.RuleChange{Add: []api.NewRule{
+				{From: "tag:admins", To: "devices"},
+				{From: "tag:kiosk", To: "devices"},
+				{From: "named", To: "devices"},
+				{From: printer.Device.Addresses[0], To: "devices"},
+				{From: "100.64.9.9", To: "devices"},
+				{From: "100.64.0.0/10", To: "gateways"},
+			}})
+			_, err := s.ChangeSettings(admin, map[string]string{"tag-roles": "kiosk=admin+operator,future=admin"})
+			noError(t, err)
+
+			addTagged := func(name, list string) error {
+				_, err := add(operator, api.NewDevice{Name: name, Details: tags(list)})
+				return err
+			}
+			batch := func(details api.Details, addresses ...string) error {
+				b := api.DeviceBatch{Details: details, Devices: []api.BatchDevice{{Name: "many", PublicKey: newPublicKey(), Addresses: addresses}}}
+				plan, err := s.PlanDevices(admin, b)
+				noError(t, err)
+				plan.Batch.Devices[0].Addresses = append(addresses, plan.Batch.Devices[0].Addresses[len(addresses):]...)
+				return s.AddDevices(operator, plan.Batch)
+			}
+			change := func(name, list string) error {
+				_, err := s.ChangeDevice(operator, name, api.DeviceChange{Name: new(name + "2"), Details: tags(list)})
+				return err
+			}
+			invite := func(list string) error {
+				_, err := s.CreateInvitation(operator, api.NewInvitation{Device: "guest", Details: tags(list)})
+				return err
+			}
+			rekey := func(name string) error {
+				_, err := s.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+				return err
+			}
+			for what, err := range map[string]error{
+				"add with a tag of a rule":     addTagged("mine", "other,admins"),
+				"add with a reserved tag":      addTagged("mine", "future"),
+				"add many with the tag":        batch(tags("admins")),
+				"add with a rule's address":    batch(api.Details{}, "100.64.9.9"),
+				"set the tag":                  change("plain", "admins"),
+				"add the tag to many":          errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
+				"add a tag to a tagged device": change("boss", "admins,other"),
+				"untag a tagged device":        change("boss", ""),
+				"invite with the tag":          invite("admins"),
+				"rekey a tagged device":        rekey("boss"),
+				"rekey a named device":         rekey("named"),
+				"rekey by a rule's address":    rekey("printer"),
+				"rekey a branch":               rekey("office"),
+			} {
+				if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Forbidden || e.Hint == "" {
+					t.Errorf("%s: %v", what, err)
+				}
+			}
+			if all, err := s.ListDevices(admin); err != nil || len(all) != 6 {
+				t.Errorf("after the refusals: %+v, %v", all, err)
+			}
+			noError(t, errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
+				change("plain", "kiosk")))
+			must(s.SetDetails(operator, api.DetailChange{Devices: []string{"plain2"}, Details: tags("admins"), Untag: []string{"admins"}}))
+			if tags := must(s.ShowDevice(admin, "plain2")).Tags; len(tags) > 0 {
+				t.Errorf("a tag that one request sets and removes: %v", tags)
+			}
+		})
+	})
+	t.Run("earlier prefixes of the pool", func(t *testing.T) {
+		withService(t, func(t *testing.T, s *testService) {
+			admin := t.Context()
+			operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+			rekeyNew := func(name, pool string) func() error {
+				must(s.ChangeSettings(admin, map[string]string{"pool": pool}))
+				must(s.AddDevice(admin, api.NewDevice{Name: name, PublicKey: newPublicKey()}))
+				return func() error {
+					_, err := s.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+					return err
+				}
+			}
+			rekeyNew("first", "10.78.0.0/16")
+			earlier, current := rekeyNew("earlier", "10.77.0.0/24"), rekeyNew("current", "10.78.5.0/24")
+			s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "10.77.0.0/24", To: "devices"}, {From: "10.78.5.0/24", To: "gateways"}}})
+			if e, ok := errors.AsType[*api.Error](earlier()); !ok || e.Code != api.Forbidden {
+				t.Errorf("a rule names all of the device's earlier prefix: %v", e)
+			}
+			if err := current(); err != nil {
+				t.Errorf("an address that any new device may get: %v", err)
+			}
+		})
+	})
+}
+
+// An invitation gives no tag that its maker may no longer assign.
+func TestInvitationOutlastsNoRight(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		links := map[string]api.Link{}
+		for _, role := range []string{api.RoleOperator, api.RoleAdmin} {
+			maker := api.WithCaller(ctx, api.Caller{Name: role, Role: role, Origin: "https://a"})
+			links[role] = must(s.CreateInvitation(maker, api.NewInvitation{Device: role, Details: api.Details{Tags: []string{"admins"}}}))
+		}
+		must(s.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
+		for role, link := range links {
+			login := must(s.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}))
+			_, err := s.AddOwnDevice(api.WithCaller(ctx, login.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
+			if (err == nil) != (role == api.RoleAdmin) {
+				t.Errorf("invited by the role %s: %v", role, err)
+			}
+		}
+	})
+}
+
+// An operator cannot undo an administrator's revocation of a device that rules give more than others.
+func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		details := func(name, value string) api.Details { return must(api.DetailsOf(map[string]string{name: value})) }
+		var printer api.Enrolment
+		devices := []api.NewDevice{
+			{Name: "plain"},
+			{Name: "named"},
+			{Name: "boss", Details: details("tags", "admins")},
+			{Name: "office", Networks: branchNetwork("10.20.0.0/16")},
+			{Name: "printer"},
+		}
+		for _, d := range devices {
+			d.PublicKey = newPublicKey()
+			printer = must(s.AddDevice(admin, d))
+		}
+		s.changeRules(api.RuleChange{Add: []api.NewRule{
+			{From: "tag:admins", To: "devices"}, {From: "named", To: "devices"}, {From: printer.Device.Addresses[0], To: "devices"},
+		}})
+		for _, d := range devices {
+			check := func(what string, err error) {
+				e, _ := errors.AsType[*api.Error](err)
+				if (d.Name == "plain" && err != nil) || (d.Name != "plain" && (e == nil || e.Code != api.Forbidden)) {
+					t.Errorf("%s %s: %v", what, d.Name, err)
+				}
+			}
+			change := func(c api.DeviceChange) error {
+				_, err := s.ChangeDevice(operator, d.Name, c)
+				return err
+			}
+			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: new(strings.Repeat("a", 32) + " anna")}
+			must(s.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
+			noError(t, change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
+			check("disable and change", change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
+			noError(t, change(api.DeviceChange{Enabled: new(false)}))
+			check("enable", change(api.DeviceChange{Enabled: new(true)}))
+			check("extend", change(api.DeviceChange{Details: details("expires", "2041-01-01T00:00:00Z")}))
+			check("clear the expiry of", errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")})))
+			check("detach", change(api.DeviceChange{Details: details("owner", "")}))
+			noError(t, s.RemoveDevice(admin, d.Name))
+			_, err := s.RestoreDevice(operator, d.Name)
+			if check("restore", err); err != nil {
+				must(s.RestoreDevice(admin, d.Name))
+			}
+		}
+
+		key := must(s.ShowDevice(admin, "named")).ID
+		noError(t, s.RemoveDevice(admin, "named"))
+		time.Sleep(time.Millisecond) // for the same creation time, see TestOperatorCannotInheritRules
+		must(s.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
+		if _, err := s.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
+			t.Errorf("a rule names the device that an operator has added with the name and key of a removed one: %v", err)
+		}
+	})
+}
+
+// Our client follows the options of its file, so they are a remote control for its resolver and its routes.
+func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, anna api.NewLogin) {
+		admin := t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
+		must(s.AddDevice(admin, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+		must(s.AddDevice(admin, api.NewDevice{Name: "boss", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"admins"}}}))
+		must(s.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
+		s.addOwn(anna, "laptop")
+		limit := func(name string, d api.Details) error {
+			return errorOf(s.ChangeDevice(operator, name, api.DeviceChange{Details: d}))
+		}
+		for _, name := range []string{"plain", "boss", "anna.laptop"} {
+			noError(t, limit(name, api.Details{UploadLimit: new("5M")}))
+			must(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{UploadLimit: new("2M")}}))
+			for what, err := range map[string]error{
+				"resolver":  errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
+				"routes":    errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
+				"same file": errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{})),
+				"dry run":   errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
+				"call-at":   errorOf(s.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
+				"clock":     errorOf(s.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
+				"name":      errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
+				"faster":    limit(name, api.Details{UploadLimit: new("3M")}),
+				"unlimited": limit(name, api.Details{UploadLimit: new("none")}),
+				"with more": limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
+			} {
+				if (name == "plain" && err != nil) || (name != "plain" && !refused(err, "may not change "+name)) {
+					t.Errorf("%s of %s: %v", what, name, err)
+				}
+			}
+			must(s.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(false)}))
+			noError(t, s.RemoveDevice(operator, name))
+		}
+	})
+}
+
+// A device gets the RuleID of a removed device if both have the same ID and creation time. An import or an old backup brings such a
+// device back. On the fake clock, adding the key again is enough.
+func TestOperatorCannotInheritRules(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		asOperator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
+		printer := api.NewDevice{Name: "printer", PublicKey: newPublicKey()}
+		must(s.AddDevice(ctx, printer))
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "printer", To: "10.99.0.5"}}})
+		noError(t, s.RemoveDevice(ctx, "printer"))
+		if _, err := s.AddDevice(asOperator, printer); !refused(err, "a rule refers to the device") {
+			t.Fatalf("the operator adds the device again: %v", err)
+		}
+		must(s.AddDevice(ctx, printer))
+		if _, err := s.RekeyDevice(asOperator, "printer", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "a rule refers to the device") {
+			t.Errorf("the operator replaces the key of the device that has come back: %v", err)
+		}
+		noError(t, s.RemoveDevice(ctx, "printer"))
+		time.Sleep(time.Millisecond)
+		must(s.AddDevice(asOperator, printer)) // another device, as far as rules are concerned
+	})
+}
+
+func confirmName(t *testing.T, s *testService, name string) {
+	must(s.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
+}
+
+func TestFreedNameGetsNoRule(t *testing.T) {
+	t.Parallel()
+	for _, taker := range []string{"device", "operator"} {
+		t.Run(taker, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				ctx := t.Context()
+				rule := []api.NewRule{{From: "printer", To: "10.99.0.5"}}
+				apply := func(c api.Config) error { return errorOf(s.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: c})) }
+				withRule := api.Config{Rules: &api.ConfigRules{Rules: rule}}
+				must(s.AddDevice(ctx, api.NewDevice{Name: "printer", PublicKey: newPublicKey()}))
+				noError(t, apply(withRule))
+				noError(t, s.RemoveDevice(ctx, "printer"))
+				if taker == "device" {
+					enrolAs(t, s, enrolKeyOf(ctx, s, api.NewEnrolKey{}), "printer")
+					if _, err := s.ChangeRules(ctx, api.RuleChange{Add: rule}); !refused(err, "chosen by the device itself") {
+						t.Errorf("a new rule: %v", err)
+					}
+				} else {
+					must(s.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+					must(s.ChangeDevice(api.WithCaller(ctx, api.Caller{Role: api.RoleOperator}), "plain", api.DeviceChange{Name: new("printer")}))
+				}
+				withTag := api.Config{Devices: []api.ConfigDevice{{Name: "printer", Details: api.Details{Tags: []string{"admins"}}}}}
+				for what, c := range map[string]api.Config{"rule": withRule, "tag": withTag} {
+					if err := apply(c); !refused(err, "not by an administrator") {
+						t.Errorf("a file with a %s: %v", what, err)
+					}
+				}
+				must(s.TestRules(ctx, api.RuleTest{From: "printer", To: "10.99.0.5:80"}))
+				withKey := api.Config{Rules: withRule.Rules, Devices: []api.ConfigDevice{{Name: "printer", Key: must(s.ShowDevice(ctx, "printer")).ID}}}
+				must(s.ApplyConfig(ctx, api.ConfigApply{Merge: true, DryRun: true, Config: withKey}))
+				if taker == "device" {
+					confirmName(t, s, "printer")
+				} else {
+					s.changeRules(api.RuleChange{Add: rule})
+				}
+				noError(t, apply(withRule))
+				noError(t, apply(withTag))
+			})
+		})
+	}
+}

@@ -1,0 +1,157 @@
+package service_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+func TestNewUserHasTheLeastRole(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		if u := must(s.AddUser(t.Context(), api.NewUser{Name: "ben", Password: "korrekt pferd"})); u.Role != api.RoleUser {
+			t.Errorf("the role is %s", u.Role)
+		}
+	})
+}
+
+func TestAPITokensFollowTheirMaker(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		ctx := t.Context()
+		create := func(by api.Caller, name, role string) string {
+			return must(s.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: name, Role: role})).Secret
+		}
+		parent := create(l.Caller, "parent", api.RoleAdmin)
+		child := create(must(s.Authenticate(ctx, parent)), "child", api.RoleViewer)
+		ofSocket := create(api.Caller{}, "socket", api.RoleAdmin)
+		wantRoles := func(when, ofParent, ofChild string) {
+			t.Helper()
+			time.Sleep(time.Second)
+			listed := map[string]api.APIToken{}
+			for _, token := range must(s.ListAPITokens(ctx)) {
+				listed[token.Name] = token
+			}
+			for name, c := range map[string]struct{ secret, role string }{
+				"parent": {parent, ofParent}, "child": {child, ofChild}, "socket": {ofSocket, api.RoleAdmin},
+			} {
+				caller, err := s.Authenticate(ctx, c.secret)
+				if caller.Role != c.role || (c.role == "" && !refused(err, "anna")) {
+					t.Errorf("%s: %s has the role %q, want %q: %v", when, name, caller.Role, c.role, err)
+				}
+				if shown := listed[name]; (shown.State == api.TokenOpen) != (c.role != "") || (c.role != "" && shown.Role != c.role) {
+					t.Errorf("%s: listed as %+v", when, shown)
+				}
+			}
+		}
+		for _, c := range []struct{ role, ofParent, ofChild string }{
+			{api.RoleOperator, api.RoleOperator, ""}, // an operator cannot read the audit log
+			{api.RoleViewer, api.RoleViewer, api.RoleViewer},
+			{api.RoleUser, "", ""},
+			{api.RoleAdmin, api.RoleAdmin, api.RoleViewer},
+		} {
+			must(s.ChangeUser(ctx, "anna", api.UserChange{Role: &c.role}))
+			wantRoles(c.role, c.ofParent, c.ofChild)
+		}
+		must(s.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
+		wantRoles("disabled", "", "")
+		must(s.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
+		wantRoles("enabled", api.RoleAdmin, api.RoleViewer)
+		noError(t, s.RemoveUser(ctx, "anna"))
+		must(s.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		wantRoles("removed, and a namesake added", "", "")
+	})
+}
+
+// An owner cannot lift a block or an expiry by removing the device and adding its key again.
+func TestOwnerKeepsRestrictedDevices(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		anna := api.WithCaller(t.Context(), l.Caller)
+		expires := func(d time.Duration) api.DeviceChange {
+			return api.DeviceChange{Details: api.Details{Expires: new(time.Now().Add(d).Format(time.RFC3339))}}
+		}
+		for name, change := range map[string]api.DeviceChange{
+			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
+			"limited": {Details: api.Details{UploadLimit: new("1M")}},
+		} {
+			e := s.addOwn(l, name)
+			_, err := s.ChangeDevice(t.Context(), e.Device.ID, change)
+			noError(t, err)
+			time.Sleep(2 * time.Second)
+			if err := s.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
+				t.Errorf("remove %s: %v", name, err)
+			}
+			again, err := s.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
+			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
+				t.Errorf("the %s device can connect again: %v", name, err)
+			}
+		}
+	})
+}
+
+func TestPeopleKeepToTheirOwn(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
+		_, err := s.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
+		if !refused(err, "last administrator") || !refused(s.RemoveUser(anna, "anna"), "last administrator") {
+			t.Errorf("over HTTPS: %v", err)
+		}
+		if u, err := s.ChangeUser(t.Context(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
+			t.Errorf("at the socket: %+v, %v", u, err)
+		}
+
+		others := s.add("server")
+		must(s.ChangeSettings(t.Context(), map[string]string{"device-allowed-ips": "cluster"}))
+		e, err := s.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
+		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
+			t.Fatalf("%+v, %v", e.Device, err)
+		}
+		if !e.FollowsNetworks || len(e.Omitted) > 0 {
+			t.Errorf("the file follows the networks: %v; it names the addresses of the gateways: %v", e.FollowsNetworks, e.Omitted)
+		}
+		time.Sleep(time.Second)
+		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
+			if err := s.RemoveOwnDevice(anna, ref); !refused(err, "no device of yours") {
+				t.Errorf("%s: %v", ref, err)
+			}
+		}
+		if own, err := s.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
+			t.Errorf("%+v, %v", own, err)
+		}
+		err = s.RemoveOwnDevice(anna, e.Device.ID)
+		if all, _ := s.ListDevices(anna); err != nil || len(all) != 1 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}
+
+func wantsLocalFlag(err error) bool {
+	e, ok := errors.AsType[*api.Error](err)
+	return ok && e.Code == api.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
+}
+
+func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		groups := map[string]string{"cn=staff,dc=example": api.RoleAdmin}
+		for i, host := range []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost.", "192.0.2.1", "server.example"} {
+			_, receiver := s.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
+			_, ldap := s.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
+				URL: "ldaps://" + host, BindDN: "cn=search,dc=example", BindPassword: "secret", BaseDN: "dc=example", Groups: groups,
+			}})
+			_, oidc := s.SetDirectory(ctx, api.Directory{OIDC: &api.OIDC{
+				Name: "SSO", Issuer: "https://" + host, ClientID: "gatemesh", ClientSecret: "secret", Groups: groups,
+			}})
+			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
+				if local := i < 4; (local && !wantsLocalFlag(err)) || (!local && err != nil) {
+					t.Errorf("%s at %s: %v", what, host, err)
+				}
+			}
+		}
+		if all := must(s.ListReceivers(ctx)); len(all) != 2 {
+			t.Errorf("%+v", all)
+		}
+	}, func(h *host) { h.outbound.AllowLocal = false })
+}
