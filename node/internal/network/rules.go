@@ -482,11 +482,12 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 // publicResolver stands for any resolver on the internet. Nothing is sent to it.
 var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
 
-// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. It ignores locks, because a locked
-// device must look up the page on which its owner logs in.
+// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. Queries can carry data, so a lock is
+// ignored only if a login may need to look up a name: that of the page, or of a destination such as an OpenID provider.
 func (c *CompiledRules) AllowsPublicDNS(from netip.Addr) bool {
 	d := c.filter.Explain(from, publicResolver, filter.UDP, 53)
-	return d.Allowed || d.Locked
+	loginNeedsNames := c.Layout.NamedPage || len(c.LoginPolicy.Destinations) > 0
+	return d.Allowed || (d.Locked && loginNeedsNames)
 }
 
 // Grant names what allows a new flow: a rule, a default or "built in". It returns "" if the flow is denied.

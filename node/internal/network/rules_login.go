@@ -1,7 +1,9 @@
 package network
 
 import (
+	"cmp"
 	"maps"
+	"net"
 	"net/netip"
 	"net/url"
 	"slices"
@@ -105,7 +107,7 @@ func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Ke
 	}
 }
 
-// addPages sets l.Pages and l.InnerPage. These ports are open regardless of the rules, so only members that serve the page count.
+// addPages sets l.Pages, l.InnerPage and l.NamedPage. These ports are open regardless of the rules, so only members that serve the page count.
 // If a gateway could not open its admin port, another program may be listening there.
 func (l *Layout) addPages(members []cluster.Gateway, self gateway.ID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
@@ -127,9 +129,16 @@ func (l *Layout) addPages(members []cluster.Gateway, self gateway.ID, innerPort 
 			_, adminPort := listensAt(cluster.Gateway{Admin: g.Admin})
 			add(addresses, adminPort[0])
 		}
+		l.NamedPage = l.NamedPage || hasHostName(cmp.Or(g.AdminURL, g.Admin))
 	}
 	slices.SortFunc(l.Pages, netip.AddrPort.Compare)
 	l.Pages = slices.Compact(l.Pages)
+}
+
+// hasHostName reports whether another host must look up a name to open a gateway's admin URL.
+func hasHostName(admin string) bool {
+	u, err := url.Parse(admin)
+	return err == nil && IsRemoteURL(admin) && net.ParseIP(u.Hostname()) == nil
 }
 
 // IsRemoteURL reports whether a gateway's admin URL is set and can be opened on other hosts.

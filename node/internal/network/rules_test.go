@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
@@ -87,8 +88,18 @@ func TestAllowsPublicDNS(t *testing.T) {
 		s := ruleState(t, c.defaults, c.rule)
 		unlocked := s.Compile().AllowsPublicDNS(shop)
 		s.LoginPolicy.Requirements = cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
-		if locked := s.Compile().AllowsPublicDNS(shop); unlocked != c.want || locked != c.want {
-			t.Errorf("%+v: %v, and %v while locked", c, unlocked, locked)
+		if unlocked != c.want || s.Compile().AllowsPublicDNS(shop) {
+			t.Errorf("%+v: %v while unlocked, or allowed while locked", c, unlocked)
+		}
+		named, withProvider := s, s
+		named.Layout.addPages([]cluster.Gateway{{AdminURL: "https://vpn.example.org"}}, gateway.ID{1}, 0)
+		withProvider.LoginPolicy.Destinations = []cluster.Selector{mustSelector(t, "192.0.2.7")}
+		if named.Compile().AllowsPublicDNS(shop) != c.want || withProvider.Compile().AllowsPublicDNS(shop) != c.want {
+			t.Errorf("%+v: wrong while locked, if the login needs names", c)
+		}
+		s.Layout.addPages([]cluster.Gateway{{Admin: "https://192.0.2.1:7443"}}, gateway.ID{1}, 0)
+		if s.Compile().AllowsPublicDNS(shop) {
+			t.Errorf("%+v: allowed while locked, although the page has no name", c)
 		}
 	}
 }
