@@ -302,6 +302,9 @@ func (c *Config) Validate() error {
 		c.Probe = probeNetwork
 	}
 	if c.DialDNS == nil {
+		c.DialDNS = net.DefaultResolver.Dial // if a program redirects its own queries, the forwarded queries follow
+	}
+	if c.DialDNS == nil {
 		c.DialDNS = new(net.Dialer).DialContext
 	}
 	if c.ProbeExit == nil {
