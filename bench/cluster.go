@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -426,15 +427,19 @@ func (ps *processes) close() error {
 	return os.RemoveAll(ps.dir)
 }
 
+// The gateways' ports are below the range that systems assign by themselves. Otherwise any socket might get the port of a killed
+// gateway, which then could not start again.
+const minPort, maxPort = 20_000, 32_000
+
 // freePorts returns n distinct ports that are currently free for both TCP and UDP.
 func freePorts(n int) (ports []string, err error) {
 	for tries := 0; len(ports) < n && tries < n+100; tries++ {
+		port := strconv.Itoa(minPort + rand.IntN(maxPort-minPort))
 		var l net.Listener
-		if l, err = net.Listen("tcp4", "127.0.0.1:0"); err != nil {
-			break
+		if l, err = net.Listen("tcp4", "127.0.0.1:"+port); err != nil {
+			continue
 		}
 		defer l.Close()
-		port := strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
 		var c net.PacketConn
 		if c, err = net.ListenPacket("udp", ":"+port); err == nil {
 			ports, err = append(ports, port), c.Close()

@@ -194,21 +194,35 @@ func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 	return err
 }
 
-// killGateway kills the busiest gateway, and prints what its devices have observed. The gateway that serves the page is the last
-// choice, and the only running gateway is never killed.
-func (d *demoRun) killGateway(ctx context.Context) error {
-	before := d.owners(ctx, d.devices)
-	gateways, err := d.api.gateways(ctx)
-	if err != nil {
-		return fmt.Errorf("list the gateways: %w", err)
-	}
-	gateways = slices.DeleteFunc(gateways, func(g api.Gateway) bool {
-		p := d.cluster.own.named(g.Name)
-		return p == nil || p.hasExited() || !takesDevices(g)
+// awaitTarget returns the busiest gateway, and the gateway of each device. The gateway that serves the page is the last choice.
+// On an overloaded machine the gateways lose sight of each other at times, so awaitTarget waits until one can take over.
+func (d *demoRun) awaitTarget(ctx context.Context) (target api.Gateway, owners map[string]string, ok bool) {
+	ok = until(ctx, d.Timeout, func() bool {
+		owners = d.owners(ctx, d.devices)
+		gateways, _ := d.api.gateways(ctx) // the next attempt may get an answer
+		gateways = slices.DeleteFunc(gateways, func(g api.Gateway) bool {
+			p := d.cluster.own.named(g.Name)
+			return p == nil || p.hasExited() || !takesDevices(g)
+		})
+		var err error
+		target, err = chooseTarget(gateways, owners, "", d.page)
+		return err == nil && len(gateways) > 1
 	})
-	target, err := chooseTarget(gateways, before, "", d.page)
-	if err != nil || len(gateways) < 2 {
+	return target, owners, ok
+}
+
+// killGateway kills a gateway, and prints what its devices have observed. The only running gateway is never killed.
+func (d *demoRun) killGateway(ctx context.Context) error {
+	if running := slices.DeleteFunc(slices.Clone(d.cluster.own.all), (*process).hasExited); len(running) < 2 {
 		d.printEvent(fmt.Sprintf("No other gateway could take over. Press %c to start a gateway.", KeyStart))
+		return nil
+	}
+	target, before, ok := d.awaitTarget(ctx)
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if !ok {
+		d.printEvent("No gateway was killed, because no other gateway accepts devices.")
 		return nil
 	}
 	d.fleet.resetGaps()

@@ -234,11 +234,17 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 }
 
 // awaitRecovery waits until each device has a reply to a ping sent after its gateway was gone, or until the timeout. It then waits
-// for the duration settle, so that a second gap is measured too, and returns when that period began.
+// for the duration settle, so that a second gap is measured too, and returns when that period began. If a second gap spans the whole
+// period, as on an overloaded machine, the period is extended to the end of the gap, again until the timeout.
 func (r *run) awaitRecovery(ctx context.Context, devices []*fleetDevice, gone, settle time.Duration) (time.Duration, error) {
 	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
 	settling := r.fleet.now()
-	return settling, loop.Sleep(ctx, settle)
+	if err := loop.Sleep(ctx, settle); err != nil {
+		return settling, err
+	}
+	silentAgain := func(d record) bool { return d.answered >= gone && d.heard < settling }
+	until(ctx, r.Timeout, func() bool { return len(filterDevices(devices, silentAgain)) == 0 })
+	return settling, ctx.Err()
 }
 
 // chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most devices of

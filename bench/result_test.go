@@ -227,6 +227,29 @@ func TestSilenceAfterOutage(t *testing.T) {
 	}
 }
 
+// A device is served again after the outage, and then gets no reply for longer than the time to settle.
+func TestSecondGapIsNoSilence(t *testing.T) {
+	const settle, timeout = time.Second, 30 * time.Second
+	for gap, want := range map[time.Duration]int{3 * settle: 0, 2 * timeout: 1} {
+		synctest.Test(t, func(t *testing.T) {
+			r := &run{Config: Config{Timeout: timeout}}
+			r.fleet.epoch = time.Now().Add(-time.Minute)
+			d := &fleetDevice{record: record{answered: 2, heard: 3}}
+			defer time.AfterFunc(gap, func() {
+				d.mu.Lock()
+				defer d.mu.Unlock()
+				d.heard = r.fleet.now()
+			}).Stop()
+			settling, err := r.awaitRecovery(t.Context(), []*fleetDevice{d}, 1, settle)
+			o := outage{gone: 1, stopped: r.fleet.now()}
+			o.sortDevices([]*fleetDevice{d}, nil, settling)
+			if err != nil || o.silent != want {
+				t.Errorf("gap of %v: %d silent devices, want %d; error %v", gap, o.silent, want, err)
+			}
+		})
+	}
+}
+
 func TestProgress(t *testing.T) {
 	for width, want := range map[int]string{0: "note\nworking\nworking\n", 5: "\rwork\r    \rnote\n" + strings.Repeat("\rwork", 15) + "\r    \r"} {
 		synctest.Test(t, func(t *testing.T) {

@@ -117,13 +117,17 @@ func (d *terminalDemo) checkCleanExit() {
 
 // The test is not parallel: with the race detector, gateways that share two cores with the script tests cannot answer the demo's
 // 3,000 pings per second.
+//
+// Any gateway may be killed: if two gateways have paused, all devices are at the third, even if that gateway serves the page.
 func TestDemoInTerminal(t *testing.T) {
 	d := startDemo(t)
+	d.press("k") // before the demo's own countdown begins
 	link := d.expect(`(https://127\.0\.0\.1:\d+)/#/login/(\S+)\r`)
-	d.press("k")
-	killed := d.expect(`Killed (gw[23]), which served ([1-9]\d*) devices`)
-	d.expect(killed[2] + " of " + killed[2] + " devices served again")
+	killed := d.expect(`Killed (gw\d), which served ([1-9]\d*) device`)
+	d.expect(killed[2] + " of " + killed[2] + " devices? served again")
 	d.expect(killed[1] + ` killed +0 \r`)
+	d.press("s")
+	d.expect("Started " + killed[1] + " again")
 
 	browser := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}}
 	resp, err := browser.Post(link[1]+"/api/v1/login/code", "application/json", strings.NewReader(`{"code":"`+link[2]+`"}`))
@@ -133,8 +137,6 @@ func TestDemoInTerminal(t *testing.T) {
 		t.Errorf("the link does not log in: %s %s", resp.Status, body)
 	}
 
-	d.press("s")
-	d.expect("Started " + killed[1] + " again")
 	d.press("q")
 	d.checkCleanExit()
 }
