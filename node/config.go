@@ -90,6 +90,8 @@ type Config struct {
 	Ephemeral bool
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
+	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. Only the web page differs.
+	Demo bool
 	// FlagAdvice completes the hints that ask for another flag.
 	FlagAdvice api.FlagAdvice
 	// Import is a WireGuard server to import before any device is served, unless it was imported earlier. It may be nil.

@@ -175,7 +175,7 @@ func New(cfg Config) (*Node, error) {
 		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
-		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, FlagAdvice: cfg.FlagAdvice,
+		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, Demo: cfg.Demo, FlagAdvice: cfg.FlagAdvice,
 	})
 	n.clients = follow.New(follow.Config{
 		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },

@@ -40,6 +40,8 @@ type Overview struct {
 	AlwaysOn  Presence         `json:"always_on"` // the watched devices that are not branches
 	Now       LoadSample       `json:"now"`
 	Traffic   []Traffic        `json:"traffic"` // each live gateway's share of Now
+	// Demo means that this is a temporary cluster on one machine, as in `gatemesh demo`.
+	Demo bool `json:"demo,omitempty"`
 }
 
 // Presence counts devices that are neither disabled nor expired.
@@ -87,7 +89,9 @@ type Move struct {
 	From    string    `json:"from"`
 	To      []string  `json:"to"`
 	Devices int       `json:"devices"`
-	Gap     *float64  `json:"gap_ms"` // for a failover: the longest outage of any device; nil: unknown
+	// Gap is the time from a failed gateway's last heartbeat until the last of its devices was served again; nil: unknown. The
+	// gateway may have served devices after that heartbeat, so this is not the gap that a device observes.
+	Gap *float64 `json:"gap_ms"`
 }
 
 // GatewayProblem is a Check that has not passed, and the gateway that has the problem.

@@ -180,7 +180,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	cfg.FlagAdvice = flagAdvice(data, given.c.String(configFlag.Name), cfg.Container)
 	cfg.AdminOptional = given.value("admin", "") == "" // a busy admin port is an error only if --admin was set
 	if given.c.Command.Name == benchGateway {
-		cfg.MDNS = node.MDNSOff
+		cfg.MDNS, cfg.Demo = node.MDNSOff, true
 	}
 	// Config represents "off" and the default ACME URL as an empty field.
 	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {

@@ -121,8 +121,19 @@ func TestBrowserEditing(t *testing.T) {
 	p.fill("Address pool", "172.29.0.0/16")
 	p.click("Save")
 	p.see("Saved the setting.", "172.29.0.0/16")
-	p.click("Change Balancing policy", "Round robin", "Save")
+	p.click("Change How a device gets its gateway", "Round robin", "Save")
 	p.seeNo("Least loaded")
+	for search, want := range map[string]string{
+		"mtu":               "Change Packet size (MTU) of devices,Change Packet size (MTU) of gateways",
+		"Gateways  MTU":     "Change Packet size (MTU) of gateways",
+		"owner-grace-hours": "Change Keep access without LDAP or OpenID for",
+		"172.29":            "Change Address pool",
+	} {
+		p.fill("Search the settings", search)
+		p.until(script(`probe.names(".setting button").join() == %s`, want))
+	}
+	p.fill("Search the settings", "nonsense")
+	p.inspect("No setting matches")
 
 	p.open(read[string](p, `probe.find("Documentation").href`))
 	p.inspect("prints, for every command", "cluster set")

@@ -58,7 +58,7 @@ func TestBrowserFailures(t *testing.T) {
 	second.Kill()
 	p.see("berlin cannot see "+second.Name, "Not reachable")
 	servedBy(first)
-	p.inspect(second.Name + " failed 1 device moved to " + first.Name + " after a gap of")
+	p.inspect(second.Name + " failed 1 device moved to " + first.Name + ", at most")
 
 	// The page's own gateway dies, and comes back.
 	p.click("Devices")

@@ -109,7 +109,7 @@ func TestBrowserTour(t *testing.T) {
 		{[]string{"Actions for " + g.Name, "Show adoption code", "Show code"}, "Revoke code"},
 		{[]string{"Add gateway", "Is already running"}, "Its adoption code"},
 		{[]string{"Settings"}, "Address pool"},
-		{[]string{"Change UDP port"}, "Change a setting"},
+		{[]string{"Change UDP port for devices"}, "Change a setting"},
 		{[]string{"Users"}, "Logged in now"},
 		{[]string{"Add user"}, "Repeat password"},
 		{[]string{"Settings", "Directory"}, "Connect LDAP"},

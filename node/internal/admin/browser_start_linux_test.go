@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/chromedp/chromedp"
+
 	"gatemesh/node/lab/labtest"
 )
 
@@ -52,6 +54,8 @@ func TestBrowserFirstStart(t *testing.T) {
 	p.inspect("The two passwords differ")
 	p.fill("Repeat password", password)
 	p.click("Create administrator")
+	p.inspect("Add more gateways?")
+	p.click("Continue with one gateway")
 	p.inspect("Add your first device")
 	p.click("Add device")
 	p.inspect("Waiting for my-phone to connect")
@@ -60,10 +64,40 @@ func TestBrowserFirstStart(t *testing.T) {
 	p.inspect("Your first device is connected", "my-phone is connected as "+phone.Config.Addresses[0].Addr().String())
 	p.click("Go to the overview")
 	p.inspect("A single gateway failure can cause an outage.")
+	p.see("1 of 1,024")
+	if full := read[float64](p, `(bar => bar.firstChild.offsetWidth / bar.offsetWidth)(document.querySelector(".load .meter"))`); full > 0.05 {
+		t.Errorf("one device of 1,024 fills %.0f %% of the bar", 100*full)
+	}
 	p.click("Devices")
 	p.inspect("1 device, 1 connected")
 	p.click("my-phone")
 	p.inspect("Served since", phone.Addr.String())
+}
+
+// TestBrowserFirstStartWithTwoGateways checks that the first device's file lists a gateway that was added in the wizard, and
+// that the page shows the notes on the file.
+func TestBrowserFirstStartWithTwoGateways(t *testing.T) {
+	s := newSite(t)
+	berlin := s.gateway("berlin")
+	berlin.CLI("cluster", "set", "device-dns", "10.0.0.53") // the lab has no resolver
+	p := s.person("anna", berlin)
+	p.open(setupLink(t, berlin))
+	p.click("Continue")
+	p.see("Where do devices reach this gateway?", "Public address")
+	p.click("Continue")
+	p.fill("Name", "anna")
+	p.fill("Password", password)
+	p.fill("Repeat password", password)
+	p.click("Create administrator", "Add a gateway", "Create join token")
+	paris := s.gateway("paris", "--join", strings.TrimPrefix(p.copyable("Copy command"), "gatemesh up --join "))
+	p.see("paris joined.")
+	p.click("Done")
+	p.must(run(p, chromedp.Reload()))
+	p.inspect("The cluster has 2 gateways: berlin and paris.")
+	p.click("Continue")
+	p.choose("Kind of device", "Linux with wg-quick")
+	p.click("Add device", "Show the file")
+	p.inspect(paris.Public().String(), "DNS = 10.0.0.53", "install the package openresolv")
 }
 
 func TestBrowserJoin(t *testing.T) {

@@ -70,7 +70,8 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	alerts := r.Alerts.Stats()
 	o.Alerts = alerts.Warning + alerts.Critical
 	o.Branches, o.AlwaysOn = s.presence()
-	rates := s.load.update(s.cfg.Now(), living, false)
+	o.Demo = s.cfg.Demo
+	rates := s.load.rates(living)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
 	for _, g := range living {
 		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
@@ -152,13 +153,15 @@ func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (de
 }
 
 const (
-	loadPeriod     = time.Minute
-	maxLoadSamples = int(day / loadPeriod)
+	// The time between two samples is the gateway's uptime divided by loadResolution, within these bounds. So a plot since the
+	// start is detailed from the first seconds on.
+	minLoadPeriod, maxLoadPeriod = time.Second, time.Minute
+	loadResolution               = 30
+	// maxLoadSamples bounds the samples of a day, of which the first 30 minutes have about 150.
+	maxLoadSamples = int(day/maxLoadPeriod) + 150
 	maxLoadAnswer  = 288 // maximum number of samples in a response: one per five minutes of a day
-	// earlySamples is the number of samples up to which a gateway also takes a sample whenever the web page polls. This fills
-	// the plots quickly.
-	earlySamples = 60
-	earlyPeriod  = 4 * time.Second
+	// reportTime is the time after its start within which a gateway has heard from the other live gateways.
+	reportTime = 4 * time.Second
 	// minRateTime is the shortest interval for computing a rate, because packets arrive in bursts.
 	minRateTime = time.Second
 )
@@ -215,27 +218,45 @@ func (s loadSample) named(name func(gateway.ID) string) api.LoadSample {
 
 // loadHistory is the cluster's load, from the heartbeats of its gateways.
 type loadHistory struct {
-	mu       sync.Mutex // guards the fields below
-	samples  []loadSample
-	recorded time.Time // time of the last sample, by the monotonic clock
-	slow     meter     // rates as of the last sample
-	quick    meter     // rates as of the last call of update
+	mu      sync.Mutex // guards the fields below
+	samples []loadSample
+	slow    meter // rates as of the last sample
+	quick   meter // rates as of the last call of rates or record
 }
 
-// update returns the rates since the previous call. It records a sample if one is due, or if the always argument is true.
-func (h *loadHistory) update(now time.Time, living []session.Gateway, always bool) meter {
+// rates returns the rates since the previous call of rates or record.
+func (h *loadHistory) rates(living []session.Gateway) meter {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.quick = h.quick.next(living)
-	if always || (len(h.samples) < earlySamples && time.Since(h.recorded) >= earlyPeriod) {
-		h.slow, h.recorded = h.slow.next(living), time.Now()
-		sample := h.slow.sample(now)
-		h.samples = slices.DeleteFunc(h.samples, func(s loadSample) bool { // also drops future samples after a clock change
-			return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day
-		})
-		h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples-earlySamples):], sample)
-	}
 	return h.quick
+}
+
+// record adds a sample, and drops the samples that are a day old.
+func (h *loadHistory) record(now time.Time, living []session.Gateway) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.quick, h.slow = h.quick.next(living), h.slow.next(living)
+	sample := h.slow.sample(now)
+	h.samples = slices.DeleteFunc(h.samples, func(s loadSample) bool { // also drops future samples after a clock change
+		return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day
+	})
+	h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples):], sample)
+}
+
+// run records samples until ctx ends. The function observe returns the live gateways, and whether these are all members. Just
+// after the start a missing member may not have reported yet, so run then records no sample, which would look like an outage.
+func (h *loadHistory) run(ctx context.Context, now func() time.Time, observe func() (living []session.Gateway, all bool)) {
+	for started := time.Now(); ; {
+		living, all := observe()
+		uptime := time.Since(started)
+		if all || uptime >= reportTime {
+			h.record(now(), living)
+		}
+		if loop.Sleep(ctx, min(max(uptime/loadResolution, minLoadPeriod), maxLoadPeriod)) != nil {
+			return
+		}
+	}
 }
 
 // downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last. A
@@ -262,7 +283,6 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 // Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 	names, _ := s.membersEver()
-	s.load.update(s.cfg.Now(), s.sessions.Gateways(), false)
 	s.load.mu.Lock()
 	samples := downsample(s.load.samples, maxLoadAnswer)
 	s.load.mu.Unlock()
@@ -273,11 +293,11 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 	return out, nil
 }
 
-// loadLoop samples the cluster's load until ctx ends. The first sample is delayed until the other gateways have reported, so
-// that it does not look like an outage.
+// loadLoop samples the cluster's load until ctx ends.
 func (s *Service) loadLoop(ctx context.Context) error {
-	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
-		s.load.update(s.cfg.Now(), s.sessions.Gateways(), true)
-	}
+	s.load.run(ctx, s.cfg.Now, func() ([]session.Gateway, bool) {
+		all := len(s.missingMembers(s.peers.View())) == 0
+		return s.sessions.Gateways(), all
+	})
 	return nil
 }

@@ -28,7 +28,7 @@ func TestLoadOfTwoDays(t *testing.T) {
 		case 20: // another one is back after a split, with all that it has ever carried
 			living = append(living, session.Gateway{Node: gateway.ID{1}, Rx: uint64(minute) << 40, At: now})
 		}
-		h.update(now, living, true)
+		h.record(now, living)
 	}
 	load := downsample(h.samples, maxLoadAnswer)
 	if len(load) != maxLoadAnswer || now.Sub(load[0].Time) < 23*time.Hour || now.Sub(load[0].Time) > day {
@@ -38,6 +38,37 @@ func TestLoadOfTwoDays(t *testing.T) {
 		if s.Sessions != 7 || s.Rx > 1000 || s.Rx < 800 {
 			t.Fatalf("%+v", s)
 		}
+	}
+}
+
+// TestLoadIsSampledFromTheStart checks the samples of a gateway that nobody asks for its load.
+func TestLoadIsSampledFromTheStart(t *testing.T) {
+	for _, tt := range []struct {
+		name           string
+		allAfter, runs time.Duration // the time until all members have reported, and until the gateway stops
+		first          time.Duration
+		samples        int
+	}{
+		{"all members report at once", 0, 10 * time.Second, 0, 11},
+		{"a member reports late", 2 * time.Second, 10 * time.Second, 2 * time.Second, 9},
+		{"a member is down", day, 10 * time.Second, reportTime, 7},
+		{"an hour", 0, time.Hour, 0, 185},
+		{"nearly a day", 0, day - time.Minute, 0, 1564},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ctx, cancel := context.WithTimeout(t.Context(), tt.runs+time.Millisecond)
+				defer cancel()
+				var h loadHistory
+				started := time.Now()
+				h.run(ctx, time.Now, func() ([]session.Gateway, bool) {
+					return []session.Gateway{{Sessions: 7}}, time.Since(started) >= tt.allAfter
+				})
+				if first := h.samples[0].Time.Sub(started); first != tt.first || len(h.samples) != tt.samples {
+					t.Errorf("%d samples from %v on, want %d from %v on", len(h.samples), first, tt.samples, tt.first)
+				}
+			})
+		})
 	}
 }
 
@@ -73,7 +104,7 @@ func TestLoadByGateway(t *testing.T) {
 	for _, alive := range []int{2, 2, 2, 1, 1, 1} { // b is idle, and then fails
 		now = now.Add(time.Minute)
 		a.At, b.At, a.Rx, a.Tx = now, now, a.Rx+600, a.Tx+1200
-		h.update(now, []session.Gateway{a, b}[:alive], true)
+		h.record(now, []session.Gateway{a, b}[:alive])
 	}
 	text := func(samples []loadSample) (all []string) {
 		for _, s := range samples {

@@ -80,6 +80,8 @@ type Config struct {
 	KnowsPublic bool
 	// Container is true if the gateway runs in a container.
 	Container bool
+	// Demo is reported as api.Overview.Demo.
+	Demo bool
 	// FlagAdvice completes the hints of errors and of the verdict.
 	FlagAdvice api.FlagAdvice
 }

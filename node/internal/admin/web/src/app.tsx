@@ -17,7 +17,7 @@ import { FlowsPage } from "./flows"
 import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
 import { Invitations } from "./invitations"
-import { firing, goneSince, knownGateways, overview, pageOf, useLive } from "./live"
+import { firing, goneSince, isDemo, knownGateways, overview, pageOf, problems, useLive } from "./live"
 import { Login } from "./login"
 import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
@@ -29,7 +29,7 @@ import { Rules } from "./rules"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
 import { Users } from "./users"
-import { OpenedLink, Wizard, wizardStep } from "./wizard"
+import { isAfterLogin, OpenedLink, Wizard, wizardStep } from "./wizard"
 
 function App() {
   const [error, setError] = useState<Refusal>()
@@ -49,7 +49,7 @@ function App() {
   if (link.value && link.value.kind != "invite") return <OpenedLink key={link.value.code} {...link.value} />
   if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
   if (caller?.totp_missing) return <TOTPMissing />
-  if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer()))
+  if (wizardStep.value == "joined" || caller?.method == "setup link" || (isAfterLogin(wizardStep.value) && may.administer()))
     return <Wizard />
   return caller ? <Shell /> : <Login />
 }
@@ -145,7 +145,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
         {o && <small>at {o.status.gateway}</small>}
       </div>
       <nav aria-label="Sections" class={expanded ? "expanded" : ""}>
-        {may.watch() && item("", "overview", "Overview", o?.problems?.length, true)}
+        {may.watch() && item("", "overview", "Overview", problems.value.length, true)}
         {may.watch() && item("alerts", "alerts", "Alerts", firing.value.filter(a => !a.silenced_by).length, true)}
         {may.watch() && item("history", "history", "History")}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
@@ -207,7 +207,7 @@ function Banner() {
       </div>
     )
   }
-  if (!status?.failed?.length) return null
+  if (!status?.failed?.length || isDemo.value) return null
   const they = status.failed.length == 1 ? "It is" : "They are"
   return (
     <div class="banner">

@@ -31,9 +31,8 @@ function changeText({ field, before, after }: AuditChange) {
 
 /** Long IDs and long lists of fields are folded away. */
 export function What({ record: r }: { record: AuditRecord }) {
-  const brief = r.object
-    .replace(/^login /, "")
-    .replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
+  const object = r.action.startsWith("log ") ? r.object.replace(/^login /, "") : r.object
+  const brief = object.replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
   const changes = (r.changes ?? []).map(changeText)
   return (
     <details>

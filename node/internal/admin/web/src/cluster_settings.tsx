@@ -1,11 +1,12 @@
 // The settings of the cluster.
+import { useState } from "preact/hooks"
 import { asRefusal, call, may, Refusal, urlOf } from "./api"
 import { Choice, confirm, expecting, Field, Lines, listOf, Tick, type Values } from "./form"
 import { capital, number, sentence } from "./format"
 import { overview, useRead } from "./live"
 import { type SettingForm, settingForms, settingGroups } from "./setting_forms"
 import type { Setting } from "./types"
-import { Card, Loaded, Note, Said } from "./ui"
+import { Card, Empty, Loaded, Note, Said, Search } from "./ui"
 
 /** Returns the form of a setting. A setting that the page does not know is entered as text. */
 const formOf = (s: Setting): SettingForm =>
@@ -117,27 +118,48 @@ function Row({ setting: s }: { setting: Setting }) {
   )
 }
 
-function byGroup(all: Setting[]): [string, Setting[]][] {
-  const listed = (forms: object) => Object.keys(forms).flatMap(name => all.filter(s => s.name == name))
-  const groups = Object.entries(settingGroups).map(([title, forms]): [string, Setting[]] => [title, listed(forms)])
-  return [...groups, ["Other settings", all.filter(s => !settingForms[s.name])]]
+/** Reports whether each word of a search is in the setting's row, its group's title or its name on the command line. */
+function matches(s: Setting, group: string, search: string) {
+  const form = formOf(s),
+    text = [group, s.name, form.label, form.help, display(s.value, form)].join(" ").toLowerCase()
+  return wordsOf(search.toLowerCase()).every(word => text.includes(word))
 }
 
-export const ClusterSettings = () => (
-  <Loaded read={useRead(urlOf("listSettings"))}>
-    {all =>
-      byGroup(all).map(
-        ([title, rows]) =>
-          rows.length > 0 && (
-            <Card title={title}>
-              <ul class="list">
-                {rows.map(s => (
-                  <Row key={s.name} setting={s} />
-                ))}
-              </ul>
-            </Card>
-          ),
-      )
-    }
-  </Loaded>
-)
+/** Returns the settings that match a search, in groups that are not empty. */
+function byGroup(all: Setting[], search: string) {
+  const listed = (forms: object) => Object.keys(forms).flatMap(name => all.filter(s => s.name == name))
+  return Object.entries(settingGroups)
+    .map(([title, forms]) => ({ title, rows: listed(forms) }))
+    .concat({ title: "Other settings", rows: all.filter(s => !settingForms[s.name]) })
+    .map(({ title, rows }) => ({ title, rows: rows.filter(s => matches(s, title, search)) }))
+    .filter(group => group.rows.length)
+}
+
+function Groups({ all, search }: { all: Setting[]; search: string }) {
+  const groups = byGroup(all, search)
+  if (!groups.length)
+    return (
+      <Empty icon="search" title="No setting matches">
+        <p>Try fewer words.</p>
+      </Empty>
+    )
+  return groups.map(({ title, rows }) => (
+    <Card key={title} title={title}>
+      <ul class="list">
+        {rows.map(s => (
+          <Row key={s.name} setting={s} />
+        ))}
+      </ul>
+    </Card>
+  ))
+}
+
+export function ClusterSettings() {
+  const [search, setSearch] = useState("")
+  return (
+    <>
+      <Search label="Search the settings" value={search} onInput={setSearch} />
+      <Loaded read={useRead(urlOf("listSettings"))}>{all => <Groups all={all} search={search} />}</Loaded>
+    </>
+  )
+}

@@ -9,7 +9,7 @@ import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More, Tick } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from "./format"
 import { kindOf } from "./kinds"
-import { useRead } from "./live"
+import { isDemo, useRead } from "./live"
 import { changeOwner, OwnerLink } from "./owner"
 import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
@@ -42,7 +42,7 @@ export const Marks = ({ device: d }: { device: Device }) => (
     {d.speed_limits && <Badge>limited</Badge>}
     {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
-    {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
+    {d.reach?.dependent && !isDemo.value && <Badge tone="warn">at risk</Badge>}
     {d.watched && !d.networks?.length && <Badge>always on</Badge>}
     {d.problems?.map(p => p != "offline" && <Badge tone="warn">{p}</Badge>)}
   </>
@@ -316,7 +316,7 @@ function Details({ device: d }: { device: Device }) {
           </Card>
         </div>
         <LineQuality key={d.id} device={d} />
-        {!!d.reach?.failures?.length && (
+        {!!d.reach?.failures?.length && !isDemo.value && (
           <Card title="If a gateway fails">
             <Checks checks={d.reach.failures.map(f => outcome(f, d))} />
           </Card>

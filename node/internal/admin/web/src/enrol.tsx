@@ -23,7 +23,7 @@ import { KindField, kindOf } from "./kinds"
 import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, Enrolment, FileOptions } from "./types"
-import { Copy, Icon, Note, QR, Trouble } from "./ui"
+import { Copy, Icon, Note, QR, Said, Trouble } from "./ui"
 
 export interface MadeFile {
   enrolment: Enrolment
@@ -129,6 +129,14 @@ here is the VPN access for ${name}.
 The file is your key. Use it on this one device, do not share it, and delete this message afterwards.
 `
 
+/** What the file's client needs, such as resolvconf, and why the device may not fail over. */
+const FileNotes = ({ of }: { of: Enrolment }) =>
+  of.notes?.map(n => (
+    <Note tone={n.result == "ok" ? "idle" : "warn"}>
+      <Said text={n.text} /> <Said text={n.hint} />
+    </Note>
+  ))
+
 /** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
 export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
   const { name, addresses, networks, login } = enrolment.device,
@@ -178,6 +186,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
             Replace <code>{"<private key>"}</code> with the device's private key, then load the file on the device.
           </p>
         )}
+        <FileNotes of={enrolment} />
         {login?.url && !login.until && (
           <Note>
             This device is locked until its owner logs in. With the tunnel on, open{" "}
@@ -435,6 +444,7 @@ function BatchFiles({ plan, files, keyless, ...p }: { plan: DevicePlan; files: B
         <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
       )}
       {keyless > 0 && <p>The files of {count(keyless, "device")} with a public key in the list lack the private key.</p>}
+      <FileNotes of={plan.common} />
       <div class="buttons">
         <button class={saved ? "" : "primary"} onClick={() => (download("devices.zip", files), setSaved(true))}>
           <Icon name="download" />

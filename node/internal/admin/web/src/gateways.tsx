@@ -10,7 +10,7 @@ import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
 import { gateways, overview, pageOf, useRead } from "./live"
 import { ClusterMap } from "./map"
 import { historyLink } from "./route"
-import { colourOf, roundUp } from "./series"
+import { colourOf } from "./series"
 import type { Drained, Gateway, ResetDone } from "./types"
 import { Badge, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Trouble, When } from "./ui"
 
@@ -43,15 +43,10 @@ export const Version = ({ gateway: g }: { gateway: Gateway }) => (
   </>
 )
 
-/**
- * Shows a gateway's devices. The bars of all gateways share a scale that fits the busiest gateway, so that they show the balance
- * at any size. A tick marks the capacity if it is within that scale.
- */
+/** Shows a gateway's devices, and how much of its capacity they take. */
 export function GatewayLoad({ gateway: g }: { gateway: Gateway }) {
   if (g.state != "alive") return <span class="soft">No data</span>
-  const scale = roundUp(Math.max(5, ...gateways.value.map(x => x.sessions))),
-    percent = (n: number, of: number) => (100 * n) / of
-  const full = g.capacity ? Math.floor(percent(g.sessions, g.capacity)) : 0
+  const full = g.capacity ? Math.floor((100 * g.sessions) / g.capacity) : 0
   return (
     <div class="load">
       <span>
@@ -64,10 +59,7 @@ export function GatewayLoad({ gateway: g }: { gateway: Gateway }) {
         <span class="soft"> of {number(g.capacity)}</span>
         {full >= 80 && <Badge tone={full >= 100 ? "warn" : "idle"}>{full} % full</Badge>}
       </span>
-      <div class="bar" aria-hidden="true">
-        {g.sessions > 0 && <i style={{ width: percent(g.sessions, scale) + "%", background: colourOf(g.name) }} />}
-        {g.capacity <= scale && <b style={{ left: percent(g.capacity, scale) + "%" }} title="Capacity" />}
-      </div>
+      <Meter value={g.sessions} of={g.capacity} label={"Capacity in use at " + g.name} colour={colourOf(g.name)} />
     </div>
   )
 }

@@ -85,13 +85,19 @@ export function useRead<T>(url: Url<T> | false, pace: Pace = {}): Read<T> {
       if (cache.size > maxCached) cache.delete(cache.keys().next().value!)
       setRead(old => ({ ...old, ...r }))
     })
-  }, [url])
+  }, [url, pace.every])
   return read
 }
 
 /** The overview, which every page for staff roles needs. */
 export const overview = signal<Read<Overview>>({ total: 0 })
 export const gateways = computed(() => overview.value.data?.gateways ?? [])
+export const isDemo = computed(() => !!overview.value.data?.demo)
+
+/** The problems that need attention. The demo kills gateways on purpose, and all of its devices depend on one machine. */
+export const problems = computed(() =>
+  (overview.value.data?.problems ?? []).filter(p => !isDemo.value || !["gateway-down", "devices-dependent"].includes(p.name)),
+)
 
 /** The alerts that fire. */
 export const firing = signal<ClusterAlert[]>([])
@@ -216,7 +222,8 @@ export function useLive() {
   }, [staff, login.value, alertCount.value])
   useLayoutEffect(() => {
     if (!staff) return
-    return follow(urlOf("showOverview"), { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {
+    // The gateway caches the overview for a second. An earlier read would miss the end of a failover.
+    return follow(urlOf("showOverview"), { on: ["devices", "sessions", "gateways", "other"], gap: 1200, every: 2000 }, r => {
       overview.value = { ...overview.peek(), ...r }
       if (r.data) rememberGateways(r.data)
     })

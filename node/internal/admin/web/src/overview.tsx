@@ -8,12 +8,26 @@ import { count, duration, names, number, rate } from "./format"
 import { GatewayLoad, GatewayState, Version } from "./gateways"
 import { zoom } from "./history"
 import { AddGateway } from "./joining"
-import { firing, overview, useRead } from "./live"
+import { firing, isDemo, overview, problems, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, historyLink } from "./route"
 import { bandsOf, lastDaySamples, marksOf } from "./series"
 import type { History, LoadSample, Loss, Move, Overview } from "./types"
-import { Card, Checks, Empty, type Finding, Icon, Loaded, Note, Said, Table, useTitle, When } from "./ui"
+import {
+  Card,
+  Checks,
+  type Children,
+  Empty,
+  type Finding,
+  Icon,
+  Loaded,
+  Note,
+  Said,
+  Table,
+  type Tone,
+  useTitle,
+  When,
+} from "./ui"
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
@@ -36,15 +50,16 @@ function movesOf(o: Overview, h?: History) {
 
 export function OverviewPage() {
   useTitle("Overview")
-  const load = useRead(urlOf("listLoad"), { on: ["gateways"], gap: 5000, every: 30_000 }).data ?? [],
-    history = useRead(urlOf("showHistory"), { on: ["gateways"], gap: 5000, every: 300_000 }).data
+  const pace = isDemo.value && { gap: 1000, every: 2000 } // the demo's plots span only seconds
+  const load = useRead(urlOf("listLoad"), { on: ["gateways"], gap: 5000, every: 30_000, ...pace }).data ?? [],
+    history = useRead(urlOf("showHistory"), { on: ["gateways"], gap: 5000, every: 300_000, ...pace }).data
   return (
     <Loaded read={overview.value}>
       {o => (
         <div class="stack">
-          <Assessment o={o} />
-          <RecentFailover o={o} />
-          <Problems o={o} />
+          {o.demo ? <DemoHeadline o={o} /> : <Assessment o={o} />}
+          {!o.demo && <RecentFailover o={o} />}
+          <Problems />
           <Presences o={o} />
           <Load o={o} load={load} history={history} />
           <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
@@ -58,6 +73,18 @@ export function OverviewPage() {
     </Loaded>
   )
 }
+
+const Headline = ({ tone, title, children }: { tone: Tone; title: string; children: Children }) => (
+  <header class={"assessment " + tone}>
+    <span class="seal">
+      <Icon name={tone} />
+    </span>
+    <div>
+      <h1>{title}</h1>
+      {children}
+    </div>
+  </header>
+)
 
 function Assessment({ o }: { o: Overview }) {
   const calm = !o.problems?.length && !o.alerts && !firing.value.length,
@@ -76,44 +103,67 @@ function Assessment({ o }: { o: Overview }) {
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
-    <header class={"assessment " + tone}>
-      <span class="seal">
-        <Icon name={tone} />
-      </span>
-      <div>
-        <h1>{critical ? "Many devices have fallen silent." : `${lead}${verdict}.`}</h1>
+    <Headline tone={tone} title={critical ? "Many devices have fallen silent." : `${lead}${verdict}.`}>
+      {o.can_lose_one && !critical ? (
+        <p>
+          <Said text={o.because} /> <Said text={o.connections.text} />{" "}
+          <a href="docs/production.md" target="_blank">
+            Checklist for production
+          </a>
+        </p>
+      ) : (
         <p>
           <Said text={(critical ? verdict + ", " : "") + "because " + o.because} />
         </p>
-        {o.hint && !alone && (
-          <p class="hint">
-            <Said text={o.hint} />
-          </p>
-        )}
-        <p>
-          <Said text={o.connections.text.replace(/^o/, "O") + "."} />
+      )}
+      {o.hint && !alone && (
+        <p class="hint">
+          <Said text={o.hint} />
         </p>
-        {o.connections.hint && (
-          <p class="hint">
-            <Said text={o.connections.hint} />
-          </p>
+      )}
+      {(alone || unused) && (
+        <div class="actions">
+          {alone && (
+            <button class="primary" onClick={() => show(<AddGateway />)}>
+              Add a second gateway
+            </button>
+          )}
+          {unused && (
+            <button class={alone ? "" : "primary"} onClick={() => show(<AddDevice />)}>
+              Add the first device
+            </button>
+          )}
+        </div>
+      )}
+    </Headline>
+  )
+}
+
+/** Tells of the latest failover. A demo has no verdict: its gateways share one machine, so the verdict would always be bad. */
+function DemoHeadline({ o }: { o: Overview }) {
+  const { gateways, sessions, devices } = o.status,
+    down = (o.gateways ?? []).filter(g => g.state != "alive").map(g => g.name),
+    m = o.moves?.find(m => m.cause == "failover")
+  const absent = down.length > 0 && `${names(down)} ${down.length == 1 ? "is" : "are"} down`,
+    event = m ? `${m.from} failed, ${count(m.devices, "device")} moved` : absent || "no gateway has failed yet",
+    present = absent || (m ? `${m.from} is running again` : `${count(gateways, "gateway")} are running`)
+  return (
+    <Headline tone={sessions < devices ? "idle" : "ok"} title={`Demo on one machine: ${event}.`}>
+      <p>
+        {m && (
+          <>
+            They moved to {names(m.to)} <When time={m.time} />.{" "}
+          </>
         )}
-        {(alone || unused) && (
-          <div class="actions">
-            {unused && (
-              <button class="primary" onClick={() => show(<AddDevice />)}>
-                Add the first device
-              </button>
-            )}
-            {alone && (
-              <button class={unused ? "" : "primary"} onClick={() => show(<AddGateway />)}>
-                Add a second gateway
-              </button>
-            )}
-          </div>
-        )}
-      </div>
-    </header>
+        Now {present}, and {number(sessions)} of {count(devices, "simulated device")} are connected.
+      </p>
+      {!!m?.gap_ms && (
+        <p class="hint">
+          The takeover was complete {duration(m.gap_ms)} after the last heartbeat of {m.from}. The terminal shows a different
+          measurement: the gap between replies at the devices.
+        </p>
+      )}
+    </Headline>
   )
 }
 
@@ -133,9 +183,9 @@ function RecentFailover({ o }: { o: Overview }) {
   )
 }
 
-function Problems({ o }: { o: Overview }) {
-  if (!o.problems?.length) return null
-  const findings = o.problems.map((p): Finding => {
+function Problems() {
+  if (!problems.value.length) return null
+  const findings = problems.value.map((p): Finding => {
     const finding = { ...p, code: p.name, name: p.text.includes(p.gateway) ? "" : p.gateway }
     // The page can show what these commands would, and each device's page says what to do.
     if (p.hint.includes("`gatemesh device list`"))
@@ -170,7 +220,7 @@ function Load({ o, load, history }: { o: Overview; load: LoadSample[]; history?:
       samples={samples}
       bands={bandsOf(samples)}
       marks={marksOf(history?.events)}
-      since={Math.min(samples[0].from, now - 60_000)}
+      since={Math.min(samples[0].from, now - 10_000)}
       until={now}
       details={{ devices: () => `of ${number(o.status.devices)}`, traffic: s => `${rate(s.rx)} in, ${rate(s.tx)} out` }}
       onZoom={zoom}
@@ -223,7 +273,7 @@ const GatewayTable = ({ o }: { o: Overview }) => (
       { head: "Devices", class: "fifth", cell: g => <GatewayLoad gateway={g} /> },
       { head: "Data path", class: "md", cell: g => g.dataplane || "–" },
       { head: "Version", class: "md", cell: g => <Version gateway={g} /> },
-      {
+      !o.demo && {
         head: "If it failed now",
         class: "third prose",
         cell: g => <IfItDied because={o.because} loss={o.losses?.find(l => l.gateway == g.name)} />,
@@ -233,7 +283,7 @@ const GatewayTable = ({ o }: { o: Overview }) => (
 )
 
 function movedText(m: Move) {
-  const gap = m.gap_ms == null ? "" : m.gap_ms ? ` after a gap of ${duration(m.gap_ms)}` : " without a gap"
+  const gap = m.gap_ms ? `, at most ${duration(m.gap_ms)} after the last heartbeat of ${m.from}` : ""
   return `${count(m.devices, "device")} moved to ${names(m.to) || "other gateways"}${gap}.`
 }
 

@@ -29,31 +29,36 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
   Devices: {
     pool: {
       label: "Address pool",
-      help: "New devices get their addresses from this prefix. Existing devices keep their addresses.",
+      help: "The range from which new devices get their addresses. Existing devices keep their addresses.",
       input: { text: "100.64.0.0/12" },
     },
     "device-allowed-ips": {
       label: "Routed through the tunnel",
-      help: "The destinations in new configuration files. The word “cluster” stands for the pool and all networks.",
+      help: "What new devices send through the VPN: AllowedIPs in their files. The word “cluster” stands for all devices and networks.",
       input: { lines: "cluster\n192.0.2.0/24" },
       empty: "All traffic",
     },
     "device-dns": {
-      label: "DNS of devices",
-      help: "The resolvers and search domains in new configuration files.",
+      label: "DNS servers of devices",
+      help: "The DNS servers and search domains in new configuration files. The word “none” leaves them out.",
       input: { lines: "10.0.0.53\nexample.com" },
-      empty: "None",
+      empty: "As “DNS inside the tunnel” says",
     },
-    "device-mtu": { label: "MTU of devices", help: "Applies to devices without their own MTU.", input: mtu, empty: "Automatic" },
+    "device-mtu": {
+      label: "Packet size (MTU) of devices",
+      help: "Lower it if large transfers stall. Applies to devices without their own MTU.",
+      input: mtu,
+      empty: "Automatic",
+    },
     "branch-summary": {
-      label: "Range of all branches",
-      help: "Prefixes that cover all branches, so that a new branch needs no new configuration files.",
+      label: "Address range of all branch networks",
+      help: "A range that covers the LANs behind all branch routers, also future ones. A new branch then changes no other device's file.",
       input: { lines: "10.20.0.0/14" },
       empty: "None",
     },
     "tag-roles": {
       label: "Who may assign a tag",
-      help: "A tag that is not listed here needs an administrator if a rule uses it.",
+      help: "Access rules can give rights to a tag. Unless it is listed here, only administrators may assign such a tag.",
       input: { lines: "kiosk=operator\nservers=admin" },
       empty: "No tags listed",
     },
@@ -74,8 +79,8 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
   },
   "Distribution of devices": {
     policy: {
-      label: "Balancing policy",
-      help: "Chooses the gateway for a device that connects.",
+      label: "How a device gets its gateway",
+      help: "Decides which gateway serves a device that connects.",
       input: {
         choices: [
           ["least-loaded", "Least loaded"],
@@ -85,13 +90,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       },
     },
     rebalance: {
-      label: "Rebalance connected devices",
-      help: "A gateway or site that joins or returns gradually gets its share of the connected devices.",
+      label: "Move devices to new and restarted gateways",
+      help: "Connected devices move gradually, until each gateway has its share.",
       input: onOff,
     },
     "steering-addresses": {
-      label: "Steer stock devices to",
-      help: "Other gateways serve a device through a proxy. A router with a full tunnel may reach only the addresses in its file.",
+      label: "Addresses that WireGuard apps may be sent to",
+      help: "When a device moves, it may be sent to the new gateway's address. Otherwise its packets are forwarded there. Some routers reach only the addresses in their file.",
       input: {
         choices: [
           ["file", "The addresses in the device’s file"],
@@ -100,14 +105,14 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       },
     },
     "policy-preferences": {
-      label: "Preferred gateways",
+      label: "Preferred gateways by tag",
       help: "The gateway or site that serves the devices with a tag, if possible. The first matching entry applies.",
       input: { lines: "warehouse=gw2\nparis=site:paris" },
       empty: "None",
     },
     "load-balancer": {
-      label: "Load balancer",
-      help: "What is in front of gateways that share a public address.",
+      label: "Load balancer in front of the gateways",
+      help: "Only for gateways that share one public address: how packets to that address reach a gateway.",
       input: {
         choices: [
           ["", "Not specified"],
@@ -119,8 +124,8 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       },
     },
     "return-routes": {
-      label: "Routes back to the devices",
-      help: "How routed networks find a gateway.",
+      label: "How your routers reach the devices",
+      help: "Only for networks without NAT, whose routers need a route to the devices. Tells the cluster whether that route survives a failure.",
       input: {
         choices: [
           ["static", "A static route to a gateway or a virtual address"],
@@ -130,8 +135,8 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       },
     },
     "client-balancers": {
-      label: "Load balancers by tag",
-      help: "The gatemesh client on a device with the tag tries this address first.",
+      label: "First address for the gatemesh client, by tag",
+      help: "On a device with the tag, the client tries this address first, such as a load balancer. WireGuard apps ignore it.",
       input: { lines: "warehouse=lb.example.com:51820" },
       empty: "None",
     },
@@ -145,33 +150,33 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
   Gateways: {
     joins: { label: "New gateways may join", help: "While this is off, no key or join token admits a gateway.", input: onOff },
     "join-hosts": {
-      label: "Join only from",
+      label: "Gateways may join only from",
       help: "The addresses, prefixes and host names from which gateways may join.",
       input: { lines: "192.0.2.0/24\ngw4.example.com" },
       empty: "Anywhere",
     },
     "max-instances": {
-      label: "Maximum serving gateways",
-      help: "Limits how many gateways serve devices.",
+      label: "Maximum number of gateways that serve devices",
+      help: "Above this number, the gateways that joined last serve no devices.",
       input: { number: [1, 10_000], unit: "gateways" },
       empty: "No limit",
     },
     "gateway-port": {
-      label: "UDP port",
-      help: "The port for devices on gateways without their own port, from their next start.",
+      label: "UDP port for devices",
+      help: "Applies to gateways without their own port, from their next start.",
       input: { number: [1, 65535], unit: "" },
       empty: "51820",
       warning: "Devices whose file has the old port cannot reach a gateway that has restarted.",
     },
     "gateway-mtu": {
-      label: "MTU of gateways",
-      help: "Applies from each gateway's next start.",
+      label: "Packet size (MTU) of gateways",
+      help: "The largest packet that a gateway sends into the tunnel. Applies from each gateway's next start.",
       input: mtu,
       empty: "1,420 bytes",
     },
     "gateway-nat": {
       label: "NAT in front of gateways",
-      help: "The NAT between the gateways and the internet.",
+      help: "For gateways with private addresses, as in a cloud. With one-to-one NAT, more devices can move between gateways.",
       input: {
         choices: [
           ["", "Not specified"],
@@ -181,27 +186,33 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       },
     },
   },
-  Names: {
+  DNS: {
     dns: {
       label: "DNS inside the tunnel",
-      help: "The gateways answer the DNS queries of devices.",
-      input: onOff,
+      help: "The gateways answer the DNS queries of devices. New files that route all traffic through the tunnel use them.",
+      input: {
+        choices: [
+          ["forward", "Forward queries", "Devices and gateways have no names."],
+          ["on", "Forward queries, and name devices", "All new files use the gateways for DNS."],
+          ["off", "Off"],
+        ],
+      },
       warning: "While it is off, devices that use the gateways for DNS cannot resolve names.",
     },
     "dns-domain": {
-      label: "Domain",
-      help: "The domain of the names of devices and gateways.",
+      label: "Domain of devices and gateways",
+      help: "A device is found as NAME.DOMAIN, if “DNS inside the tunnel” names devices.",
       input: { text: "vpn.example.com" },
     },
     "dns-resolvers": {
-      label: "Upstream resolvers",
-      help: "They answer for all other names, or for one domain.",
+      label: "DNS servers that the gateways ask",
+      help: "The gateways forward queries to these servers. An entry with a domain applies only to that domain.",
       input: { lines: "9.9.9.9\ncorp.example.com=10.0.0.53" },
       empty: "Those of each gateway's host",
     },
     "dns-public-name": {
-      label: "One name for all gateways",
-      help: "The endpoint in new configuration files, with an optional port.",
+      label: "Public host name of the cluster",
+      help: "New devices connect to this name instead of one gateway's address. It may have a port.",
       input: { text: "vpn.example.com" },
       empty: "None",
     },
@@ -213,21 +224,21 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { number: [1, 720], unit: "hours" },
     },
     "require-login": {
-      label: "Devices that need a login",
+      label: "Devices that need their owner's login",
       help: "Tags and groups whose devices stay locked until their owner has logged in. It is easier to edit them under Access rules.",
       input: { lines: "tag:laptop=12h", commas: true },
       empty: "None",
       warning: "Devices that you add here are locked at once.",
     },
     "login-destinations": {
-      label: "Reachable before a login",
+      label: "What devices may reach before that login",
       help: "What a locked device may reach besides this page, such as an OpenID provider. The rules must allow it, too.",
       input: { lines: "192.0.2.7:tcp/443\nnetwork:sso", commas: true },
       empty: "Nothing else",
     },
     "totp-roles": {
-      label: "Roles that need one-time codes",
-      help: "Applies to local users and to people of a directory.",
+      label: "Roles that need two-factor login",
+      help: "These people need a one-time code from an authenticator app. Applies to local users and to people of a directory.",
       input: {
         ticks: [
           ["admin", "Administrator"],
@@ -240,13 +251,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       warning: "Users of these roles who have no codes yet, perhaps you, can do nothing until they have set them up.",
     },
     "own-devices": {
-      label: "Own devices per person",
-      help: "How many devices each person may add for themselves.",
+      label: "Devices that each person may add",
+      help: "How many devices a person may add for themselves, under My devices.",
       input: { number: [0, 100], unit: "devices" },
     },
     "owner-grace-hours": {
-      label: "Grace period without the directory",
-      help: "A person's devices are disabled if the directory does not confirm the person for this long.",
+      label: "Keep access without LDAP or OpenID for",
+      help: "A person's devices are disabled if the directory has not confirmed their account for this long.",
       input: { number: [1, 2160], unit: "hours" },
     },
     "admin-names": {

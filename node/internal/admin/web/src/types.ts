@@ -1531,6 +1531,7 @@ export interface Overview {
   always_on: Presence
   now: LoadSample
   traffic: Array<Traffic> | null
+  demo?: boolean
 }
 
 export interface OwnDeviceList {

@@ -234,9 +234,9 @@ export const Facts = ({ of, grid }: { of: Record<string, Children>; grid?: boole
   </dl>
 )
 
-export const Meter = ({ value, of, label }: { value: number; of: number; label: string }) => (
+export const Meter = ({ value, of, label, colour }: { value: number; of: number; label: string; colour?: string }) => (
   <div class="meter" role="meter" aria-label={label} aria-valuenow={Math.min(value, of)} aria-valuemin={0} aria-valuemax={of}>
-    {value > 0 && <i style={{ width: Math.min(100, (100 * value) / (of || 1)) + "%" }} />}
+    {value > 0 && <i style={{ width: Math.min(100, (100 * value) / (of || 1)) + "%", background: colour }} />}
   </div>
 )
 

@@ -2,19 +2,25 @@
 import { batch, signal } from "@preact/signals"
 import { useEffect, useRef, useState } from "preact/hooks"
 import { asRefusal, call, logIn, loginReason, me, urlOf } from "./api"
+import { show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair, useOnline } from "./enrol"
 import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, Tick, type Values } from "./form"
+import { count, names } from "./format"
+import { AddGateway } from "./joining"
 import { KindField } from "./kinds"
-import { useLive, useRead } from "./live"
+import { gateways, useLive, useRead } from "./live"
 import { link } from "./route"
 import type { Gateway } from "./types"
 import { type Children, Entrance, Icon, Loaded, Note } from "./ui"
 
-const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", device: "First device" }
+const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", gateways: "Gateways", device: "First device" }
 type Step = keyof typeof steps | "joined" | ""
 
 /** It is kept for this tab, to survive a reload. */
 export const wizardStep = signal<Step>(sessionStorage.wizard ?? "")
+
+/** Reports whether a step needs the administrator's own login instead of the setup link. */
+export const isAfterLogin = (step: Step) => step == "gateways" || step == "device"
 
 function goTo(step: Step) {
   sessionStorage.wizard = step == "joined" ? "" : step
@@ -38,7 +44,7 @@ export function OpenedLink({ kind, code }: { kind: string; code: string }) {
 export function Wizard() {
   const step = wizardStep.value
   if (step == "joined") return <Joined />
-  if (step == "device" && me.value?.method != "setup link") return <FirstDevice />
+  if (isAfterLogin(step) && me.value?.method != "setup link") return step == "gateways" ? <MoreGateways /> : <FirstDevice />
   return step == "address" ? <Address /> : step == "admin" ? <Administrator /> : <Cluster />
 }
 
@@ -223,9 +229,9 @@ function Administrator() {
       throw e
     }
     created.current = true
-    sessionStorage.wizard = "device"
+    sessionStorage.wizard = "gateways"
     const caller = await call("logIn", account)
-    batch(() => (goTo("device"), (me.value = caller)))
+    batch(() => (goTo("gateways"), (me.value = caller)))
   }
   return (
     <Frame step="admin" title="Create the administrator">
@@ -234,6 +240,32 @@ function Administrator() {
         <Field label="Name" name="name" autocomplete="username" required />
         <NewPassword />
       </Form>
+    </Frame>
+  )
+}
+
+/** This step precedes the first device, whose file can list only the gateways that exist when it is made. */
+function MoreGateways() {
+  useLive()
+  const all = gateways.value.map(g => g.name),
+    several = all.length > 1
+  return (
+    <Frame step="gateways" title="Add more gateways?">
+      <p>
+        With a second gateway on another machine, devices stay connected when one gateway fails. Add it before your devices,
+        because a device's file lists the gateways. If you add it later, you may have to renew their files.
+      </p>
+      {several && (
+        <Note tone="ok">
+          The cluster has {count(all.length, "gateway")}: {names(all)}.
+        </Note>
+      )}
+      <div class="buttons">
+        <button onClick={() => show(<AddGateway />)}>Add a gateway</button>
+        <button class="primary" onClick={() => goTo("device")}>
+          {several ? "Continue" : "Continue with one gateway"}
+        </button>
+      </div>
     </Frame>
   )
 }

@@ -38,7 +38,7 @@ const commands: [words: string, path: string][] = [
   ["device set", "Devices › Edit"],
   ["directory", "Directory"],
   ["dns", ""],
-  ["dns set", "Settings › Names"],
+  ["dns set", "Settings › DNS"],
   ["doctor", "Health › Run checks"],
   ["drain", "Gateways › Drain"],
   ["drain --undo", "Gateways › Resume"],
