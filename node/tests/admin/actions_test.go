@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
 )
 
 func TestRestoreDevice(t *testing.T) {
@@ -156,6 +157,69 @@ func TestEncryptedBackup(t *testing.T) {
 			logged := slices.DeleteFunc(nodetest.Must(a.ListAudit(ctx, api.AuditQuery{})), func(r api.AuditRecord) bool { return r.Action != "restore" })
 			if err != nil || out.Devices != 1 || len(logged) != restores {
 				f.T.Errorf("dry run %t: %+v, %v; logged %+v", q.DryRun, out, err, logged)
+			}
+		}
+	})
+}
+
+func TestNewFilesHavePresharedKeys(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "one, many and rekeyed", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a := f.T.Context(), f.Last()
+		seen := map[string]bool{"": true}
+		connects := func(i int, private [32]byte, e api.Enrolment, text string) {
+			f.T.Helper()
+			if n := strings.Count(text, "\nPresharedKey = "+e.PresharedKey+"\n"); seen[e.PresharedKey] || n < 2 || n != strings.Count(text, "[Peer]") {
+				f.T.Errorf("no new preshared key for each peer:\n%s", text)
+			}
+			seen[e.PresharedKey] = true
+			time.Sleep(100 * time.Millisecond)
+			f.RepliesWithin(time.Second, f.Connect(i, private, e, f.Gateways[0]))
+		}
+		private, added := f.Enrol(a, "laptop")
+		connects(1, private, added, added.Text)
+		if renewed := nodetest.Must(a.RenewDeviceFile(ctx, "laptop", api.FileOptions{})); renewed.PresharedKey != added.PresharedKey {
+			f.T.Error("a renewed file has another preshared key")
+		}
+
+		private, public := vpntest.NewKey()
+		rekeyed := nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public)}))
+		connects(2, private, rekeyed, rekeyed.Text)
+
+		for _, none := range []bool{true, false} {
+			_, public = vpntest.NewKey()
+			if nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public), NoPresharedKey: none})).PresharedKey != "" {
+				f.T.Error("a device whose client takes no preshared key gets one")
+			}
+		}
+
+		private, public = vpntest.NewKey()
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "till", PublicKey: cluster.KeyString(public)}}, Texts: true}
+		plan := nodetest.Must(a.PlanDevices(ctx, batch))
+		if err := a.AddDevices(ctx, plan.Batch); err != nil {
+			f.T.Fatal(err)
+		}
+		connects(3, private, plan.Enrolment(0), plan.Texts[0])
+	})
+}
+
+func TestClusterKeysAreNoDeviceKeys(t *testing.T) {
+	t.Parallel()
+	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, g, _ *nodetest.Gateway, anna api.NewLogin) {
+		ctx := t.Context()
+		file := nodetest.Must(g.AddDevice(ctx, api.NewDevice{Name: "first", PublicKey: nodetest.NewPublicKey()}))
+		for _, key := range []string{file.PublicKey, file.Backups[0].PublicKey} {
+			config := api.Config{Devices: []api.ConfigDevice{{Name: "filed", Key: key}}}
+			for what, err := range map[string]error{
+				"add":   nodetest.ErrorOf(g.AddDevice(ctx, api.NewDevice{Name: "second", PublicKey: key})),
+				"own":   nodetest.ErrorOf(g.AddOwnDevice(api.WithCaller(ctx, anna.Caller), api.NewOwnDevice{Name: "pc", PublicKey: key})),
+				"rekey": nodetest.ErrorOf(g.RekeyDevice(ctx, "first", api.NewKey{PublicKey: key})),
+				"batch": nodetest.ErrorOf(g.PlanDevices(ctx, api.DeviceBatch{Devices: []api.BatchDevice{{Name: "many", PublicKey: key}}})),
+				"file":  nodetest.ErrorOf(g.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: config})),
+			} {
+				if !nodetest.Refused(err, "belongs to the cluster") {
+					t.Errorf("%s: %v", what, err)
+				}
 			}
 		}
 	})

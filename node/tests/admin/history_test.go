@@ -7,7 +7,9 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/node/api"
@@ -101,5 +103,112 @@ func TestHistory(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		tells(f, f.History(a, "b"), "b started", "a lost contact with b", "b was evicted at a")
+	})
+}
+
+// Listeners get an event for everything that happens in the life of a cluster.
+func TestEvents(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1200)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		var mu sync.Mutex // guards seen
+		seen := map[string]api.Event{}
+		go func() {
+			_ = a.Monitor(ctx, func(e api.Event) error {
+				mu.Lock()
+				defer mu.Unlock()
+				seen[e.Kind+" "+e.Gateway+" "+e.Device] = e
+				return nil
+			})
+		}()
+		told := func(what string) {
+			t.Helper()
+			time.Sleep(time.Second)
+			mu.Lock()
+			defer mu.Unlock()
+			if _, ok := seen[what]; !ok {
+				t.Errorf("%q was not told; %d others were", what, len(seen))
+			}
+		}
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		told("joined b ")
+		told("up b ")
+		told("changed b ")
+		devices := nodetest.Connected(t, w, 4, a)
+		for _, d := range devices {
+			if d.At(t, a, b) == a {
+				told("connected a " + d.Name)
+			} else {
+				told("steered b " + d.Name)
+			}
+		}
+		b.Kill()
+		told("failed b ")
+		told("taken over b ")
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+			t.Error(err)
+		}
+		told("evicted b ")
+	})
+}
+
+// A device connects, its gateway drains, and the next gateway is killed. Both survivors tell the same story.
+func TestTransitionsTellTheStory(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a drain and a failure", 3, 1, func(f *nodetest.Fleet) {
+		ctx, d := f.T.Context(), f.Devices[0]
+		owner := func() *nodetest.Gateway {
+			time.Sleep(100 * time.Millisecond) // a device that stays silent for longer after a takeover gets a handshake
+			f.RepliesWithin(2*time.Second, d)
+			time.Sleep(3 * time.Second) // until the next successor has its standby copy
+			return d.At(f.T, f.Gateways...)
+		}
+		first := owner()
+		nodetest.Must(first.Drain(ctx, api.Drain{}))
+		second := owner()
+		second.Kill()
+		f.Gateways = slices.DeleteFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g == second })
+		third := owner()
+
+		want := strings.NewReplacer("#1", first.Name, "#2", second.Name, "#3", third.Name).Replace(`
+#1 active: the device connected
+#1 transferring: #1 is draining, and offers the device to #2
+#1 transferred: #2 accepted the device
+#1 none: #2 heard the device, and now serves it
+#3 claimed: #2 is down, so #3 is taking over
+#3 active: #3 heard the device, and the session continues`)
+		for _, g := range f.Gateways {
+			got := nodetest.Must(g.ShowDeviceWith(ctx, d.Name, api.DeviceExtras{Transitions: true})).Transitions
+			var story string
+			for _, x := range got.List {
+				if !strings.HasPrefix(x.Reason, "new handshake") { // an idle device gets some while a gateway is down
+					story += fmt.Sprintf("\n%s %s: %s", x.Gateway, x.Phase, x.Reason)
+				}
+			}
+			if story != want || !slices.Equal(got.Unanswered, []string{second.Name}) {
+				f.T.Errorf("%s has no answer from %q, and says:%s\nwant:%s", g.Name, got.Unanswered, story, want)
+			}
+		}
+
+		for _, keepNames := range []bool{false, true} {
+			_, files := diagnosticsAt(f.T, first, keepNames)
+			file := files[third.Name+"/transitions.json"]
+			if !strings.Contains(file, second.Name+" is down") || strings.Contains(file, `"`+d.Name+`"`) != keepNames {
+				f.T.Errorf("keep names %v: %s", keepNames, file)
+			}
+		}
+		key := nodetest.Must(first.ShowDevice(ctx, d.Name)).ID
+		f.OK(third.RemoveDevice(ctx, d.Name))
+		time.Sleep(time.Second)
+		_, files := diagnosticsAt(f.T, third, true)
+		if file := files[third.Name+"/transitions.json"]; !strings.Contains(file, "was removed") || strings.Contains(file, key[:20]) {
+			f.T.Errorf("after the removal: %s", file)
+		}
 	})
 }

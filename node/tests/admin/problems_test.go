@@ -1,15 +1,21 @@
 package admin
 
 import (
+	"context"
 	"fmt"
+	"io"
+	"net"
+	"net/http"
 	"net/netip"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -245,5 +251,105 @@ func TestChangeOfGatewayPort(t *testing.T) {
 		if nodetest.Must(a.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
 			f.T.Errorf("after the renewal: %+v", nodetest.Status(f.T, a).Problems)
 		}
+	})
+}
+
+func TestDoctor(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1100)
+		a, b, x := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "x")
+		want := func(name, result, text string) {
+			t.Helper()
+			if c := nodetest.Checked(t, a, name); c.Result != result || !strings.Contains(c.Text, text) || (result != api.OK &&
+				c.Hint == "") {
+				t.Errorf("%+v, want %s", c, result)
+			}
+		}
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		want("mdns", api.OK, "not tested")
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		want("gateways", api.OK, "all 2")
+		want("reachable", api.OK, "the other gateway can")
+		want("clock", api.OK, "within 1 ms")
+		want("multicast", api.OK, "gateways seen from this cluster: 1, from other clusters: 0")
+		want("versions", api.OK, "")
+
+		b.Stop()
+		b.Skew(-90 * time.Second)
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		want("clock-wrong", api.Fail, "up to 1m30s; behind: b")
+
+		// Another cluster with this key is created out of reach.
+		a.Disconnect()
+		b.Disconnect()
+		time.Sleep(5 * time.Second)
+		x.Start()
+		w.WaitReady(10*time.Second, x)
+		w.Enrol(x, "phone") // or it would join the older one
+		want("gateway-down", api.Fail, "a cannot see b")
+		a.Reconnect()
+		time.Sleep(5 * time.Second)
+		want("duplicate-cluster", api.Fail, "has the same key: "+x.Addr.String())
+		if _, err := a.Drain(context.Background(), api.Drain{}); err != nil {
+			t.Error(err)
+		}
+		want("gateway-drained", api.Warn, "is drained")
+		b.Reconnect()
+	})
+}
+
+func withHealthPort(c *node.Config) { c.Health = ":8080" }
+
+// askHealth asks the health port of a gateway, and returns status and body.
+func askHealth(f *nodetest.Fleet, g *nodetest.Gateway, path string) string {
+	f.T.Helper()
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return f.Net.Host(meshtest.Addr(99)).Dial(ctx, netip.AddrPortFrom(g.Addr, 8080))
+	}
+	client := http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
+	resp, err := client.Get("http://gateway" + path)
+	if err != nil {
+		f.T.Fatal(err)
+	}
+	defer resp.Body.Close()
+	body, _ := io.ReadAll(resp.Body)
+	return fmt.Sprint(resp.StatusCode, " ", string(body))
+}
+
+// wantHealth checks the beginning of what askHealth returns.
+func wantHealth(f *nodetest.Fleet, g *nodetest.Gateway, path, want string) {
+	f.T.Helper()
+	if got := askHealth(f, g, path); !strings.HasPrefix(got, want) {
+		f.T.Errorf("%s of %s: %q, want %q", path, g.Name, got, want)
+	}
+}
+
+func TestHealthPort(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "it follows the gateway", 2, 1, func(f *nodetest.Fleet) {
+		g := f.Last()
+		for _, path := range []string{"/livez", "/readyz", "/healthz"} {
+			wantHealth(f, g, path, "200 ok\n")
+		}
+		wantHealth(f, g, "/role", "200 active\n")
+		wantHealth(f, g, "/api/v1/status", "404")
+		if _, err := g.Drain(f.T.Context(), api.Drain{}); err != nil {
+			f.T.Fatal(err)
+		}
+		wantHealth(f, g, "/readyz", "503 draining: ")
+		wantHealth(f, g, "/healthz", "200 ok\n")
+	}, withHealthPort)
+
+	nodetest.WithFleet(t, "it answers during a join that takes long", 0, 0, func(f *nodetest.Fleet) {
+		g := f.Gateway(1, "a")
+		g.Start(withHealthPort, func(c *node.Config) { c.Join = meshtest.Addr(2).String() })
+		time.Sleep(3 * time.Second)
+		wantHealth(f, g, "/livez", "200 ok\n")
+		wantHealth(f, g, "/readyz", "503 starting: waiting for its network or its cluster\n")
+		wantHealth(f, g, "/healthz", "503 [+]loops ok\n[-]gateway-starting failed")
 	})
 }

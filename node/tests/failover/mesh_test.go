@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -337,5 +339,70 @@ func TestRestartAll(t *testing.T) {
 		w.WaitReady(8*time.Second, a, b, c)
 		took := w.Wait("the client is back without help", 20*time.Second, func() bool { return d.Ping(nodetest.Inner, time.Second) })
 		t.Logf("the client was back after %v", took)
+	})
+}
+
+// Devices arrive at one gateway, in the long form 300 in a minute.
+func TestGossipAloneSpreadsDevices(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "no link carries the load", 0, 0, func(f *nodetest.Fleet) {
+		for i := range 3 {
+			f.Gateways = append(f.Gateways, f.Gateway(i+1, string(rune('a'+i))))
+			f.Last().Start(func(c *node.Config) { c.GossipLoadOnly = true })
+		}
+		f.WaitReady(15*time.Second, f.Gateways...)
+		a := f.Gateways[0]
+		nodetest.Set(f.T, a, cluster.SettingRebalance, "off") // rebalancing would count the rows of the session table
+		devices, pause := testenv.Size(18, 300), testenv.Size(time.Second, 200*time.Millisecond)
+		for i := range devices {
+			next := time.Now().Add(pause)
+			d := f.Device(i+1, fmt.Sprint("d", i+1), a, a)
+			if !d.Ping(nodetest.Inner, time.Second) {
+				f.T.Fatalf("%s: no reply", d.Name)
+			}
+			f.Devices = append(f.Devices, d)
+			time.Sleep(time.Until(next))
+		}
+		time.Sleep(time.Second)
+		got, share := f.Sessions(), devices/3
+		f.T.Logf("the gateways serve %v devices", got)
+		if tolerance := max(share/10, 2); slices.Max(got) > share+tolerance || slices.Min(got) < share-tolerance {
+			f.T.Errorf("the devices are not spread: want %d each, give or take %d", share, tolerance)
+		}
+	})
+}
+
+// A gateway restarts with another port. Meanwhile the other gateway serves its devices. Devices that move to it
+// afterwards get their answers from the new port, which they did not know.
+func TestListenPortChanges(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 8)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		time.Sleep(300 * time.Millisecond)
+		b.Start()
+		w.WaitReady(6*time.Second, a, b)
+		d := w.Device(1, "d1", a, b)
+		e := w.Device(2, "d2", a, b)
+		devices := []*nodetest.Device{d, e}
+		for _, d := range devices {
+			if !d.Ping(nodetest.Inner, time.Second) {
+				t.Fatal("no reply")
+			}
+		}
+		a.Stop()
+		a.Start(func(cfg *node.Config) { cfg.Listen = ":51999" })
+		if longest := nodetest.LongestSilence(devices, 10*time.Second); longest > time.Second {
+			t.Errorf("silent for %v", longest)
+		}
+		w.WaitReady(6*time.Second, a, b)
+		fresh := w.Device(3, "d3", b, b) // the other one has two
+		if !fresh.Ping(nodetest.Inner, time.Second) {
+			t.Fatal("no reply")
+		}
+		if at := fresh.Peer(t).Endpoint; at.Addr() != a.Addr || at.Port() != 51999 {
+			t.Errorf("served at %v", at)
+		}
 	})
 }

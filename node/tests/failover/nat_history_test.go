@@ -19,7 +19,7 @@ import (
 )
 
 // A seed fixes the fleet and the faults, but not the keys and the scheduler. So these histories run only in a long run,
-// and what they find becomes a test in nat_seams_test.go.
+// and what they find becomes a test in proxy_test.go.
 var natHistories = flag.Int("node.nat", 2, "histories of TestNATHistories")
 
 const (

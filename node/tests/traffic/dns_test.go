@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -200,4 +202,104 @@ func TestDNSOutside(t *testing.T) {
 			t.Errorf("doctor: %v, %v", checks, err)
 		}
 	}, func(c *node.Config) { c.DNS = ":53" })
+}
+
+// enrolAs enrols a device that reports a host name, and returns the device.
+func enrolAs(t *testing.T, g *nodetest.Gateway, key control.EnrolKey, host string) api.Device {
+	r := nodetest.EnrolRequest(key)
+	r.Enrol.Report.Hostname = host
+	return nodetest.Must(g.ShowDevice(t.Context(), g.AnswerDevice(t.Context(), "", r).Name))
+}
+
+func confirmName(t *testing.T, g *nodetest.Gateway, name string) {
+	nodetest.Must(g.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
+}
+
+func TestChosenNamesInDNS(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "shared and own domain", 1, 1, func(f *nodetest.Fleet) {
+		t, ctx, g := f.T, f.T.Context(), f.Last()
+		want := func(name, want string) {
+			t.Helper()
+			time.Sleep(100 * time.Millisecond)
+			if got := lookUpInside(f.Devices[0], name); got != want {
+				t.Errorf("%s: %s, want %s", name, got, want)
+			}
+		}
+		const company = "10.99.0.5" // the resolver answers with its own address
+		nodetest.ChangeSettings(t, g, map[string]string{"dns": "on", "dns-domain": "corp.example", "dns-resolvers": "corp.example=" + company})
+		key, operator := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Uses: 9}), api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
+		intranet, early := enrolAs(t, g, key, "intranet"), enrolAs(t, g, key, "help-desk")
+		enrolAs(t, g, key, "wpad")
+		desk := nodetest.Must(g.AddDevice(operator, api.NewDevice{Name: "help.desk", PublicKey: nodetest.NewPublicKey()})).Device
+		nodetest.Must(g.RekeyDevice(ctx, "wpad", api.NewKey{PublicKey: nodetest.NewPublicKey()})) // confirms no name
+		nodetest.NoError(t, g.RemoveDevice(ctx, "intranet"))
+		nodetest.Must(g.RestoreDevice(ctx, "intranet"))
+		for _, name := range []string{"intranet", "wpad", "help-desk"} {
+			want(name+".corp.example", company)
+		}
+		confirmName(t, g, "intranet")
+		want("intranet.corp.example", intranet.Addresses[0])
+		nodetest.Must(g.RekeyDevice(operator, "intranet", api.NewKey{PublicKey: nodetest.NewPublicKey()}))
+		want("intranet.corp.example", company)
+
+		nodetest.ChangeSettings(t, g, map[string]string{"dns-domain": "vpn.example"})
+		want("wpad.vpn.example", "NXDOMAIN")
+		want("help-desk.vpn.example", desk.Addresses[0])
+		nodetest.NoError(t, g.RemoveDevice(ctx, desk.Name))
+		want("help-desk.vpn.example", early.Addresses[0])
+		pending := enrolAs(t, g, nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Approve: true}), "pending")
+		want("pending.vpn.example", "NXDOMAIN")
+		nodetest.Must(g.SetDetails(ctx, api.DetailChange{Devices: []string{"pending"}, Approve: true}))
+		want("pending.vpn.example", pending.Addresses[0])
+	}, answersQueries)
+}
+
+func wantsLocalFlag(err error) bool {
+	e, ok := errors.AsType[*api.Error](err)
+	return ok && e.Code == api.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
+}
+
+// Gateway a allows local servers, and gateway b does not.
+func TestLocalProbesAndResolversAreRefused(t *testing.T) {
+	t.Parallel()
+	var reached sync.Map // by b
+	nodetest.WithFleet(t, "when set and when used", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		for _, address := range []string{"127.0.0.1:5432", "[::ffff:127.0.0.1]:5432", "[::1]:5432", "[fd00:ec2::254]:80"} {
+			if _, err := b.ChangeGateway(ctx, "b", api.GatewayChange{Probe: &address}); !wantsLocalFlag(err) {
+				f.T.Errorf("probe %s: %v", address, err)
+			}
+			if _, err := b.ChangeSettings(ctx, map[string]string{"dns-resolvers": address}); !wantsLocalFlag(err) {
+				f.T.Errorf("resolver %s: %v", address, err)
+			}
+		}
+		nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("169.254.0.1")}))
+		time.Sleep(2 * time.Second)
+		nodetest.Must(a.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("127.0.0.1:5432")}))
+		nodetest.ChangeSettings(f.T, b, map[string]string{"dns": "on", "dns-resolvers": "127.0.0.1"})
+		time.Sleep(time.Second)
+		nodetest.ChangeSettings(f.T, a, map[string]string{"dns-resolvers": "127.0.0.1,127.0.0.1:5432"})
+		time.Sleep(time.Second)
+		if checks := fmt.Sprint(nodetest.Must(b.DNS(ctx)).Checks); !strings.Contains(checks, "127.0.0.1:5432") {
+			f.T.Errorf("the closed resolver is not reported: %s", checks)
+		}
+		for what, want := range map[string]bool{
+			"probe 169.254.0.1:0": true, "probe 127.0.0.1:5432": false, "resolver 127.0.0.1:53": true, "resolver 127.0.0.1:5432": false,
+		} {
+			if _, got := reached.Load(what); got != want {
+				f.T.Errorf("%s is reached: %v", what, got)
+			}
+		}
+	}, func(cfg *node.Config) {
+		cfg.AllowLocalServers = false
+		cfg.ProbeExit = func(_ context.Context, to netip.AddrPort) error {
+			reached.Store("probe "+to.String(), true)
+			return nil
+		}
+		cfg.DialDNS = func(_ context.Context, _, address string) (net.Conn, error) {
+			reached.Store("resolver "+address, true)
+			return nil, errors.New("no resolver")
+		}
+	})
 }

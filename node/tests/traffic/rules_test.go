@@ -1,16 +1,20 @@
 package traffic
 
 import (
+	"context"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
 )
 
 func TestRules(t *testing.T) {
@@ -146,4 +150,180 @@ type multihomed struct{ mesh.Network }
 
 func (m multihomed) Addrs() []netip.Prefix {
 	return append(m.Network.Addrs(), netip.MustParsePrefix("203.0.113.1/25"), netip.MustParsePrefix("2001:db8:7::1/64"))
+}
+
+// reaches reports whether a datagram from an address behind the gateway arrives at a device.
+func (h *lanHost) reaches(from netip.Addr, d *nodetest.Device) bool {
+	time.Sleep(300 * time.Millisecond) // for the last change to spread
+	before := d.Received()
+	h.tun.Inject(nodetest.DatagramTo(d, from))
+	time.Sleep(300 * time.Millisecond)
+	return d.Received() > before
+}
+
+func TestNobodyConnectsToADeviceUninvited(t *testing.T) {
+	t.Parallel()
+	var h lanHost
+	nodetest.WithFleet(t, "only a routed network or a rule opens it", 2, 1, func(f *nodetest.Fleet) {
+		ctx, g, neighbour := f.T.Context(), f.Last(), netip.MustParseAddr("192.0.2.66")
+		expect := func(when string, open ...netip.Addr) {
+			f.T.Helper()
+			for _, from := range []netip.Addr{nodetest.LANAddr, neighbour, nodetest.Inner} {
+				want := len(open) > 0 && open[0] == from
+				if got := h.reaches(from, f.Devices[0]); got != want {
+					f.T.Errorf("%s: %v reaches the device: %v", when, from, got)
+				}
+				if v := nodetest.Must(g.TestRules(ctx, api.RuleTest{From: from.String(), To: "d1:udp/7"})); v.Allowed != want {
+					f.T.Errorf("%s: rule test says %+v", when, v)
+				}
+			}
+		}
+		expect("new cluster")
+		nodetest.Must(g.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.PrefixFrom(nodetest.LANAddr, 24).Masked()}, Via: []string{g.Name}}))
+		expect("masqueraded network")
+		nodetest.Must(g.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(true)}))
+		expect("routed network", nodetest.LANAddr)
+		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}})
+		expect("routed network, default deny")
+		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Allow}})
+		nodetest.Must(g.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(false)}))
+		expect("masqueraded again")
+		if r := f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: neighbour.String(), To: "d1"}}}).Added[0]; r.Problem != "" {
+			f.T.Errorf("the rule is said to have a problem: %s", r.Problem)
+		}
+		expect("rule", neighbour)
+	}, h.behind, func(c *node.Config) { c.Dataplane = node.DataplaneTUN })
+}
+
+// Only the device may begin flows, and it sends nothing after the move: the successor knows its flows from the copy.
+func TestAnswersPassAfterAMove(t *testing.T) {
+	t.Parallel()
+	ctx, server := context.Background(), netip.MustParseAddr("10.99.0.5")
+	for name, move := range map[string]func(*nodetest.Gateway){
+		"kill": func(g *nodetest.Gateway) {
+			time.Sleep(1100 * time.Millisecond)
+			g.Kill()
+		},
+		"drain": func(g *nodetest.Gateway) { nodetest.Must(g.Drain(ctx, api.Drain{})) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				w := nodetest.New(t, 16)
+				owner, successor := w.Gateway(1, "a"), w.Gateway(2, "b")
+				lans := map[*nodetest.Gateway]*vpntest.TUN{}
+				for _, g := range []*nodetest.Gateway{owner, successor} {
+					lans[g] = vpntest.NewEchoTUN(0, nodetest.Inner)
+					g.Start(func(c *node.Config) { c.TUN = lans[g] })
+				}
+				w.WaitReady(15*time.Second, owner, successor)
+				d := nodetest.Connected(t, w, 1, owner)[0]
+				if d.At(t, owner, successor) != owner {
+					owner, successor = successor, owner
+				}
+				nodetest.Must(owner.ChangeRules(ctx, api.RuleChange{
+					Add:      []api.NewRule{{From: "devices", To: "10.99.0.5:udp/5,icmp"}},
+					Defaults: api.RuleDefaults{Networks: api.Deny},
+				}))
+				time.Sleep(3 * time.Second)
+				udp := func(src, dst netip.Addr, from, to byte) []byte {
+					return vpntest.Packet(src, dst, 17, []byte{0, from, 0, to, 0, 8, 0, 0})
+				}
+				ping := func(id byte) []byte { return vpntest.EchoRequest(d.Inner, server, uint16(id), 0, nil) }
+				d.TUN.Inject(udp(d.Inner, server, 7, 5))
+				d.TUN.Inject(ping(7))
+				time.Sleep(20 * time.Millisecond)
+
+				move(owner)
+				time.Sleep(5 * time.Second)
+				for flow, want := range map[byte]int{7: 2, 8: 0} {
+					before := d.Received()
+					lans[successor].Inject(udp(server, d.Inner, 5, flow))
+					lans[successor].Inject(vpntest.EchoReply(ping(flow)))
+					if time.Sleep(time.Second); d.Received()-before != want {
+						t.Errorf("%d answers of flows %d have arrived, want %d", d.Received()-before, flow, want)
+					}
+				}
+			})
+		})
+	}
+}
+
+// expireIn gives all devices an expiry, and returns it.
+func expireIn(f *nodetest.Fleet, d time.Duration) time.Time {
+	at := time.Now().Add(d).Truncate(time.Second)
+	change := api.DetailChange{Details: api.Details{Expires: new(at.Format(time.RFC3339))}}
+	for _, d := range f.Devices {
+		change.Devices = append(change.Devices, d.Name)
+	}
+	if _, err := f.Gateways[0].SetDetails(f.T.Context(), change); err != nil {
+		f.T.Fatal(err)
+	}
+	time.Sleep(20 * time.Millisecond)
+	return at
+}
+
+// retry has all devices send a handshake, as soon as their clients allow another.
+func retry(f *nodetest.Fleet) {
+	time.Sleep(5 * time.Second)
+	for _, d := range f.Devices {
+		d.Handshake(f.T)
+	}
+	time.Sleep(500 * time.Millisecond)
+}
+
+func TestExpiry(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "proxied, with backup peers, in a failover, after a restart", 2, 0, func(f *nodetest.Fleet) {
+		f.AddHomes(2, f.Gateways...)
+		f.AddOnePeerDevices(nodetest.Behind(vpntest.Symmetric))
+		f.WantProxied(1)
+		at := expireIn(f, 4*time.Second)
+		time.Sleep(time.Until(at) - 100*time.Millisecond)
+		f.WantServed(true, "just before")
+		time.Sleep(time.Until(at) + time.Millisecond)
+		seen := nodetest.NewTap(f.World)
+		f.WantServed(false, "at the expiry")
+		f.Gateways[0].Kill()
+		time.Sleep(2 * time.Second)
+		f.WantServed(false, "after a failover")
+		f.Gateways[0].Start()
+		retry(f)
+		f.WantServed(false, "after a restart")
+		if n := len(seen.Take(2)); n > 0 {
+			f.T.Errorf("%d handshakes were answered", n)
+		}
+		expireIn(f, time.Hour)
+		retry(f)
+		f.WantServed(true, "after a renewal")
+	})
+	var step atomic.Int64
+	stepped := func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(time.Duration(step.Load())) } }
+	nodetest.WithFleet(t, "warnings, and a clock that steps", 1, 2, func(f *nodetest.Fleet) {
+		wantWarning := func(n int) {
+			f.T.Helper()
+			if got := nodetest.Warning(f.T, f.Gateways, "2 devices expire within 14 days, starting with d1"); got != n {
+				f.T.Fatalf("%d warnings, want %d", got, n)
+			}
+		}
+		expireIn(f, api.ExpiryWarning+30*time.Second)
+		f.Last().Stop()
+		f.Last().Start(stepped)
+		retry(f)
+		wantWarning(0)
+		step.Store(int64(time.Minute))
+		retry(f)
+		wantWarning(1)
+		f.WantServed(true, "while they are warned of")
+		step.Store(int64(api.ExpiryWarning + time.Minute))
+		time.Sleep(1001 * time.Millisecond)
+		f.WantServed(false, "a second after the step")
+		step.Store(0)
+		retry(f)
+		f.WantServed(false, "after a step back")
+		wantWarning(0)
+		if soon, ended := f.Logged("devices expire soon"), f.Logged("devices expired"); soon != 1 || ended != 1 {
+			f.T.Errorf("the warning was logged %d times, the expiry %d times", soon, ended)
+		}
+	}, stepped)
 }
