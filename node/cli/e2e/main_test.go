@@ -117,6 +117,7 @@ func scriptParams() testscript.Params {
 			e.Setenv("D", short)
 			e.Setenv("HOME", short)
 			e.Setenv("GATEMESH_TEST", os.Getenv("GATEMESH_TEST"))
+			e.Setenv("GOGC", "400") // most commands then end before their first collection
 			e.Setenv("GATEMESH_DATAPLANE", "userspace")
 			e.Setenv("GATEMESH_ADMIN", "off") // the scripts share one network
 			return nil
@@ -175,12 +176,23 @@ func status(socket string, out, errs io.Writer, flags ...string) int {
 
 var asking sync.Mutex
 
+// attempts yields for 30 s, with pauses that grow from first to five times as long. Running a command costs CPU time, which the
+// awaited gateway lacks on a busy machine.
+func attempts(first time.Duration) func(yield func() bool) {
+	return func(yield func() bool) {
+		deadline := time.Now().Add(30 * time.Second)
+		for pause := first; yield() && time.Now().Before(deadline); pause = min(pause*3/2, 5*first) {
+			time.Sleep(pause)
+		}
+	}
+}
+
 func ready(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 1 || len(args) > 2 {
 		ts.Fatalf("usage: ready SOCKET [TEXT]")
 	}
 	var last string
-	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
+	for range attempts(50 * time.Millisecond) {
 		var out, errs bytes.Buffer
 		if status(args[0], &out, &errs) == 0 && (len(args) == 1 || status(args[0], &out, &errs, "--json=false") == 0) &&
 			strings.Contains(out.String(), `"ready": true`) && (len(args) == 1 || strings.Contains(out.String(), args[1])) {
@@ -209,7 +221,7 @@ func eventually(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Fatalf("usage: eventually RE ARGS")
 	}
 	want := regexp.MustCompile("(?m)" + args[0])
-	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
+	for range attempts(100 * time.Millisecond) {
 		if _ = ts.Exec("gatemesh", args[1:]...); want.MatchString(ts.ReadFile("stdout")) {
 			return
 		}
