@@ -237,7 +237,14 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	o := outage{gateway: target.Name, gone: gone, stopped: d.fleet.now()}
 	o.sortDevices(d.devices, before, settling)
 	d.printEvent(outageLines(o, before, d.owners(ctx, d.devices))...)
-	return d.checkRecovery(o)
+	if err := d.checkRecovery(o); err != nil {
+		return err
+	}
+	if target.Name != d.page || d.Progress.width == 0 {
+		return nil
+	}
+	d.Progress.print("")
+	return d.printLink(ctx) // the former link has died with its gateway
 }
 
 // startGateway starts a gateway that has exited, with the data that it has left, and waits until the gateway accepts devices.

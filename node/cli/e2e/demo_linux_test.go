@@ -122,13 +122,16 @@ func (d *terminalDemo) checkCleanExit() {
 func TestDemoInTerminal(t *testing.T) {
 	d := startDemo(t)
 	d.press("k") // before the demo's own countdown begins
-	link := d.expect(`(https://127\.0\.0\.1:\d+)/#/login/(\S+)\r`)
+	const linkLine = `(https://127\.0\.0\.1:\d+)/#/login/(\S+)\r`
+	d.expect(linkLine)
 	killed := d.expect(`Killed (gw\d), which served ([1-9]\d*) device`)
 	d.expect(killed[2] + " of " + killed[2] + " devices? served again")
 	d.expect(killed[1] + ` killed +0 \r`)
 	d.press("s")
 	d.expect("Started " + killed[1] + " again")
 
+	d.press("l") // the first link may have died with its gateway
+	link := d.expect(linkLine)
 	browser := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}}
 	resp, err := browser.Post(link[1]+"/api/v1/login/code", "application/json", strings.NewReader(`{"code":"`+link[2]+`"}`))
 	d.must(err)

@@ -152,7 +152,7 @@ function DemoHeadline({ o }: { o: Overview }) {
       <p>
         {m && (
           <>
-            They moved to {names(m.to)} <When time={m.time} />.{" "}
+            They moved to {names(m.to)}, <When time={m.time} />.{" "}
           </>
         )}
         Now {present}, and {number(sessions)} of {count(devices, "simulated device")} are connected.
