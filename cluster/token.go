@@ -315,7 +315,7 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 func auditToken(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, minted := decodeToken(was)
 	now, there := decodeToken(is)
-	rec.Action, rec.Object = "use", "join token "+now.Note
+	rec.Action, rec.Object, rec.Changes = "use", "join token "+now.Note, nil // the action says it all
 	switch {
 	case !minted:
 		rec.Action = "add"
