@@ -119,4 +119,6 @@ func (t trie) lookupPrefix(p netip.Prefix) any {
 func (t trie) overlaps(p netip.Prefix) bool { return tableOf(t).OverlapsPrefix(p) }
 
 //go:noinline
-func (t trie) subnets(p netip.Prefix, yield func(netip.Prefix, any) bool) { tableOf(t).Subnets(p)(yield) }
+func (t trie) subnets(p netip.Prefix, yield func(netip.Prefix, any) bool) {
+	tableOf(t).Subnets(p)(yield)
+}
