@@ -19,9 +19,22 @@ const (
 	UDP = 17
 )
 
-// FirstPort is the lowest port of a NAT address that mappings use; the highest is 65535. The range contains the ephemeral ports of
-// common systems, so most connections keep their source port.
-const FirstPort = 32768
+// PortRange is a range of TCP or UDP ports, with both ends.
+type PortRange struct{ First, Last uint16 }
+
+// Contains reports whether the port is in the range.
+func (r PortRange) Contains(port uint16) bool { return r.First <= port && port <= r.Last }
+
+// The ports of a NAT address that mappings use. A flow keeps its source port if that port is in the range and free.
+var (
+	// OrdinaryPorts contains the ephemeral ports of common systems.
+	OrdinaryPorts = PortRange{32768, 65535}
+
+	// ReservedPorts is only for flows from a port below 1024, which servers such as NFS require. Linux's masquerade
+	// chooses from the same range. The range omits the ports of common services, which the host may offer at the
+	// address.
+	ReservedPorts = PortRange{600, 1023}
+)
 
 // CopyLifetime is how long a copy lasts unless it is applied again.
 const CopyLifetime = 3 * time.Minute
@@ -54,7 +67,13 @@ func (m Mapping) Valid() bool {
 			return false
 		}
 	}
-	return (m.Protocol == TCP || m.Protocol == UDP) && m.NAT.Port() >= FirstPort && m.Device.Addr() != m.NAT.Addr()
+	if (m.Protocol != TCP && m.Protocol != UDP) || m.Device.Addr() == m.NAT.Addr() {
+		return false
+	}
+	if ReservedPorts.Contains(m.NAT.Port()) {
+		return m.Device.Port() <= ReservedPorts.Last
+	}
+	return OrdinaryPorts.Contains(m.NAT.Port())
 }
 
 // Change says that a mapping exists, or that it has ended.

@@ -213,6 +213,20 @@ func TestCopyTranslates(t *testing.T) {
 	})
 }
 
+func TestCopyKeepsReservedPort(t *testing.T) {
+	forEachKind(t, func(h host, m Mapping) {
+		m.NAT = netip.AddrPortFrom(m.NAT.Addr(), 700)
+		h.mustApply(asStandby, Change{Mapping: m})
+		h.expectMappings("after Apply", m.NAT.Addr(), m)
+		if !h.translates(m, 1) {
+			h.Error("the copy does not translate")
+		}
+		if m.Device = netip.AddrPortFrom(m.Device.Addr(), 1024); m.Valid() {
+			h.Error("a mapping may give a reserved port to a flow from an ordinary port")
+		}
+	})
+}
+
 func TestCopyReplacesStaleEntries(t *testing.T) {
 	forEachKind(t, func(h host, m Mapping) {
 		for _, stale := range [][]Change{{{Mapping: otherNAT(m)}}, {{Mapping: otherDevice(m)}}, {{Mapping: otherNAT(m)}, {Mapping: otherDevice(m)}}} {
@@ -313,7 +327,7 @@ func TestWatch(t *testing.T) {
 		// Watch must ignore the events of Apply, DNS, flows without the NAT address, and a SYN without an answer.
 		h.mustApply(asStandby, Change{Mapping: m}, Change{Mapping: m}, Change{m, true})
 		h.connect(Mapping{Protocol: UDP, Device: m.Device, Remote: netip.AddrPortFrom(m.Remote.Addr(), 53)})
-		h.connect(Mapping{Protocol: m.Protocol, Device: netip.AddrPortFrom(m.Remote.Addr().Next(), FirstPort), Remote: m.Remote})
+		h.connect(Mapping{Protocol: m.Protocol, Device: netip.AddrPortFrom(m.Remote.Addr().Next(), OrdinaryPorts.First), Remote: m.Remote})
 		h.forward(tuple{TCP, m.Device, nextPort(m.Remote)}, header.TCPFlagSyn, 0, 0)
 
 		first, second := h.connect(m), h.connect(otherDevice(m))

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -309,7 +310,7 @@ func TestNATAddress(t *testing.T) {
 	n.in("nft", "table inet router { chain out { type nat hook postrouting priority srcnat; masquerade; }; }")
 	all := n.connect()
 	for _, c := range all {
-		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); !slices.Contains(addresses, from.Addr()) || from.Port() < conntrack.FirstPort {
+		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); !slices.Contains(addresses, from.Addr()) || from.Port() < conntrack.OrdinaryPorts.First {
 			t.Errorf("the server sees %s", from)
 		}
 	}
@@ -331,12 +332,108 @@ func TestNATAddress(t *testing.T) {
 	}
 }
 
+// datagramFrom sends a datagram from a socket of the device, and returns the source that the server sees.
+func datagramFrom(t *testing.T, device, server *net.UDPConn, data string) netip.AddrPort {
+	t.Helper()
+	_, _ = device.WriteTo([]byte(data), server.LocalAddr()) // an error shows as a loss
+	_ = server.SetReadDeadline(time.Now().Add(30 * time.Second))
+	_, from, err := server.ReadFromUDPAddrPort(make([]byte, 100))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return from
+}
+
+func (n *testNet) listenAt(ns, address string, port int) (c *net.UDPConn) {
+	n.t.Helper()
+	n.within(ns, func() (err error) {
+		c, err = net.ListenUDP("udp", &net.UDPAddr{IP: net.ParseIP(address), Port: port})
+		return err
+	})
+	n.t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// Two devices send from the same port, at which the host listens too.
+func TestNATAddressKeepsPortsReserved(t *testing.T) {
+	n, _, addresses := newNATAddressNet(t)
+	n.ip([]string{"-n", n.device}, "address add 10.101.7.10/16 dev d0", "address add fd00:1::10/64 dev d0 nodad")
+	for i, devices := range [][]string{{"10.101.7.9", "10.101.7.10"}, {"fd00:1::9", "fd00:1::10"}} {
+		at := []endpoint{n.near4, n.near6}[i]
+		var listener net.Listener
+		n.within(n.lan, func() (err error) { listener, err = net.Listen("tcp", net.JoinHostPort(at.addr, "0")); return err })
+		defer listener.Close()
+		server := n.listen(at)
+		for _, port := range []int{123, 900, 1023, 1024} {
+			service := n.listenAt(n.gw, addresses[i].String(), port)
+			want := conntrack.ReservedPorts
+			if port >= 1024 {
+				want = conntrack.OrdinaryPorts
+			}
+			for _, device := range devices {
+				var tcp connection
+				n.within(n.device, func() (err error) {
+					d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(device), Port: port}, Timeout: 30 * time.Second}
+					if tcp.device, err = d.Dial("tcp", listener.Addr().String()); err == nil {
+						tcp.server, err = listener.Accept()
+					}
+					return err
+				})
+				defer tcp.device.Close()
+				udp := n.listenAt(n.device, device, port)
+				from := datagramFrom(t, udp, server, "?")
+				for _, seen := range []netip.AddrPort{from, netip.MustParseAddrPort(tcp.server.RemoteAddr().String())} {
+					if seen.Addr() != addresses[i] || !want.Contains(seen.Port()) {
+						t.Errorf("port %d of %s arrives as %s", port, device, seen)
+					}
+				}
+				carry(t, tcp.server, tcp.device)
+				carry(t, udpServer{server, net.UDPAddrFromAddrPort(from)}, udp)
+			}
+			if source(n.listen(at), service, service.LocalAddr().(*net.UDPAddr), manyTries) == "" {
+				t.Errorf("the host's service at %s gets nothing", service.LocalAddr())
+			}
+		}
+	}
+}
+
+// tftpHelper is the table that docs/reference/networks.md gives.
+const tftpHelper = `table inet tftp {
+	ct helper tftp { type "tftp" protocol udp; }
+	chain requests { type filter hook prerouting priority filter; iifname "gatemesh0" udp dport 69 ct helper set "tftp"; }
+}`
+
+// The gateway's rules pass the one flow that the host's helper expects, with a NAT address and with masquerade.
+func TestHostHelperAdmitsRelatedFlow(t *testing.T) {
+	n, gw, _ := newNATAddressNet(t)
+	if out, err := exec.Command("ip", "netns", "exec", n.gw, "nft", tftpHelper).CombinedOutput(); err != nil {
+		t.Skipf("the kernel has no helper for TFTP: %s", out)
+	}
+	servers := map[string]*net.UDPConn{}
+	for _, at := range []endpoint{n.near4, n.near6} {
+		servers[at.addr] = n.listenAt(n.lan, at.addr, 69)
+	}
+	for range 2 {
+		for address, server := range servers {
+			device := n.listenAt(n.device, "", 0)
+			from := net.UDPAddrFromAddrPort(datagramFrom(t, device, server, "\x00\x01file\x00octet\x00"))
+			transfer := udpServer{n.listenAt(n.lan, address, 0), from}
+			carry(t, transfer, device)
+			carry(t, udpServer{device, transfer.LocalAddr()}, transfer)
+			if source(n.listenAt(n.lan, address, 0), device, from, 2) != "" {
+				t.Errorf("a second flow to %s reaches the device", from)
+			}
+		}
+		gw.must(tunOrder{Do: "networks", ID: "1"}) // removes the NAT addresses
+	}
+}
+
 // Packets whose mapping has not been copied yet get no answer and leave no entry. Services at the NAT address still work.
 func TestNATAddressWithoutMapping(t *testing.T) {
 	n, _, addresses := newNATAddressNet(t)
 	for i, server := range []endpoint{n.near4, n.near6} {
 		at := func(port uint16) netip.AddrPort { return netip.AddrPortFrom(addresses[i], port) }
-		const mapped = 40000
+		const mapped, reserved = 40000, 700
 		sender := n.listen(server)
 		reaches := func(port uint16, tries int) bool {
 			var c *net.UDPConn
@@ -344,10 +441,12 @@ func TestNATAddressWithoutMapping(t *testing.T) {
 			defer c.Close()
 			return source(sender, c, net.UDPAddrFromAddrPort(at(port)), tries) != ""
 		}
-		if !reaches(53, manyTries) || !reaches(n.order.Config.Port, manyTries) || reaches(mapped, 2) {
+		if !reaches(53, manyTries) || !reaches(reserved, manyTries) || !reaches(n.order.Config.Port, manyTries) || reaches(mapped, 2) {
 			t.Errorf("%s must accept datagrams for low ports and for the devices' port, and no others", addresses[i])
 		}
-		n.within(n.lan, func() error { return sendACK(netip.MustParseAddr(server.addr), at(mapped)) })
+		for _, port := range []uint16{mapped, reserved} {
+			n.within(n.lan, func() error { return sendACK(netip.MustParseAddr(server.addr), at(port)) })
+		}
 
 		var l net.Listener
 		n.within(n.gw, func() (err error) { l, err = net.Listen("tcp", fmt.Sprint(":", mapped+1)); return err })

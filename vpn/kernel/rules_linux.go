@@ -161,10 +161,15 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 		l.Add(chain, purpose, append([]nft.Term{sources, f.NotIn(nft.Source, c.Outside), leaving}, terms...)...)
 	}
 	for _, n := range c.Networks.NATAddresses {
-		if f.Is(n.Address) {
-			translate("nat_address", "NAT address", f.In(nft.Destination, n.To), nft.IsTCP, f.SNAT(n.Address))
-			translate("nat_address", "NAT address", f.In(nft.Destination, n.To), nft.IsUDP, f.SNAT(n.Address))
+		if !f.Is(n.Address) {
+			continue
 		}
+		to, low := f.In(nft.Destination, n.To), conntrack.PortRange{First: 1, Last: conntrack.ReservedPorts.Last}
+		reserved, ordinary := f.SNAT(n.Address, conntrack.ReservedPorts), f.SNAT(n.Address, conntrack.OrdinaryPorts)
+		translate("nat_address", "reserved port", to, nft.TCPSource.In(low), reserved)
+		translate("nat_address", "reserved port", to, nft.UDPSource.In(low), reserved)
+		translate("nat_address", "NAT address", to, nft.IsTCP, ordinary)
+		translate("nat_address", "NAT address", to, nft.IsUDP, ordinary)
 	}
 	translate("postrouting", "NAT", nft.Masquerade)
 	return l
@@ -172,6 +177,8 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 
 // natAddressRules drop the packets for a NAT address whose mapping has not been copied here yet. The host would answer such a
 // segment with a reset, and such a datagram would take the port away from its flow.
+//
+// Datagrams for reserved ports pass, because they cannot be told from the first datagram for a service of the host.
 func natAddressRules(c Config, f nft.Family) (l nft.Rules) {
 	var addresses []netip.Prefix
 	for _, n := range c.Networks.NATAddresses {
@@ -179,8 +186,12 @@ func natAddressRules(c Config, f nft.Family) (l nft.Rules) {
 	}
 	to := f.In(nft.Destination, addresses)
 	l.Add("input", "devices", to, nft.UDPTo(c.Port), nft.Accept)
-	l.Add("input", "segment without a mapping", to, nft.ToNATPorts("tcp", unix.IPPROTO_TCP), nft.TCPWithoutBareSyn, nft.CtNewOrInvalid, nft.Counter, nft.Drop)
-	l.Add("input", "datagram without a mapping", to, nft.ToNATPorts("udp", unix.IPPROTO_UDP), nft.CtNewOrInvalid, nft.Counter, nft.Drop)
+	for _, ports := range []conntrack.PortRange{conntrack.OrdinaryPorts, conntrack.ReservedPorts} {
+		l.Add("input", "segment without a mapping",
+			to, nft.TCPDestination.In(ports), nft.TCPWithoutBareSyn, nft.CtNewOrInvalid, nft.Counter, nft.Drop)
+	}
+	l.Add("input", "datagram without a mapping",
+		to, nft.UDPDestination.In(conntrack.OrdinaryPorts), nft.CtNewOrInvalid, nft.Counter, nft.Drop)
 	return l
 }
 

@@ -27,7 +27,8 @@ const (
 	queryIdle      = 10 * time.Second // for DNS and echo
 	sweepInterval  = 10 * time.Second // how often a mapping's flows are checked for expiry
 
-	dnsPort = 53
+	dnsPort  = 53
+	tftpPort = 69
 )
 
 var (
@@ -92,7 +93,8 @@ type natFlow struct {
 	last     time.Time
 	reported time.Time // see translator.sent
 	answered bool
-	pending  int // packets sent minus packets received
+	expects  bool // a TFTP request awaits its answer; see addRelated
+	pending  int  // packets sent minus packets received
 	release  func()
 }
 
@@ -143,7 +145,7 @@ func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report b
 		m.flows[peer] = &natFlow{release: release}
 	}
 	f := m.flows[peer]
-	f.last = time.Now()
+	f.last, f.expects = time.Now(), peer.Port() == tftpPort
 	f.pending++
 	if report = f.last.Sub(f.reported) >= reportInterval; report {
 		f.reported = f.last
@@ -180,6 +182,9 @@ func (n *translator) inbound(m *mapping, a inboundMessage) {
 	failed, now := a.icmpError.from.IsValid(), time.Now()
 	n.mu.Lock()
 	f := m.flows[a.peer]
+	if f == nil && !failed {
+		f = n.addRelated(m, a.peer, now)
+	}
 	if f == nil || f.expired(a.peer, now) {
 		n.mu.Unlock()
 		return
@@ -199,6 +204,24 @@ func (n *translator) inbound(m *mapping, a inboundMessage) {
 	if done { // free the flow at once, because DNS resolvers use a new port for each query
 		n.drop(m, func(p netip.AddrPort, f *natFlow) bool { return p == a.peer && f.pending <= 0 })
 	}
+}
+
+// addRelated adds the flow of a TFTP transfer, which the server opens from a new port (RFC 1350 section 4). As with
+// Linux's helper, a request admits one such flow. addRelated returns nil if no request awaits an answer from the peer's
+// address, or if the device has too many flows. n.mu must be held.
+func (n *translator) addRelated(m *mapping, peer netip.AddrPort, now time.Time) *natFlow {
+	server := netip.AddrPortFrom(peer.Addr(), tftpPort)
+	request := m.flows[server]
+	if request == nil || !request.expects || request.expired(server, now) {
+		return nil
+	}
+	release := n.flows.Take(m.device.Addr())
+	if release == nil {
+		return nil
+	}
+	request.expects = false
+	m.flows[peer] = &natFlow{last: now, release: release}
+	return m.flows[peer]
 }
 
 // report sends a device an ICMP error about data that it sent.
@@ -408,7 +431,7 @@ func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err erro
 	if s.closed {
 		return net.ErrClosed
 	}
-	if s.only.IsValid() && to != s.only {
+	if s.only.IsValid() && (to != s.only || to.Port() == tftpPort) { // a TFTP server answers from another port
 		if err := s.disconnect(); err != nil {
 			return err
 		}

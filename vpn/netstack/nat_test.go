@@ -138,6 +138,27 @@ func TestTranslatorEndsDNSWithLastAnswer(t *testing.T) {
 	})
 }
 
+func TestTranslatorAdmitsOneAnswerToTFTP(t *testing.T) {
+	withNAT(t, func(t *testing.T, n *testNAT) {
+		expect := func(when string, peer netip.AddrPort, want bool) {
+			t.Helper()
+			if got := n.answers(peer); got != want {
+				t.Errorf("%s: a datagram from %s passes: %t", when, peer, got)
+			}
+		}
+		n.forward(devicePort, serverPort(70), nil, 64)
+		expect("after another request", serverPort(4000), false)
+		n.forward(devicePort, serverPort(tftpPort), nil, 64)
+		expect("after the request", netip.AddrPortFrom(server4.Addr().Next(), 4000), false)
+		expect("after the request", serverPort(4000), true)
+		expect("during the transfer", serverPort(4001), false)
+		expect("during the transfer", serverPort(4000), true)
+		n.forward(devicePort, serverPort(tftpPort), nil, 64)
+		time.Sleep(unansweredIdle)
+		expect("long after a request", serverPort(4001), false)
+	})
+}
+
 func TestTranslatorLimits(t *testing.T) {
 	withNAT(t, func(t *testing.T, n *testNAT) {
 		a, b := device4, device4.Next()

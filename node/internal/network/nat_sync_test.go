@@ -27,7 +27,7 @@ var natAddress = netip.MustParseAddr("10.99.0.250")
 func nthMapping(i int) conntrack.Mapping {
 	return conntrack.Mapping{
 		Protocol: conntrack.TCP, Device: netip.AddrPortFrom(netip.AddrFrom4([4]byte{100, 64, 1, byte(i >> 16)}), uint16(i)),
-		NAT: netip.AddrPortFrom(natAddress, conntrack.FirstPort|uint16(i)), Remote: netip.MustParseAddrPort("10.99.0.5:22"),
+		NAT: netip.AddrPortFrom(natAddress, conntrack.OrdinaryPorts.First|uint16(i)), Remote: netip.MustParseAddrPort("10.99.0.5:22"),
 	}
 }
 

@@ -148,7 +148,7 @@ func (t *tcpClients) dial(d *nodetest.Device, server netip.Addr) *tcpClient {
 	if t.byPort == nil {
 		t.byPort, t.devices = map[uint16]*tcpClient{}, map[*nodetest.Device]bool{}
 	}
-	port := uint16(conntrack.FirstPort + len(t.byPort))
+	port := conntrack.OrdinaryPorts.First + uint16(len(t.byPort))
 	c := &tcpClient{all: t, device: d, local: netip.AddrPortFrom(d.Inner, port), remote: netip.AddrPortFrom(server, serverPort)}
 	if t.byPort[port] = c; !t.devices[d] {
 		t.devices[d] = true

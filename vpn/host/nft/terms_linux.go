@@ -3,7 +3,6 @@ package nft
 import (
 	"encoding/binary"
 	"fmt"
-	"math"
 	"net"
 	"net/netip"
 	"regexp"
@@ -139,33 +138,54 @@ func UDPTo(port uint16) Term {
 	if port == 0 {
 		return Term{}
 	}
-	return matchPort("udp dport", unix.IPPROTO_UDP, 2, port)
+	return UDPDestination.is(port)
 }
 
 // UDPFrom matches datagrams from a port.
-func UDPFrom(port uint16) Term { return matchPort("udp sport", unix.IPPROTO_UDP, 0, port) }
+func UDPFrom(port uint16) Term { return UDPSource.is(port) }
 
 // TCPTo matches segments for a port.
-func TCPTo(port uint16) Term { return matchPort("tcp dport", unix.IPPROTO_TCP, 2, port) }
+func TCPTo(port uint16) Term { return TCPDestination.is(port) }
 
-func matchPort(field string, protocol byte, offset uint32, port uint16) Term {
-	return newTerm(fmt.Sprint(field, " ", port), loadMeta(expr.MetaKeyL4PROTO), Is.compare([]byte{protocol}),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: 2}, Is.compare(binary.BigEndian.AppendUint16(nil, port)))
+// PortField is the source or destination port of a protocol.
+type PortField struct {
+	name     string
+	protocol byte
+	offset   uint32
 }
 
-// ToNATPorts matches the packets of a protocol for the ports that mappings of a NAT address use.
-func ToNATPorts(name string, protocol byte) Term {
-	return newTerm(fmt.Sprintf("%s dport >= %d", name, conntrack.FirstPort), loadMeta(expr.MetaKeyL4PROTO), Is.compare([]byte{protocol}),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2},
-		&expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: binary.BigEndian.AppendUint16(nil, conntrack.FirstPort)})
+// The ports of a packet.
+var (
+	TCPSource      = PortField{"tcp sport", unix.IPPROTO_TCP, 0}
+	TCPDestination = PortField{"tcp dport", unix.IPPROTO_TCP, 2}
+	UDPSource      = PortField{"udp sport", unix.IPPROTO_UDP, 0}
+	UDPDestination = PortField{"udp dport", unix.IPPROTO_UDP, 2}
+)
+
+// In matches the protocol's packets whose port is in the range.
+func (f PortField) In(r conntrack.PortRange) Term {
+	return f.match(fmt.Sprintf("%d-%d", r.First, r.Last),
+		&expr.Range{Op: expr.CmpOpEq, Register: 1, FromData: portBytes(r.First), ToData: portBytes(r.Last)})
 }
 
-// SNAT translates the source to a NAT address. Unlike those of masquerade, its conntrack entries stay when the address is removed.
-func (f Family) SNAT(a netip.Addr) Term {
-	return newTerm(fmt.Sprintf("snat %s to %s-%d", f.header, netip.AddrPortFrom(a, conntrack.FirstPort), math.MaxUint16),
+func (f PortField) is(port uint16) Term {
+	return f.match(fmt.Sprint(port), Is.compare(portBytes(port)))
+}
+
+func (f PortField) match(text string, comparison expr.Any) Term {
+	return newTerm(f.name+" "+text, loadMeta(expr.MetaKeyL4PROTO), Is.compare([]byte{f.protocol}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: f.offset, Len: 2}, comparison)
+}
+
+func portBytes(port uint16) []byte { return binary.BigEndian.AppendUint16(nil, port) }
+
+// SNAT translates the source to a NAT address and one of the ports. Unlike those of masquerade, its conntrack entries
+// stay when the address is removed.
+func (f Family) SNAT(a netip.Addr, ports conntrack.PortRange) Term {
+	return newTerm(fmt.Sprintf("snat %s to %s-%d", f.header, netip.AddrPortFrom(a, ports.First), ports.Last),
 		&expr.Immediate{Register: 1, Data: a.AsSlice()},
-		&expr.Immediate{Register: 2, Data: binary.BigEndian.AppendUint16(nil, conntrack.FirstPort)},
-		&expr.Immediate{Register: 3, Data: binary.BigEndian.AppendUint16(nil, math.MaxUint16)},
+		&expr.Immediate{Register: 2, Data: portBytes(ports.First)},
+		&expr.Immediate{Register: 3, Data: portBytes(ports.Last)},
 		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3, Specified: true})
 }
 
