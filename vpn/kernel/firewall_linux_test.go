@@ -62,6 +62,10 @@ func TestBlockingChains(t *testing.T) {
 		{byHand("drop", replies+"iifname . oifname { g0 . gatemesh0 } accept"), "inet t c"},
 		{byHand("drop", replies+"ip saddr { 10.101.7.0/24, 192.168.0.0/16 } accept"), ""},
 		{byHand("drop", replies+"ip saddr { 10.100.0.0/16, 10.102.0.0/16 } accept"), "inet t c"},
+		{byHand("drop", replies+"meta l4proto tcp ct original proto-dst 7 accept"), ""},
+		{byHand("drop", replies+"iifname g0 meta l4proto tcp ct original proto-dst 7 accept"), "inet t c"},
+		{byHand("accept", "ct reply ip saddr 203.0.113.1 drop"), ""},
+		{byHand("accept", "ct reply ip saddr 203.0.113.1 drop; drop"), "inet t c"},
 	} {
 		n.in("sh", "-ec", "nft flush ruleset; "+test.rules)
 		gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config}) // for NAT
@@ -109,6 +113,34 @@ func TestOpenFirewall(t *testing.T) {
 	startHelper(t, n.gw).must(o)
 	if got := rules(); strings.Contains(got, "gatemesh: from") || strings.Contains(got, "gatemesh: replies") {
 		t.Errorf("after a kill and a start without OpenFirewall:\n%s", got)
+	}
+}
+
+// Rules that the library cannot decode neither keep the firewall closed nor lose their effect, and they stay as they are.
+func TestOpenFirewallBesideUnusualRules(t *testing.T) {
+	n := newFirewallNet(t)
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.OpenFirewall = true
+	const forbidden = "meta l4proto tcp ct original proto-dst 8 drop"
+	for _, rules := range []string{
+		byHand("drop", forbidden),
+		byHand("accept", "jump { "+forbidden+"; }; drop"),
+		byHand("drop", "ct reply ip saddr . ct original ip saddr { 203.0.113.1 . 203.0.113.2 } drop; tcp dport 8 drop"),
+		byHand("drop", "rt classid { 1, 2 } drop; meta day { 1, 2 } counter; meta time < 1 drop; tcp dport 8 drop"),
+		byHand("drop", "@th,16,16 vmap { 8 : drop, 9 : jump yes }"),
+	} {
+		n.in("sh", "-ec", "nft flush ruleset; "+rules)
+		list := func() string { return n.in("nft", "--stateless", "--handle", "list", "table", "inet", "t") }
+		before := list()
+		gw.must(o)
+		if a := gw.do(tunOrder{Do: "dial", ID: "1", To: lan4}); a.Error != "" {
+			t.Errorf("%s: %s", rules, a.Error)
+		}
+		gw.blocked(rules, netip.AddrPortFrom(lan4.Addr(), echoPort))
+		gw.must(tunOrder{Do: "close", ID: "1"})
+		if got := list(); got != before {
+			t.Errorf("%s: after Close:\n%s", rules, got)
+		}
 	}
 }
 

@@ -27,6 +27,7 @@ const rulesetTimeout = 5 * time.Second
 // shows the parameters of iptables-nft matches.
 type ruleset struct {
 	conn   *nftables.Conn
+	socket *netlink.Conn // the socket of conn
 	chains map[objectName][]*nftables.Rule
 	sets   map[objectName]set
 	err    error // first read error; unreadable parts count as empty
@@ -40,17 +41,20 @@ type objectName struct {
 // set is an nftables set or map. An interval extends from its element to the next element.
 type set struct {
 	intervals bool
-	elements  []nftables.SetElement // ascending
+	elements  []element // ascending
 }
 
 func openRuleset() (*ruleset, error) {
+	s := &ruleset{chains: map[objectName][]*nftables.Rule{}, sets: map[objectName]set{}}
 	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(func(c *netlink.Conn) error {
+		s.socket = c
 		return c.SetDeadline(time.Now().Add(rulesetTimeout))
 	}))
 	if err != nil {
 		return nil, fmt.Errorf("read nftables: %w", err)
 	}
-	return &ruleset{conn: conn, chains: map[objectName][]*nftables.Rule{}, sets: map[objectName]set{}}, nil
+	s.conn = conn
+	return s, nil
 }
 
 func (s *ruleset) close() { _ = s.conn.CloseLasting() } // nothing is pending
@@ -74,7 +78,7 @@ func (s *ruleset) forwardChains() []*nftables.Chain {
 func (s *ruleset) rules(t *nftables.Table, chain string) []*nftables.Rule {
 	key := objectName{t.Family, t.Name, chain}
 	if _, ok := s.chains[key]; !ok {
-		rules, err := s.conn.GetRules(t, &nftables.Chain{Name: chain})
+		rules, err := readRules(s.socket, key)
 		s.fail("chain "+chain, err)
 		s.chains[key] = rules
 	}
@@ -87,17 +91,13 @@ func (s *ruleset) set(t *nftables.Table, name string) set {
 	if ok {
 		return found
 	}
-	head, err := s.conn.GetSetByName(t, name)
-	if err == nil {
-		found.intervals = head.Interval
-		found.elements, err = s.conn.GetSetElements(head)
-	}
+	found, err := readSet(s.socket, key)
 	s.fail("set "+name, err)
-	slices.SortFunc(found.elements, func(a, b nftables.SetElement) int {
-		if a.IntervalEnd { // sort an interval's end before the start of the next
-			return cmp.Or(bytes.Compare(a.Key, b.Key), -1)
+	slices.SortFunc(found.elements, func(a, b element) int {
+		if a.intervalEnd { // sort an interval's end before the start of the next
+			return cmp.Or(bytes.Compare(a.key, b.key), -1)
 		}
-		return cmp.Or(bytes.Compare(a.Key, b.Key), 1)
+		return cmp.Or(bytes.Compare(a.key, b.key), 1)
 	})
 	s.sets[key] = found
 	return found
@@ -222,16 +222,18 @@ func (b *registers) within(at int, from, to []byte) match {
 // hits matches the register against the i-th element of a set.
 func (b *registers) hits(at int, s set, i int) match {
 	switch e := s.elements[i]; {
-	case e.IntervalEnd:
+	case e.intervalEnd:
 		return never
-	case len(e.Key) == 0 || len(e.KeyEnd) > 0: // catch-all element, or concatenated ranges
+	case len(e.key) == 0 || e.ranges:
+		return maybe
+	case at+len(e.key) > len(b.value): // the set was replaced after its rule had been read
 		return maybe
 	case !s.intervals:
-		return b.equals(at, e.Key)
+		return b.equals(at, e.key)
 	case i+1 < len(s.elements):
-		return b.within(at, e.Key, s.elements[i+1].Key)
+		return b.within(at, e.key, s.elements[i+1].key)
 	default:
-		return b.within(at, e.Key, nil)
+		return b.within(at, e.key, nil)
 	}
 }
 
@@ -425,7 +427,7 @@ func (t trace) rule(r *nftables.Rule) outcomes {
 		if m = min(m, t.condition(&b, e)); m == never {
 			break
 		}
-		b = registers{} // reset, because the library omits loads that it cannot decode
+		b = registers{} // an opaque expression may have loaded any register
 	}
 	return continued
 }
@@ -443,7 +445,7 @@ func (t trace) conditional(m match, o outcomes) outcomes {
 
 func (t trace) condition(b *registers, e expr.Any) match {
 	switch e := e.(type) {
-	case *expr.Counter, *expr.Objref, *expr.Log, *expr.Immediate:
+	case *expr.Counter, *expr.Immediate:
 		return always
 	case *expr.Match:
 		return t.matches(e)
@@ -487,12 +489,10 @@ func (t trace) verdictMap(b *registers, e *expr.Lookup) outcomes {
 	s, all := t.ruleset.set(t.table, e.SetName), continued
 	for i, element := range s.elements {
 		m := b.hits(offsetOf(e.SourceRegister), s, i)
-		v := element.Val // the netlink attributes NFTA_VERDICT_CODE and, for a jump, NFTA_VERDICT_CHAIN
-		if m == never || len(v) < 8 {
+		if m == never || element.verdict == nil {
 			continue
 		}
-		chain := bytes.TrimRight(v[min(12, len(v)):], "\x00")
-		o := t.verdict(expr.Verdict{Kind: expr.VerdictKind(int32(binary.BigEndian.Uint32(v[4:]))), Chain: string(chain)})
+		o := t.verdict(*element.verdict)
 		if m == always {
 			return o
 		}
