@@ -21,7 +21,7 @@ type icmpError struct {
 }
 
 func hostUnreachable(from netip.Addr) icmpError {
-	return icmpError{from: from, kind: packet.ByFamily[uint8](from, 3, 1), code: packet.ByFamily[uint8](from, 1, 3)}
+	return icmpError{from: from, kind: packet.ByFamily[uint8](from, 3, 1), code: packet.ByFamily[uint8](from, 1, packet.NoRoute6)}
 }
 
 func portUnreachable(from netip.Addr) icmpError {

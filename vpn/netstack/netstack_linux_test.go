@@ -206,6 +206,9 @@ func TestUserspaceErrors(t *testing.T) {
 	if !onOwnHost(t) {
 		return
 	}
+	unreachable := func(from netip.Addr, code6 uint8) icmpError {
+		return icmpError{from: from, kind: packet.ByFamily[uint8](from, 3, 1), code: packet.ByFamily(from, 1, code6)}
+	}
 	for _, f := range []struct{ device, gateway, server, unrouted netip.Addr }{
 		{device4, gateway4, server4.Addr(), netip.MustParseAddr("203.0.113.1")},
 		{device6, gateway6, server6.Addr(), netip.MustParseAddr("2001:db8:1::1")},
@@ -214,16 +217,16 @@ func TestUserspaceErrors(t *testing.T) {
 			r := newRawUserspace(t)
 			r.udp.open = open
 			r.expectProblem(udpPacket(f.device, f.server), portUnreachable(f.server))
-			r.expectProblem(udpPacket(f.device, f.unrouted), hostUnreachable(f.unrouted))
+			r.expectProblem(udpPacket(f.device, f.unrouted), unreachable(f.unrouted, 0))
 			r.expectProblem(udpPacket(f.device, f.gateway), portUnreachable(f.gateway))
 			r.expectProblem(withTTL(udpPacket(f.device, f.server), 1), timeExceeded(f.gateway))
 		}
-		// The host finds that nobody has the address.
+		// The host finds that nobody has the address, and its error is passed on.
 		r := newRawUserspace(t)
-		r.expectProblem(udpPacket(f.device, f.server.Next()), hostUnreachable(f.server))
+		r.expectProblem(udpPacket(f.device, f.server.Next()), unreachable(f.server, 3))
 		for _, groups := range []string{"0 0", "1 0"} { // a ping socket, a raw one
 			setSysctl(t, "ipv4/ping_group_range", groups)
-			newRawUserspace(t).expectProblem(echoRequest(f.device, f.server.Next()), hostUnreachable(f.server))
+			newRawUserspace(t).expectProblem(echoRequest(f.device, f.server.Next()), unreachable(f.server, 3))
 		}
 	}
 

@@ -11,7 +11,11 @@ const (
 	MaxErrorSize6 = 1280 // size limit of an ICMPv6 error packet (RFC 4443 §2.4)
 )
 
-// Unreachable builds the ICMP error "host unreachable" (RFC 792) or "address unreachable" (RFC 4443 §3.1) for an IP packet. It
+// NoRoute6 is the code of the ICMPv6 error "no route to destination" (RFC 4443 §3.1). It is sent for every unreachable address,
+// because gVisor's TCP ignores the code "address unreachable" and keeps connecting.
+const NoRoute6 = 0
+
+// Unreachable builds the ICMP error "host unreachable" (RFC 792) or [NoRoute6] for an IP packet. It
 // returns a new slice in which the error packet starts at offset, or nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443
 // §2.4). The error's source is the unreachable address, because the kernel drops incoming packets whose source is one of the
 // host's own addresses.
@@ -98,7 +102,7 @@ func unreachable6(packet []byte, offset int) []byte {
 	copy(ip[8:], packet[24:40])
 	copy(ip[24:], packet[8:24])
 	icmp := ip[IPv6Header:]
-	icmp[0], icmp[1] = 1, 3
+	icmp[0], icmp[1] = unreachableType6, NoRoute6
 	copy(icmp[8:], quoted)
 	le.PutUint16(icmp[2:], ^fold(sum(icmp, pseudoSum(ip[8:40], ProtocolICMPv6, len(icmp)))))
 	return b
@@ -139,8 +143,21 @@ func IsExtension(next byte) bool {
 const (
 	unreachableType4    = 3
 	fragmentationNeeded = 4 // a code of unreachableType4
+	unreachableType6    = 1
+	portUnreachable6    = 4 // a code of unreachableType6
 	packetTooBig        = 2
 )
+
+// ToNoRoute6 changes the code of an ICMPv6 error "destination unreachable" to [NoRoute6], unless the error is about a port. It
+// leaves all other packets as they are.
+func ToNoRoute6(packet []byte) {
+	icmp, src := icmpIn(packet)
+	if icmp == nil || src.Is4() || icmp[0] != unreachableType6 || icmp[1] == portUnreachable6 {
+		return
+	}
+	icmp[1] = NoRoute6
+	SetICMPChecksum(src, netip.AddrFrom16([16]byte(packet[24:])), icmp)
+}
 
 // EchoRequest returns a new slice in which an ICMP echo request starts at offset. size includes the IP header and must be at
 // least 48. An IPv4 packet has the DF flag set. id fills the identifier and sequence number fields. src and dst must be of the

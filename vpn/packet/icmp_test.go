@@ -38,7 +38,7 @@ func checkUnreachable(tb testing.TB, e, packet []byte) {
 	icmp := header.ICMPv6(ip.Payload())
 	pseudo := header.PseudoHeaderChecksum(header.ICMPv6ProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), uint16(len(icmp)))
 	if checksum.Checksum(icmp, pseudo) != 0xffff || ip.NextHeader() != uint8(header.ICMPv6ProtocolNumber) ||
-		icmp.Type() != header.ICMPv6DstUnreachable || icmp.Code() != header.ICMPv6AddressUnreachable ||
+		icmp.Type() != header.ICMPv6DstUnreachable || icmp.Code() != header.ICMPv6NetworkUnreachable ||
 		!bytes.Equal(icmp.Payload(), packet[:min(len(packet), 1232)]) {
 		tb.Errorf("%x", e)
 	}

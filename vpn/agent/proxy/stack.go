@@ -22,6 +22,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 
 	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/packet"
 	"gatemesh/vpn/stacklink"
 )
 
@@ -143,6 +144,11 @@ func (s *netStack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
 
 // Write passes packets from the tunnel to the stack. Packets that are not IP are dropped.
 func (s *netStack) Write(bufs [][]byte, offset int) (int, error) {
+	for _, b := range bufs {
+		if pkt, _, _, ok := packet.ParseIP(b[offset:]); ok {
+			packet.ToNoRoute6(pkt) // routers and firewalls behind the gateway send codes that the stack ignores
+		}
+	}
 	s.link.Write(bufs, offset)
 	return len(bufs), nil
 }
