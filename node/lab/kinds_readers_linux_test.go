@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -145,9 +146,15 @@ func readUnits(t *testing.T, n *labtest.Node, netdev, network string) string {
 	return formatINI(all...)
 }
 
-// readWireproxy gives a peer without AllowedIPs all addresses, as wireguard.go of wireproxy does.
-func readWireproxy(_ *testing.T, _ *labtest.Node, file string) string {
+// readWireproxy gives a peer without AllowedIPs all addresses, as wireguard.go of wireproxy does. Like its config.go, it takes
+// only addresses in the DNS line.
+func readWireproxy(t *testing.T, _ *labtest.Node, file string) string {
 	all := parseINI(file)
+	for item := range strings.SplitSeq(all[0].values["DNS"], ",") {
+		if _, err := netip.ParseAddr(item); err != nil && item != "" {
+			t.Fatalf("wireproxy rejects the file: %v", err)
+		}
+	}
 	for _, p := range all[1:] {
 		p.values["AllowedIPs"] = cmp.Or(p.values["AllowedIPs"], "0.0.0.0/0,::/0")
 	}

@@ -180,6 +180,9 @@ func renewed(e api.Enrolment, old File) File {
 	if !old.hasChosenDNS() {
 		iface = iface.With("DNS", oneLine(strings.Join(dns, ", ")))
 	}
+	if clientkind.Of(e.For).NoSearchDomains {
+		iface = withoutSearchDomains(iface)
+	}
 	if e.MTU != 0 {
 		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
 	}
@@ -191,6 +194,15 @@ func renewed(e api.Enrolment, old File) File {
 		peer = withRoute(peer, dns[0])
 	}
 	return File{Interface: iface, Peer: peer}
+}
+
+// withoutSearchDomains returns iface with only the addresses in its DNS line.
+func withoutSearchDomains(iface Section) Section {
+	addresses := slices.DeleteFunc(wgconf.List(iface.Get("DNS")), func(item string) bool {
+		_, err := netip.ParseAddr(item)
+		return err != nil
+	})
+	return iface.With("DNS", strings.Join(addresses, ", "))
 }
 
 // RoutesEverything reports whether allowed IPs, as in [api.Enrolment.AllowedIPs], include the default route of IPv4.

@@ -123,3 +123,25 @@ func TestRenewDefaultDNS(t *testing.T) {
 		}
 	}
 }
+
+func TestSearchDomainsByKind(t *testing.T) {
+	e := testEnrolment
+	e.DNS, e.InsideDNS = []string{"10.0.0.1", "fd00::1", "mesh.test"}, true
+	fresh := WithKey("secret=")
+	withDNS := func(line string) File { return File{Interface: fresh.Interface.With("DNS", line)} }
+	for _, c := range []struct {
+		kind string
+		old  File
+		want string
+	}{
+		{"wg-quick", fresh, "10.0.0.1, fd00::1, mesh.test"},
+		{"wireproxy", fresh, "10.0.0.1, fd00::1"},
+		{"wireproxy", withDNS("10.9.9.9, ~corp"), "10.9.9.9"},
+		{"wireproxy", withDNS("corp"), ""},
+	} {
+		e.For = c.kind
+		if got := Section(strings.Split(Text(e, c.old), "\n")).Get("DNS"); got != c.want {
+			t.Errorf("%s, renewed from %q: DNS %q, want %q", c.kind, c.old.Interface.Get("DNS"), got, c.want)
+		}
+	}
+}

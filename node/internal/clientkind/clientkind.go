@@ -52,7 +52,8 @@ type Kind struct {
 	Evidence Evidence
 	Note     string // for the documentation, in Markdown
 
-	RunsWGQuick bool // wg-quick itself may read the file, and needs resolvconf for a DNS line
+	RunsWGQuick     bool // wg-quick itself may read the file, and needs resolvconf for a DNS line
+	NoSearchDomains bool // the client rejects a file whose DNS line has anything but addresses
 }
 
 // Names of the kinds that the program chooses by itself.
@@ -84,7 +85,10 @@ var All = []Kind{
 	{Name: "openwrt", Title: "OpenWrt", Format: UCI, Evidence: Imitated},
 	{Name: "mikrotik", Title: "MikroTik RouterOS 7", Roaming: Unverified, Format: RouterOS, Evidence: Documented},
 	{Name: "opnsense", Title: "OPNsense", Format: OPNsense, Evidence: Documented},
-	{Name: "wireproxy", Title: "wireproxy", Evidence: Imitated},
+	{
+		Name: "wireproxy", Title: "wireproxy", Evidence: Imitated, NoSearchDomains: true,
+		Note: "Write names in full. Add `--ipv4-only` unless the gateways reach IPv6.",
+	},
 	{
 		Name: "gluetun", Title: "gluetun", Roaming: Never, OnePeer: true, Evidence: Imitated,
 		Note: "Its firewall admits only the endpoint, which must be an IP address.",
