@@ -409,13 +409,14 @@ func TestHostHelperAdmitsRelatedFlow(t *testing.T) {
 	if out, err := exec.Command("ip", "netns", "exec", n.gw, "nft", tftpHelper).CombinedOutput(); err != nil {
 		t.Skipf("the kernel has no helper for TFTP: %s", out)
 	}
+	devices := map[string]string{n.near4.addr: "10.101.7.9", n.near6.addr: "fd00:1::9"} // by the server's address
 	servers := map[string]*net.UDPConn{}
-	for _, at := range []endpoint{n.near4, n.near6} {
-		servers[at.addr] = n.listenAt(n.lan, at.addr, 69)
+	for address := range devices {
+		servers[address] = n.listenAt(n.lan, address, 69)
 	}
 	for range 2 {
 		for address, server := range servers {
-			device := n.listenAt(n.device, "", 0)
+			device := n.listenAt(n.device, devices[address], 0)
 			from := net.UDPAddrFromAddrPort(datagramFrom(t, device, server, "\x00\x01file\x00octet\x00"))
 			transfer := udpServer{n.listenAt(n.lan, address, 0), from}
 			carry(t, transfer, device)
