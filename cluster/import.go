@@ -26,6 +26,7 @@ type Import struct {
 	Pool       Pool // from [Pool.Fit]
 	Settings   map[string][]byte
 	Devices    []DesiredDevice
+	Networks   []Network      // must pass [Network.Check]; each replaces a network with the same name
 	Gateway    func(*Gateway) // edits this gateway's record, as in EditGateway; may be nil
 }
 
@@ -136,8 +137,8 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	return s.updateAll(ctx, append(steps, s.editSteps(edits)...))
 }
 
-// endImport writes the pool and the settings. It fails with ErrDevicesChanged if another gateway has meanwhile begun to import a
-// different server, or has given the address of an imported device to another device.
+// endImport writes the pool, the networks and the settings. It fails with ErrDevicesChanged if another gateway has meanwhile begun to
+// import a different server, or has given the address of an imported device to another device.
 func (s *Store) endImport(ctx context.Context, im *Import) error {
 	state := s.ImportState()
 	if state.PublicKey != im.PublicKey {
@@ -155,6 +156,11 @@ func (s *Store) endImport(ctx context.Context, im *Import) error {
 	return s.update(ctx, func(t *tx) error {
 		if err := t.installPool(im.Pool); err != nil {
 			return err
+		}
+		for _, n := range im.Networks {
+			if _, err := t.putNetwork(n); err != nil {
+				return err
+			}
 		}
 		_, chosen, err := readSetting(t, SettingDNS)
 		if err != nil {

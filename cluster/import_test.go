@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 func addrsOf(text string) (all []netip.Addr) {
@@ -26,6 +28,7 @@ func TestPoolFit(t *testing.T) {
 		{"fd08::1/64", "fd08::2 fe80::2", "[100.64.0.0/10 fd08::/64] [fd08::1/64]", "fe80::2", ""},
 		{"10.8.0.1/30", "10.8.0.2", "[10.8.0.0/24 fd00::/64] [10.8.0.1/30]", "", "assuming 10.8.0.0/24"},
 		{"", "10.8.0.2 10.8.1.2", "[10.8.0.0/23 fd00::/64] [10.8.0.1/32]", "", "10.8.0.1 as its own address"},
+		{"192.168.1.5/32", "10.8.0.2", "[10.8.0.0/24 192.168.1.5/32 fd00::/64] [192.168.1.5/32]", "", "assuming 10.8.0.0/24"},
 		{"203.0.113.1/28", "203.0.113.2", "[203.0.113.0/28 fd00::/64] [203.0.113.1/28]", "", ""},
 	} {
 		pool, notes := first.Fit(splitPrefixes([]byte(x.server)), addrsOf(x.peers))
@@ -61,8 +64,12 @@ func TestImport(t *testing.T) {
 	check(t, a.SetSettings(t.Context(), map[string][]byte{firstKeys[WireGuardKey]: slices.Repeat([]byte{9}, 32)}))
 	check(t, a.Reserve(t.Context(), splitPrefixes([]byte("10.8.0.2/32"))))
 	im := testImport(a, 3)
+	im.Networks = []Network{{Name: "eth1", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{a.node}, Routed: true}}
 	check(t, a.Import(t.Context(), im))
 	converge(t, a, b)
+	if all := must(b.Networks()); len(all) != 1 || !all[0].Routed {
+		t.Errorf("networks %v", all)
+	}
 
 	keys, pool := b.WireGuardKeys(), must(b.PoolInUse())
 	if len(keys) != 1 || keys[0].Secret != im.PrivateKey || !keys[0].Safe || keys.Index(b.DeviceFile(testKey(0)).KeyInUse) != 0 {

@@ -331,8 +331,8 @@ func unfitPrefix(p netip.Prefix) string {
 	return ""
 }
 
-// check validates a network in isolation.
-func (n Network) check() error {
+// Check validates a network in isolation. Errors: *NameError, *NetworkError, *LimitError.
+func (n Network) Check() error {
 	switch {
 	case len(n.Prefixes) == 0 || len(n.Prefixes) > MaxNetworkPrefixes:
 		return &LimitError{What: "number of prefixes", Got: len(n.Prefixes), Min: 1, Max: MaxNetworkPrefixes}
@@ -493,7 +493,7 @@ func checkBranchesStay(branches *branchTable, before []Network, obstacles []obst
 
 // putNetwork writes a network, and returns its previous value, or zero if it is new.
 func (t *tx) putNetwork(n Network) (was Network, err error) {
-	if err := n.check(); err != nil {
+	if err := n.Check(); err != nil {
 		return was, err
 	}
 	r := networkRef(n.Name)

@@ -320,6 +320,9 @@ func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallba
 		return fallback, nil
 	}
 	network := networkAround(private)
+	if clients := filter(filter(peers, family), isPrivate); len(clients) > 0 && !slices.ContainsFunc(clients, network.Contains) {
+		network = networkAround(clients) // the server's address may be part of a LAN
+	}
 	p.Imported = append(slices.DeleteFunc(p.Imported, network.Overlaps), network)
 	notes = []string{fmt.Sprintf("the server's configuration has no network with free addresses for new devices: assuming %s", network)}
 	if first := GatewayAddress(network); len(own) == 0 && !slices.Contains(peers, first) {

@@ -5,12 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/netip"
 	"strconv"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
@@ -44,19 +46,40 @@ func (n *Node) readSetup() (s setup) {
 	return s
 }
 
-// PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing.
-func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) {
+// PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing. If mayRun is true,
+// the server will be stopped before the import, so its own port and interface are no obstacle.
+func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.ImportPlan, error) {
 	if err := cfg.Validate(); err != nil {
 		return api.ImportPlan{}, err
 	}
-	_, plan, err := service.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool())
-	if !cfg.triesTUN() {
-		plan.Userspace = service.UserspaceReason(cfg.Dataplane)
-	} else if why := kernel.Available(); why != nil {
-		plan.Userspace = why.Error()
+	interfaces, err := kernel.Interfaces()
+	if err != nil {
+		return api.ImportPlan{}, err
 	}
-	plan.Obstacle = checkServerPort(&cfg, server.Port, 0)
-	return plan, err
+	host := service.ImportHost{Interfaces: interfaces, Userspace: cfg.userspaceReason()}
+	im, plan, err := service.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool(), host)
+	if err != nil {
+		return plan, err
+	}
+	var share hostShare
+	if mayRun {
+		share.old = service.OldServerOf(&server, plan.ServerInterface)
+	}
+	if err := checkHost(&cfg, server.Port, im.Pool, share); !errors.As(err, &plan.Obstacle) {
+		return plan, err
+	}
+	return plan, nil
+}
+
+// userspaceReason returns why a gateway with this configuration would have no TUN interface, or "" if it would have one.
+func (c *Config) userspaceReason() string {
+	if !c.triesTUN() {
+		return service.UserspaceReason(c.Dataplane)
+	}
+	if err := kernel.Available(); err != nil {
+		return err.Error()
+	}
+	return ""
 }
 
 func defaultPool() cluster.Pool { return cluster.Pool{}.With(netip.MustParsePrefix(DefaultPool)) }
@@ -80,34 +103,101 @@ func (n *Node) prepareImport() (setup, error) {
 	}
 	pool, _ := service.FitPool(n.cfg.Import, defaultPool())
 	s.port = cmp.Or(n.cfg.Import.Port, s.port)
-	return s, n.checkImport(n.cfg.Import.Port, pool, 0)
+	return s, checkHost(&n.cfg, s.port, pool, hostShare{})
 }
 
-// checkImport returns an error if this gateway cannot replace the imported WireGuard server. The gateway must be able to listen on
-// the server's port, and the server's address pool must not conflict with an address or route of this host. The parameter bound is
-// the port that the gateway already listens on, or 0. That port counts as available.
-func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
-	if err := checkServerPort(&n.cfg, port, bound); err != nil {
+// hostShare is the part of the host that is in use, but does not hinder an import.
+type hostShare struct {
+	old     service.OldServer // zero unless the server may still run
+	running bool              // the gateway runs, and has opened all its ports
+	port    uint16            // the running gateway's port for devices
+	tunnel  string            // the running gateway's TUN interface; "": none
+}
+
+// checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to listen on the
+// server's port and on its other ports, and the server's pool must not collide with an address or route of this host. An import and
+// its dry run share this check. A refusal is an *api.Error.
+func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) error {
+	if err := checkServerPort(cfg, port, share); err != nil {
 		return err
 	}
-	if !n.cfg.triesTUN() {
+	if !share.running {
+		if err := checkStart(cfg); err != nil {
+			return err
+		}
+	}
+	if !cfg.triesTUN() || (share.running && share.tunnel == "") {
 		return nil
 	}
-	if err := n.pool.checkImported(pool); err != nil {
-		return api.Errorf(api.Unavailable, hintStopServer+"; if the old server is already stopped, remove the conflicting address or route", "%v", err)
+	collisions, err := importedCollisions(pool, share.tunnel, share.old.Interface)
+	if err != nil || len(collisions) == 0 {
+		return err
 	}
-	return nil
+	const remedy = "remove the conflicting address, route or name server"
+	hint := hintStopServer + "; if the old server is already stopped, " + remedy
+	if share.old.Interface != "" {
+		hint = remedy + ", or import on another host"
+	}
+	return api.Errorf(api.Unavailable, hint, "%v", collisions[0])
 }
 
-// checkServerPort is the part of checkImport that needs no store.
-func checkServerPort(cfg *Config, port, bound uint16) *api.Error {
-	if own, _ := cfg.listenPort(port); port != 0 && own != port {
+// checkServerPort returns an error if the gateway cannot listen on the server's port. The port is 0 if the server's files lack it.
+func checkServerPort(cfg *Config, port uint16, share hostShare) error {
+	own, _ := cfg.listenPort(cmp.Or(port, share.port, DefaultPort))
+	if port != 0 && own != port {
 		hint := fmt.Sprintf("start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d", port, own)
 		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
 	}
-	if port != bound {
-		if err := probeDevicePort(cfg, port); err != nil {
-			return api.Errorf(api.Unavailable, hintStopServer, "%v", err)
+	if own == share.port || own == share.old.Port {
+		return nil
+	}
+	err := probeDevicePort(cfg, own)
+	switch {
+	case err == nil:
+		return nil
+	case share.old.Interface != "":
+		return api.Errorf(api.Unavailable, "stop the program that holds the port; `ss -lunp` names it", "%v", err)
+	}
+	return api.Errorf(api.Unavailable, hintStopServer+"; `ss -lunp` names the program that holds the port", "%v", err)
+}
+
+// checkStart returns an error if the gateway cannot open the data plane that its flags demand, or a port other than that for devices.
+func checkStart(cfg *Config) error {
+	if cfg.triesTUN() && cfg.Dataplane == DataplaneTUN {
+		if err := kernel.Available(); err != nil {
+			return explainTUN(err, cfg.Container)
+		}
+	}
+	if err := probeAdminPort(cfg); err != nil {
+		return err
+	}
+	if err := probeMeshPort(cfg); err != nil && !errors.Is(err, errNoMeshAddress) { // the gateway waits for a missing address
+		return err
+	}
+	return probeServicePorts(cfg)
+}
+
+// probeServicePorts returns an error if the port of --health or --dns is in use.
+func probeServicePorts(cfg *Config) error {
+	network := cmp.Or(cfg.Network, mesh.System)
+	for _, p := range []struct{ protocol, addr, flag string }{
+		{"TCP", cfg.Health, "--health"}, {"TCP", cfg.DNS, "--dns"}, {"UDP", cfg.DNS, "--dns"},
+	} {
+		var socket io.Closer
+		var err error
+		switch {
+		case p.addr == "":
+			continue
+		case p.protocol == "TCP":
+			socket, err = network.Listen(p.addr)
+		default:
+			socket, err = network.ListenPacket(p.addr)
+		}
+		if err == nil {
+			err = socket.Close()
+		}
+		if err != nil && !isAddressMissing(err) {
+			return portInUse(p.protocol, p.addr, p.flag, err)
 		}
 	}
 	return nil
@@ -136,7 +226,7 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	if len(members) > 1 && cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
 		return false, api.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
 	}
-	return true, n.service.ImportAtStart(ctx, *n.cfg.Import)
+	return true, n.service.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
 }
 
 // checkRestart warns if the running setup differs from the one that a restart would use.

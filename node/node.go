@@ -274,11 +274,11 @@ func (n *Node) Run(ctx context.Context) error {
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.problems.Refresh() // or /healthz could pass before any check has run
 	g.Go(func() error { return n.problems.Run(ctx) })
-	if err := n.openHealth(ctx, g); err != nil {
+	setup, err := n.prepareImport() // probes the health port
+	if err != nil {
 		return err
 	}
-	setup, err := n.prepareImport()
-	if err != nil {
+	if err := n.openHealth(ctx, g); err != nil {
 		return err
 	}
 	err = probePorts(&n.cfg, setup.port)
@@ -419,8 +419,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, Probe: n.doctor.Probe,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
 		CheckPool: n.checkPool, Exits: n.exits.Describe, FlowLog: flows, FlowOffload: offload.describe,
-		CheckImport: func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
-		Admin:       web.describe, Authority: web.authority,
+		CheckImport: func(port uint16, pool cluster.Pool, old service.OldServer) error {
+			return checkHost(&n.cfg, port, pool, hostShare{old: old, port: engine.Port(), tunnel: n.pool.tunnel(), running: true})
+		},
+		Admin: web.describe, Authority: web.authority,
 	})
 	n.problems.Refresh() // before the first link
 	imports := n.watchImports()

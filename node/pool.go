@@ -132,23 +132,30 @@ func (r *poolRouter) check(prefix netip.Prefix) error {
 	return nil
 }
 
-// checkImported returns an error if this host cannot route the pool of an imported server. It is less strict than poolRouter.check,
-// because the server's clients must keep their addresses: it fails only for a collision that planPool finds. It ignores open
-// connections, which may be left over from those clients.
-func (r *poolRouter) checkImported(pool cluster.Pool) error {
+// tunnel returns the name of the TUN interface, or "" if there is none.
+func (r *poolRouter) tunnel() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, userspace := r.device.(*netstack.Stack); userspace {
-		return nil
-	}
-	h, err := r.readHost(pool.Prefixes)
+	return r.name
+}
+
+// importedCollisions returns the prefixes of an imported server's pool that this host cannot route, apart from the named interfaces.
+// It is less strict than poolRouter.check, because the server's clients must keep their addresses. It ignores open connections,
+// which may be left over from those clients.
+func importedCollisions(pool cluster.Pool, ignored ...string) ([]collision, error) {
+	hops, err := kernel.NextHops(ignored...)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if plan := planPool(pool, nil, slices.Concat(h.servers, h.hops, h.routes)); len(plan.collisions) > 0 {
-		return plan.collisions[0]
+	uses := slices.Concat(kernel.NameServers(), hops)
+	for _, p := range pool.Prefixes {
+		routes, err := kernel.OverlappingRoutes(p, ignored...)
+		if err != nil {
+			return nil, err
+		}
+		uses = append(uses, routes...)
 	}
-	return nil
+	return planPool(pool, nil, uses).collisions, nil
 }
 
 // replan brings r.plan up to date.

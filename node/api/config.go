@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -299,7 +300,52 @@ type ImportPlan struct {
 	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
 	Warnings  []string          `json:"warnings"`           // server behaviour that gateways cannot reproduce
 	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
-	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused now
+	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused once the server has stopped
+
+	// Changes lists how this host will translate and forward the clients' packets differently from the server.
+	Changes []ImportChange `json:"changes"`
+	// ServerInterface is the interface on which the server runs on this host. It is "" if the server has stopped, or runs in a
+	// container or on another host.
+	ServerInterface string `json:"server_interface"`
+}
+
+// ImportChange describes an effect of an import on the clients' packets.
+type ImportChange struct {
+	Text  string   `json:"text"`
+	Opens RuleKind `json:"opens,omitempty"` // the server's rules without which clients may reach more; "": none
+}
+
+// RuleKind names a list of firewall rules in a [WireGuardServer].
+type RuleKind string
+
+// Values of [RuleKind].
+const (
+	NATRules     RuleKind = "nat"
+	ForwardRules RuleKind = "forward"
+)
+
+// FirewallRule is a rule of a [WireGuardServer] that selects the clients' packets only by source and outgoing interface.
+type FirewallRule struct {
+	From netip.Prefix `json:"from"` // 0.0.0.0/0 or ::/0 for all sources of that IP version
+	// Out names the outgoing interface. A final "*" matches any suffix, "" matches all interfaces, and [UnknownInterface] stands
+	// for a name that the files do not show.
+	Out     string `json:"out,omitempty"`
+	Except  bool   `json:"except,omitempty"`  // the rule applies to the interfaces that Out does not match
+	Address string `json:"address,omitempty"` // the source address after NAT, as written; "": that of the outgoing interface
+	Transit bool   `json:"transit,omitempty"` // the rule ends with the server, and also applies to packets from other interfaces
+}
+
+const (
+	// UnknownInterface is a value of [FirewallRule.Out].
+	UnknownInterface = "?"
+	// MaxFirewallRules limits each list of firewall rules in a [WireGuardServer].
+	MaxFirewallRules = 64
+)
+
+// Matches reports whether the rule applies to packets that leave through the named interface.
+func (r FirewallRule) Matches(name string) bool {
+	prefix, wildcard := strings.CutSuffix(r.Out, "*")
+	return (r.Out == "" || r.Out == name || (wildcard && strings.HasPrefix(name, prefix))) != r.Except
 }
 
 // WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
@@ -312,10 +358,19 @@ type WireGuardServer struct {
 	MTU        int    `json:"mtu"`         // MTU of the server's interface, in bytes; 0 if not set
 	// Addresses are the server's tunnel addresses with their prefix lengths, such as 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
-	// NAT4 and NAT6 report whether the server's files configure NAT for some clients, or have a hook that might do so. Even if
-	// they are false, the host's firewall may perform NAT.
+	// FormerPort is the port in the server's files, if Port overrides it; otherwise 0.
+	FormerPort uint16 `json:"former_port,omitempty"`
+	Interface  string `json:"interface,omitempty"` // such as "wg0"; "": unknown
+	Container  bool   `json:"container,omitempty"` // the server's software usually runs in a container
+	// NATRules are the server's rules for source NAT. The host's firewall may have further rules.
+	NATRules []FirewallRule `json:"nat_rules,omitempty"`
+	// NAT4 and NAT6 report whether the server has NAT that NATRules cannot describe, or a hook that might set up such NAT.
 	NAT4 bool `json:"nat4,omitempty"`
 	NAT6 bool `json:"nat6,omitempty"`
+	// NATToClients reports whether the server applies source NAT to packets from other hosts into the tunnel.
+	NATToClients bool `json:"nat_to_clients,omitempty"`
+	// ForwardRules are the server's rules that accept forwarded packets from clients.
+	ForwardRules []FirewallRule `json:"forward_rules,omitempty"`
 	// Defaults holds the settings that the server's software writes into new client configurations.
 	Defaults ClientSettings  `json:"defaults"`
 	Peers    []WireGuardPeer `json:"peers"`

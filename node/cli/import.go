@@ -113,8 +113,8 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	return opts, err
 }
 
-// present prints the import plan and asks for confirmation. It does not fail merely because the old server is still running: the
-// user can stop that server before answering.
+// present prints the import plan and asks for confirmation. A dry run fails after the report if the import would be refused.
+// Otherwise present does not fail for a temporary obstacle, unless --yes is given: the user can remove it before answering.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != api.Unavailable) {
 		return o
@@ -126,8 +126,17 @@ func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	} else {
 		err = report.print(c.App.Writer, q.dryRun || !q.yes)
 	}
-	if err != nil || q.dryRun || q.yes {
+	switch {
+	case err != nil:
 		return err
+	case q.dryRun && len(report.Obstacles) > 0:
+		return api.About("the import would be refused", report.Obstacles[0])
+	case q.dryRun && plan.ServerInterface == "":
+		fmt.Fprintln(c.App.ErrWriter, "The server is stopped, or runs in a container or elsewhere. Only this host was checked.\n"+
+			"If the gateway will run on another host, repeat the dry run there.")
+		return nil
+	case q.dryRun || q.yes:
+		return nil
 	}
 	return confirm(c, "Import this server? It must already be stopped.", "--yes")
 }
@@ -167,7 +176,7 @@ func importRunning(c *cli.Context, path string) error {
 // dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg. The argument start is the
 // command for the real import.
 func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, start string) error {
-	plan, err := node.PlanImport(cfg, q.Server)
+	plan, err := node.PlanImport(cfg, q.Server, true)
 	if err == nil {
 		err = q.present(c, plan)
 	}
@@ -220,7 +229,7 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if q.dryRun {
 		return false, q.dryRunAlone(given.c, *cfg, startAndImportCommand("", path))
 	}
-	plan, err := node.PlanImport(*cfg, q.Server)
+	plan, err := node.PlanImport(*cfg, q.Server, !q.yes)
 	if err != nil {
 		return false, err
 	}
@@ -268,10 +277,14 @@ type importChange struct {
 }
 
 func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
+	for _, change := range plan.Changes {
+		r.Hooks = importer.MarkOpening(r.Hooks, change.Opens)
+	}
 	report := importReport{
 		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan, Changes: importChanges(r, plan),
 		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...), Obstacles: []*api.Error{},
 	}
+	report.Plan.Changes = []api.ImportChange{} // they are among report.Changes
 	for _, m := range r.Missing {
 		report.Obstacles = append(report.Obstacles, m.Err)
 	}
@@ -302,6 +315,9 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if slices.ContainsFunc(r.Hooks, importer.Hook.Urgent) {
 		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")
 	}
+	for _, change := range plan.Changes {
+		add(nil, "%s", change.Text)
+	}
 	if plan.Capacity > 0 {
 		add(nil, "A gateway serves only %d devices unless --capacity is set. Unless you set that flag, the import gives this gateway a capacity of %d; set the same capacity on every other gateway.",
 			node.DefaultCapacity, plan.Capacity)
@@ -309,14 +325,6 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if len(plan.NoNAT) > 0 && plan.Userspace == "" {
 		add(nil, "This gateway routes %s without NAT, as the server did. Gateways that join later use NAT, unless you turn it off with "+
 			"`gatemesh gateway set NAME --no-nat`.", wgquick.Join(plan.NoNAT, false))
-	}
-	if masqueradesMore(&r.Server, plan.NoNAT) {
-		add(nil, "Gateways masquerade (NAT) addresses that the server's configuration did not masquerade: other hosts will see a gateway's address in place of a "+
-			"client's. If those hosts have a route to the clients, turn NAT off with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
-	} else if slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) && masqueradesMore(
-		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // check again, assuming that those hooks set up no NAT
-		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; gatemesh cannot tell whether the server's hooks did the same. "+
-			"If the server routed without NAT, turn NAT off with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
 	add(nil, "New restrictions: clients cannot reach link-local addresses or cloud metadata services unless a rule allows them explicitly, "+
 		"and can never reach the host's loopback addresses. "+
@@ -334,15 +342,6 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	add(nil, "While the gateway at the clients' configured endpoint is down, clients cannot start a connection, and clients behind a router "+
 		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew the clients' files with `gatemesh device file`.")
 	return all
-}
-
-// masqueradesMore reports whether the gateway will apply NAT to a client address that the server's configuration did not
-// translate.
-func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
-	newlyTranslated := func(a netip.Addr) bool {
-		return ((a.Is4() && !s.NAT4) || (a.Is6() && !s.NAT6)) && !slices.ContainsFunc(noNAT, func(p netip.Prefix) bool { return p.Contains(a) })
-	}
-	return slices.ContainsFunc(s.Peers, func(p api.WireGuardPeer) bool { return slices.ContainsFunc(p.Addresses, newlyTranslated) })
 }
 
 // print writes the report as text. If full is true, it adds a line per device and does not shorten the lists of affected

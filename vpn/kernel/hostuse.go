@@ -28,6 +28,15 @@ func UseOf(what string, a netip.Addr) Use {
 
 func (u Use) String() string { return u.Text }
 
+// Interface is a network interface of the host, with the destinations that the host reaches through it.
+type Interface struct {
+	Name      string
+	Addresses []netip.Prefix // global unicast addresses with their prefix lengths, the primary address first
+	Routes    []netip.Prefix // default routes and global unicast destinations, from all routing tables
+	Omitted   bool           // the host has too many routes to read, so Routes may be incomplete
+	WireGuard bool           // the interface belongs to the kernel's WireGuard, or to a program like wireguard-go
+}
+
 // resolverFiles lists files in resolv.conf(5) format. If /etc/resolv.conf points to a stub resolver on loopback, one of the
 // other files lists the upstream servers.
 var resolverFiles = []string{

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"strconv"
 
@@ -17,9 +18,9 @@ import (
 
 // OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
 // as a pool, either the devices or the overlapping networks would be unreachable. Default routes and the /1 routes that other
-// VPNs set are ignored. If `own` is not empty, the interface with that name is ignored too.
-func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
-	n, names, err := readOthers(own, prefix)
+// VPNs set are ignored. The interfaces named in `ignored` are left out too.
+func OverlappingRoutes(prefix netip.Prefix, ignored ...string) ([]Use, error) {
+	n, names, err := readExcept(ignored, prefix)
 	if err != nil {
 		return nil, err
 	}
@@ -41,9 +42,14 @@ func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 // readOthers is like [host.ReadNetwork], and also returns a map from interface index to name. It omits routes in bypass tables, and
 // the routes and routers of the interface whose name is in the `own` parameter.
 func readOthers(own string, watched ...netip.Prefix) (host.Network, map[int]string, error) {
+	return readExcept([]string{own}, watched...)
+}
+
+// readExcept is like readOthers, for several interfaces.
+func readExcept(ignored []string, watched ...netip.Prefix) (host.Network, map[int]string, error) {
 	n, err := host.ReadNetwork(watched...)
 	names := n.Names()
-	isOwn := func(link int) bool { return own != "" && names[link] == own }
+	isOwn := func(link int) bool { return names[link] != "" && slices.Contains(ignored, names[link]) }
 	n.Routers = slices.DeleteFunc(n.Routers, func(r host.Router) bool { return isOwn(r.Link) })
 	n.Routes = slices.DeleteFunc(n.Routes, func(r netlink.Route) bool {
 		isIP := r.Family == netlink.FAMILY_V4 || r.Family == netlink.FAMILY_V6
@@ -104,10 +110,10 @@ func routeText(r netlink.Route, dst netip.Prefix, names map[int]string) string {
 	return text
 }
 
-// NextHops returns the IPv4 next hops of all routing tables. It skips the interface whose name is in the `own` parameter. A next
+// NextHops returns the IPv4 next hops of all routing tables. It skips the interfaces named in `ignored`. A next
 // hop with the "onlink" flag can lie outside all of the host's networks.
-func NextHops(own string) (all []Use, err error) {
-	n, _, err := readOthers(own)
+func NextHops(ignored ...string) (all []Use, err error) {
+	n, _, err := readExcept(ignored)
 	for _, r := range n.Routers {
 		if r.Addr.Is4() {
 			all = appendUse(all, "next hop", r.Addr.AsSlice())
@@ -137,6 +143,52 @@ func OnLinkRoutes() (all []netip.Prefix, err error) {
 		}
 	}
 	return all, nil
+}
+
+// Interfaces returns the host's interfaces that are up. It leaves out loopback, the interfaces of gateways, and bridges to
+// containers and virtual machines.
+func Interfaces() (all []Interface, err error) {
+	n, _, err := readExcept(nil)
+	if err != nil {
+		return nil, err
+	}
+	addresses, routes := n.Global(), routesByLink(n.Routes)
+	for _, l := range n.Links {
+		a := l.Attrs()
+		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Group == interfaceGroup || guestBridge.MatchString(a.Name) {
+			continue
+		}
+		all = append(all, Interface{
+			Name: a.Name, Addresses: addresses[a.Index], Routes: routes[a.Index],
+			Omitted: n.Omitted.IPv4 || n.Omitted.IPv6, WireGuard: isWireGuard(l),
+		})
+	}
+	return all, nil
+}
+
+// routesByLink returns [Interface.Routes] by interface index.
+func routesByLink(routes []netlink.Route) map[int][]netip.Prefix {
+	all := map[int][]netip.Prefix{}
+	for _, r := range routes {
+		dst := host.PrefixOf(r.Dst)
+		if r.Type != unix.RTN_UNICAST || !dst.IsValid() || (dst.Bits() > 1 && !dst.Addr().IsGlobalUnicast()) {
+			continue
+		}
+		all[r.LinkIndex] = append(all[r.LinkIndex], dst)
+		for _, hop := range r.MultiPath {
+			all[hop.LinkIndex] = append(all[hop.LinkIndex], dst)
+		}
+	}
+	return all
+}
+
+// isWireGuard recognizes a userspace implementation of WireGuard by its control socket, as wg does.
+func isWireGuard(l netlink.Link) bool {
+	if l.Type() != "tuntap" {
+		return l.Type() == "wireguard"
+	}
+	_, err := os.Stat("/var/run/wireguard/" + l.Attrs().Name + ".sock")
+	return err == nil
 }
 
 // LinkAround returns the interface whose subnet contains p. Neighbours on that interface would try to resolve p's addresses by

@@ -64,10 +64,13 @@ func BlockingChains(string, []netip.Prefix) ([]string, error) { return nil, ErrU
 func DroppedFlows(string) uint64 { return 0 }
 
 // OverlappingRoutes returns nothing: it is implemented only on Linux.
-func OverlappingRoutes(netip.Prefix, string) ([]Use, error) { return nil, nil }
+func OverlappingRoutes(netip.Prefix, ...string) ([]Use, error) { return nil, nil }
 
 // NextHops returns nothing: only Linux has a kernel data plane.
-func NextHops(string) ([]Use, error) { return nil, nil }
+func NextHops(...string) ([]Use, error) { return nil, nil }
+
+// Interfaces returns nothing: it is implemented only on Linux.
+func Interfaces() ([]Interface, error) { return nil, nil }
 
 // OnLinkRoutes returns nothing: it is implemented only on Linux.
 func OnLinkRoutes() ([]netip.Prefix, error) { return nil, nil }

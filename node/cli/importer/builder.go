@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -221,6 +222,9 @@ func (b *builder) finish() (Result, error) {
 		b.warnf(own.where, warnOwnKey, own)
 		b.remove(own)
 	}
+	if differ(b.opts.Port, s.Port) {
+		s.FormerPort = s.Port
+	}
 	if s.Port = cmp.Or(b.opts.Port, s.Port); s.Port == 0 {
 		b.warnf(b.path, "no port is specified: use --port with the port that the clients send to")
 	}
@@ -233,9 +237,13 @@ func (b *builder) finish() (Result, error) {
 		s.Peers = append(s.Peers, p.WireGuardPeer)
 	}
 	b.Interface, s.Public = printable.Text(b.Interface), printable.Text(s.Public)
+	s.Interface, s.Container = b.Interface, inContainer.MatchString(s.Kind)
 	b.explainHooks()
 	return b.Result, nil
 }
+
+// inContainer matches the kinds of server that are distributed as containers with a network of their own.
+var inContainer = regexp.MustCompile(`^(wg-easy|linuxserver|wg-access-server)`)
 
 func (b *builder) remove(p *peer) {
 	b.holders.release(p)
@@ -393,7 +401,7 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 		covers := func(n netip.Prefix) bool { return !n.IsSingleIP() && n.Contains(p.Addr()) }
 		if p.IsSingleIP() && !slices.ContainsFunc(b.Server.Addresses, covers) {
 			wide := enclose(p.Addr(), clients)
-			if len(b.Server.Addresses) == 1 || len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
+			if len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
 				p = wide
 				b.warnf(b.path, "the server's address has no prefix length: assuming %s; %s", p, remedy)
 			}

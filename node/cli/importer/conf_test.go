@@ -117,6 +117,12 @@ func TestConfAddresses(t *testing.T) {
 			confHead + peerA + "AllowedIPs=10.0.0.2¶Endpoint=2001:db8::1:5", wantHead + "peer peer-10.0.0.2 aaaaaa 10.0.0.2 endpoint=[2001:db8::1]:5",
 		},
 		"netmask": {bareHead + "Address=fe80::1/64 10.0.0.1/255.255.255.0", wantHead + "warning fe80::1"},
+		"one address": {
+			bareHead + "Address=10.0.0.1/32¶#a¶" + peerA + "AllowedIPs=10.0.0.2", wantHead + "peer a aaaaaa 10.0.0.2¶warning 10.0.0.1/24",
+		},
+		"one address, far from the clients": {
+			bareHead + "Address=192.168.1.5/32¶#a¶" + peerA + "AllowedIPs=10.0.0.2", "server ssssss 51820 192.168.1.5/32¶peer a aaaaaa 10.0.0.2",
+		},
 		"guessed": {
 			bareHead + "#a¶" + peerA + "AllowedIPs=192.168.0.2¶#b¶" + peerB + "AllowedIPs=10.0.0.1¶#c¶" + peerC + "AllowedIPs=10.0.2.7",
 			"server ssssss 51820 10.0.0.2/22¶peer a aaaaaa 192.168.0.2¶peer b bbbbbb 10.0.0.1¶peer c cccccc 10.0.2.7¶warning 10.0.0.2/22 --address",
@@ -168,7 +174,7 @@ func TestConfOfManagerAlone(t *testing.T) {
 		for _, p := range r.Server.Peers {
 			got += "," + p.Name + p.Note
 		}
-		if got != kind+",mill-laptop,Buro-SudBüro Süd,depot-router,yard-phone,old-scanner" || !r.Masquerades || !strings.Contains(fmt.Sprint(r.Warnings), "disabled") {
+		if got != kind+",mill-laptop,Buro-SudBüro Süd,depot-router,yard-phone,old-scanner" || len(r.Server.NATRules) == 0 || !strings.Contains(fmt.Sprint(r.Warnings), "disabled") {
 			t.Errorf("%s: %s, %v, %v", dir, got, r.Warnings, err)
 		}
 	}
@@ -188,10 +194,10 @@ func TestConfInDirectory(t *testing.T) {
 	config := folder(t, "wg0.conf", bareHead, "wg_confs/wg0.conf", confHead, ".donoteditthisfile", `ORIG_SERVERURL="example.org"¶ORIG_SERVERPORT="443"`)
 	expect(t, config, Options{}, "server ssssss 51820 10.0.0.1/24 public=example.org:443\nwarning --port 443")
 	etc := folder(t, "wireguard/wg0.conf", confHead+"### begin x ###¶"+peerA, "wireguard/configs/clients.txt", "x <a> 1793693564 1",
-		"pivpn/wireguard/setupVars.conf", `pivpnDEV=wg0¶pivpnHOST="[2001:db8::1]"¶pivpnDNS1=9.9.9.9¶pivpnDNS2=¶ALLOWED_IPS="0.0.0.0/0, ::0/0"¶INSTALLED_PACKAGES=(a b)`)
+		"pivpn/wireguard/setupVars.conf", `IPv4dev=end0¶pivpnDEV=wg0¶pivpnHOST="[2001:db8::1]"¶pivpnDNS1=9.9.9.9¶pivpnDNS2=¶ALLOWED_IPS="0.0.0.0/0, ::0/0"¶INSTALLED_PACKAGES=(a b)`)
 	r := expect(t, filepath.Join(etc, "wireguard"), Options{},
 		"server ssssss 51820 10.0.0.1/24 public=[2001:db8::1]:51820\ndefaults dns=9.9.9.9 routes=0.0.0.0/0,::/0\npeer x aaaaaa")
-	if r.Server.Peers[0].Created.Unix() != 1793693564 || len(r.Files) != 3 || r.Interface != "wg0" {
+	if r.Server.Peers[0].Created.Unix() != 1793693564 || len(r.Files) != 3 || r.Interface != "wg0" || ruleTexts(r.Server.NATRules) != "0.0.0.0/0 on end0" {
 		t.Errorf("%+v", r)
 	}
 }

@@ -2,7 +2,6 @@ package importer
 
 import (
 	"cmp"
-	"net/netip"
 	"os"
 	"path"
 	"path/filepath"
@@ -14,6 +13,7 @@ import (
 
 	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
+	"gatemesh/node/api"
 )
 
 // Hook is a command that the server ran when it started or stopped, or a setting that changed its host.
@@ -24,7 +24,8 @@ type Hook struct {
 	Effect  Effect `json:"effect"`
 	Here    string `json:"here"` // the gatemesh equivalent, or a note that there is none
 
-	words []string // the command's words, until explain is called
+	words []string     // the command's words, until explain is called
+	kind  api.RuleKind // the server's list of firewall rules that has this command; "": none
 }
 
 // Effect is what a [Hook] does.
@@ -73,36 +74,28 @@ const (
 
 // explainHooks sets the effect and the gatemesh equivalent of each command. The server's interface and addresses must be known.
 func (b *builder) explainHooks() {
-	b.Server.NAT4 = b.Masquerades // as set by the readers
 	for i := range b.Hooks {
 		h := &b.Hooks[i]
-		if h.words != nil {
-			b.noteNAT(strings.Join(h.words, " "))
-			h.explain(explanation(h.Key, b.normalForm(h.words)))
+		if h.words == nil {
+			continue
 		}
-		if h.MayTranslate() {
-			b.Server.NAT4, b.Server.NAT6 = true, true
+		written, command := strings.Join(h.words, " "), b.normalForm(h.words)
+		h.explain(explanation(h.Key, command))
+		if !strings.HasSuffix(h.Key, "Down") {
+			b.noteFirewall(h, written, command)
 		}
-		b.Masquerades = b.Masquerades || h.Effect == Masquerades
 	}
 }
 
-// MayTranslate reports whether a hook of unknown effect, such as a script or `nft -f`, may have set up NAT for the running server.
-func (h Hook) MayTranslate() bool { return h.Effect == Unknown && !strings.HasSuffix(h.Key, "Down") }
-
-var (
-	translates = regexp.MustCompile(`(?i)masquerade|\b(snat|snpt|netmap)\b`)
-	onlyIPv4   = regexp.MustCompile(`\biptables|\brule ip |\bip saddr\b|\bipv4\b`)
-	onlyIPv6   = regexp.MustCompile(`\bip6tables|\brule ip6 |\bip6 saddr\b|\bipv6\b`)
-)
-
-// noteNAT records for which IP versions a command sets up source NAT. A command that names no version applies to both.
-func (b *builder) noteNAT(command string) {
-	if translates.MatchString(command) {
-		four, six := onlyIPv4.MatchString(command), onlyIPv6.MatchString(command)
-		b.Server.NAT4 = b.Server.NAT4 || four || !six
-		b.Server.NAT6 = b.Server.NAT6 || six || !four
+// MarkOpening returns a copy of hooks in which the firewall rules of one kind are urgent. If kind is "", it marks none.
+func MarkOpening(hooks []Hook, kind api.RuleKind) []Hook {
+	hooks = slices.Clone(hooks)
+	for i, h := range hooks {
+		if kind != "" && h.kind == kind {
+			hooks[i].Effect, hooks[i].Here = Restricts, "this rule may not apply to all of this host's interfaces; see the changes below"
+		}
 	}
+	return hooks
 }
 
 // noSecrets matches the commands whose arguments are safe to show. Other commands' arguments may be passwords or tokens.
@@ -114,37 +107,6 @@ func (h *Hook) explain(effect Effect, here string) {
 		command = program + " …"
 	}
 	h.Command, h.Effect, h.Here, h.words = shorten(sanitize(command), maxCommand), effect, here, nil
-}
-
-var shortForms = map[string]string{
-	"ip6tables": "iptables", "iptables-nft": "iptables", "ip6tables-nft": "iptables", "iptables-legacy": "iptables", "ip6tables-legacy": "iptables",
-	"--append": "-A", "--insert": "-A", "-I": "-A", "--delete": "-D", "--table": "-t", "--jump": "-j", "--match": "-m", "--protocol": "-p",
-	"--source": "-s", "--destination": "-d", "--in-interface": "-i", "--out-interface": "-o", "iif": "iifname", "oif": "oifname",
-}
-
-var idleOptions = regexp.MustCompile(` (-t (nat|filter)|-w( \d+)?|--wait( \d+)?|-m comment|counter)\b`)
-
-// normalForm returns a command in canonical form: short options, %i for the interface, and POOL for a prefix that covers one of
-// the server's networks.
-func (b *builder) normalForm(words []string) string {
-	words = append([]string{path.Base(words[0])}, words[1:]...)
-	if i := slices.Index(words, "--comment"); i > 0 && i+1 < len(words) {
-		words = slices.Delete(words, i, i+2)
-	}
-	words = strings.Fields(strings.NewReplacer(`"`, "", "address=", "address= ").Replace(strings.Join(words, " ")))
-	for i, word := range words {
-		network, _ := netip.ParsePrefix(word)
-		within := func(own netip.Prefix) bool { return network.Bits() <= own.Bits() && network.Contains(own.Addr()) }
-		switch {
-		case shortForms[word] != "":
-			words[i] = shortForms[word]
-		case b.isInterface(word):
-			words[i] = "%i"
-		case slices.ContainsFunc(b.Server.Addresses, within):
-			words[i] = "POOL"
-		}
-	}
-	return idleOptions.ReplaceAllString(strings.Join(words, " "), "")
 }
 
 // isInterface reports whether name, as used in a hook, refers to the server's interface.
@@ -160,16 +122,22 @@ const (
 	inNAT      = `^(iptables -A POSTROUTING( \d+)?|` + nftRule + `\S+)`
 	fromTunnel = ` ((-i|iifname|in on) %i|(-s|ip6? saddr|from) POOL)`
 	toTunnel   = ` ((-o|oifname|out on) %i|(-d|ip6? daddr|to) POOL)`
-	fromOther  = ` (-i|iifname|in on) [^%\s]\S*`
-	toOther    = ` ((-o|oifname|out on) [^%\s]\S*|! -o %i|! -d POOL|oifname != %i)`
-	replies    = ` (-m \w+ --(ct)?state|ct state) (?i:related,established|established,related)`
+	fromOther  = ` (-i|iifname|in on) [^%!\s]\S*`
+	toOther    = ` ((-o|oifname|out on) ([^%!\s]|!= \S)\S*|(-d|ip6? daddr) != POOL)`
+	replies    = ` (--(ct)?state|ct state) (?i:related,established|established,related)`
 	accept     = `( -j ACCEPT| accept)?$`
 )
 
 const (
 	hereRestricts = "gatemesh does not run this hook, so clients may reach more than before: put the rule into each gateway's firewall, for gatemesh0"
 	hereFirewall  = "if the host's firewall blocks forwarding, the gateway's flag --open-firewall allows all traffic from devices to every interface, and the replies"
-	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
+	hereNAT       = "gatemesh masquerades by itself; any difference is among the changes below"
+)
+
+// Rules in normal form that noteFirewall records.
+var (
+	natToClients = regexp.MustCompile(inNAT + `.*` + toTunnel + `\b.* (?i:masquerade|snat)\b`)
+	forwards     = regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toOther + `)*` + accept)
 )
 
 // explanations holds patterns that are tried in order on a command's normal form. A pattern that classifies a command as harmless
@@ -196,20 +164,21 @@ var explanations = []struct {
 	{regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades, hereNAT},
 	{regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`), Masquerades, hereNAT},
 	{
-		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat to) \S+$`), Masquerades,
+		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat( ip6?)? to) \S+$`), Masquerades,
 		"gatemesh masquerades by itself, but to the address of the outgoing interface",
 	},
+	{natToClients, Manual, "gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for gatemesh0"},
 	{
-		regexp.MustCompile(inNAT + `.* (-o|oifname) %i (-j MASQUERADE|masquerade)$|` + firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
-		"gatemesh does not forward ports or apply NAT towards devices: put this rule into the host's firewall, for gatemesh0",
+		regexp.MustCompile(firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
+		"gatemesh does not forward ports: put this rule into the host's firewall, for gatemesh0",
 	},
 	{
 		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
 		"this rule applies NAT to only some packets; gatemesh masquerades all traffic from devices, so devices may reach more than before",
 	},
 	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh clamps the TCP MSS to the tunnel's MTU by itself"},
-	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "for traffic between clients; " + hereFirewall},
-	{regexp.MustCompile(inForward + `(` + toOther + `)?(` + fromTunnel + `)+(` + toOther + `)?` + accept), Manual, hereFirewall},
+	{regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toTunnel + `)+` + accept), Manual, "for traffic between clients; " + hereFirewall},
+	{forwards, Manual, hereFirewall},
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
 		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,

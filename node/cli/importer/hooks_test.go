@@ -42,7 +42,7 @@ func TestHooksExplained(t *testing.T) {
 		}
 		shown := fmt.Sprint(r.Hooks)
 		if err != nil || strings.Join(effects, " ") != c.effects || !strings.Contains(shown, c.says) || strings.Contains(shown, "hunter2") ||
-			r.Masquerades != slices.Contains(effects, "masquerades") {
+			(len(r.Server.NATRules) > 0) != slices.Contains(effects, "masquerades") {
 			t.Errorf("%s:\n%s, %v", c.line, shown, err)
 		}
 	}
@@ -98,21 +98,6 @@ func TestUnknownHookMayTranslate(t *testing.T) {
 		}
 		if r.Server.NAT4 != want || r.Server.NAT6 != want {
 			t.Errorf("%s: %v, %v", line, r.Server.NAT4, r.Server.NAT6)
-		}
-	}
-}
-
-func TestNoteNAT(t *testing.T) {
-	for command, want := range map[string][2]bool{
-		"iptables -t nat -A POSTROUTING -s 10.0.0.0/25 -j MASQUERADE": {true, false},
-		"/sbin/ip6tables -t nat -A POSTROUTING -j SNAT --to ::1":      {false, true},
-		"nft add rule ip nat post masquerade":                         {true, false},
-		"nft add rule inet nat post masquerade":                       {true, true},
-		"iptables -A FORWARD -i wg0 -j ACCEPT":                        {false, false},
-	} {
-		var b builder
-		if b.noteNAT(command); [2]bool{b.Server.NAT4, b.Server.NAT6} != want {
-			t.Errorf("%s: %v, %v", command, b.Server.NAT4, b.Server.NAT6)
 		}
 	}
 }

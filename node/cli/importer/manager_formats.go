@@ -15,6 +15,7 @@ import (
 	"strings"
 
 	"gatemesh/internal/wgconf"
+	"gatemesh/node/api"
 	"gatemesh/node/cli/importer/sqlite"
 )
 
@@ -53,7 +54,7 @@ func (m *manager) readWGEasy14() error {
 		m.Server.Port, m.Server.MTU, m.Hooks = m.conf.Server.Port, m.conf.Server.MTU, m.conf.Hooks
 	} else {
 		m.assumePort(server.where, "WG_PORT")
-		m.Masquerades = true // wg-easy's default PostUp enables masquerading
+		m.masquerade(allIPv4, "") // wg-easy's default PostUp enables masquerading
 	}
 	oldestFirst := func(a, b string) int {
 		return cmp.Or(cmp.Compare(file.Clients[a].CreatedAt, file.Clients[b].CreatedAt), cmp.Compare(a, b))
@@ -466,8 +467,12 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 		host = origin.Hostname()
 	}
 	m.setPublicAddress(host)
-	m.Masquerades = accessSetting(config, "vpn.nat44", "WG_IPV4_NAT_ENABLED") != "false"
-	m.Server.NAT6 = accessSetting(config, "vpn.nat66", "WG_IPV6_NAT_ENABLED") != "false"
+	if accessSetting(config, "vpn.nat44", "WG_IPV4_NAT_ENABLED") != "false" {
+		m.masquerade(allIPv4, api.UnknownInterface)
+	}
+	if accessSetting(config, "vpn.nat66", "WG_IPV6_NAT_ENABLED") != "false" {
+		m.masquerade(allIPv6, api.UnknownInterface)
+	}
 }
 
 // accessNetwork adds the server's network for one IP version, as given by the parameter setting. The value "0" means that there is

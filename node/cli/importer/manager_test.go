@@ -38,7 +38,7 @@ func TestManagerDetails(t *testing.T) {
 		if got := fmt.Sprintf("%s %s, %d warnings: %q %v", r.Server.Kind, r.Interface, len(r.Warnings), p.Note, p.Client); got != want {
 			t.Errorf("got %s, want %s: %v", got, want, r.Warnings)
 		}
-		if p.Created.Format(time.RFC3339Nano) != "2026-11-03T08:12:44Z" || !r.Masquerades || strings.Contains(fmt.Sprint(r.Hooks), "{{") {
+		if p.Created.Format(time.RFC3339Nano) != "2026-11-03T08:12:44Z" || len(r.Server.NATRules) == 0 || strings.Contains(fmt.Sprint(r.Hooks), "{{") {
 			t.Errorf("%s: created %v, hooks %v", sample, p.Created, r.Hooks)
 		}
 		for _, clientKey := range []string{"4HYh9VQL", "+K5/dP06", "6N80vxrD", "KClNmkBv"} {

@@ -179,8 +179,13 @@ func (b *builder) addNetwork(tree configTree) error {
 			r.addAddresses(r.at(s))
 		}
 		b.Server.MTU = cmp.Or(r.mtu(r.at(unit.last("Link", "MTUBytes"))), b.Server.MTU)
-		b.Masquerades = !slices.Contains([]string{"", "no", "false", "off", "0"}, unit.last("Network", "IPMasquerade").value)
-		b.Server.NAT6 = slices.Contains([]string{"ipv6", "both"}, unit.last("Network", "IPMasquerade").value)
+		masquerade := unit.last("Network", "IPMasquerade").value
+		if !slices.Contains([]string{"", "no", "false", "off", "0", "ipv6"}, masquerade) {
+			b.masquerade(allIPv4, "")
+		}
+		if masquerade == "ipv6" || masquerade == "both" {
+			b.masquerade(allIPv6, "")
+		}
 		return r.err
 	}
 	return err

@@ -56,8 +56,12 @@ func (b *builder) addConnection(file string, c ini) error {
 	r.setPrivateKey(r.nmSecret(c, "wireguard", "private-key"))
 	b.Server.Port = r.number("the port", r.at(c.last("wireguard", "listen-port")))
 	b.Server.MTU = r.mtu(r.at(c.last("wireguard", "mtu")))
-	b.Masquerades = c.last("ipv4", "method").value == "shared"
-	b.Server.NAT6 = c.last("ipv6", "method").value == "shared"
+	if c.last("ipv4", "method").value == "shared" {
+		b.masquerade(allIPv4, "")
+	}
+	if c.last("ipv6", "method").value == "shared" {
+		b.masquerade(allIPv6, "")
+	}
 	if mark := c.last("wireguard", "fwmark"); mark.value != "" {
 		b.hook(mark.where, "FwMark", mark.value)
 	}

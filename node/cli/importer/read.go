@@ -34,13 +34,12 @@ type Options struct {
 
 // Result is the imported server, with notes for its administrator. Only the keys in Server are secret; all text is printable.
 type Result struct {
-	Server      api.WireGuardServer
-	Interface   string   // such as "wg0"; "" if unknown
-	Files       []string // all files that were read
-	Warnings    []Warning
-	Hooks       []Hook
-	Masquerades bool      // true if a file enables masquerading; even if false, the host's firewall may masquerade
-	Missing     []Missing // if not empty, Server is usable for a dry run only
+	Server    api.WireGuardServer
+	Interface string   // such as "wg0"; "" if unknown
+	Files     []string // all files that were read
+	Warnings  []Warning
+	Hooks     []Hook
+	Missing   []Missing // if not empty, Server is usable for a dry run only
 }
 
 // Warning describes something that is not imported exactly as written.

@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/internal/printable"
 	"gatemesh/internal/wgconf"
+	"gatemesh/node/api"
 )
 
 // readWGQuick reads a server's .conf file, and any files that its installer has left next to it.
@@ -161,10 +162,10 @@ func (b *builder) readInstaller(text string) {
 	}
 	switch b.Server.Kind {
 	case "Nyr":
-		b.Masquerades = true // Nyr's installer sets up NAT through firewalld or its own service
+		b.masquerade(allIPv4, "") // Nyr's installer sets up NAT through firewalld or its own service
+		b.masquerade(allIPv6, "")
 		b.setPublic(nyrEndpoint.FindStringSubmatch(text)[1], "")
 	case "PiVPN":
-		b.Masquerades = true // PiVPN sets up NAT through ufw or iptables-persistent
 		b.readPiVPN()
 	}
 	b.readAngristan()
@@ -192,7 +193,16 @@ func (b *builder) readPiVPN() {
 			}
 		}
 	}
-	if v := shellVariables(b.readBeside("../pivpn/wireguard/setupVars.conf", "setupVars.conf")); v["pivpnDEV"] == b.Interface {
+	v := shellVariables(b.readBeside("../pivpn/wireguard/setupVars.conf", "setupVars.conf"))
+	if v["pivpnDEV"] != b.Interface {
+		v = nil
+	}
+	// PiVPN sets up NAT on one interface, through ufw or iptables-persistent.
+	b.masquerade(allIPv4, cmp.Or(v["IPv4dev"], api.UnknownInterface))
+	if hasIPv6(b.Server.Addresses) {
+		b.masquerade(allIPv6, cmp.Or(v["IPv6dev"], api.UnknownInterface))
+	}
+	if len(v) > 0 {
 		b.setPublic(v["pivpnHOST"], v["pivpnPORT"])
 		b.setDefaults(v["pivpnDNS1"]+","+v["pivpnDNS2"], v["ALLOWED_IPS"])
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/problem"
@@ -27,14 +28,19 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	case <-ctx.Done():
 		return api.ImportPlan{}, ctx.Err()
 	}
-	im, plan, err := s.planImport(q)
+	var userspace string
+	if _, kernel := r.Host(); !kernel {
+		userspace = UserspaceReason(s.cfg.Dataplane)
+	}
+	im, plan, err := s.planImport(q, userspace)
 	if err != nil {
 		return plan, err
 	}
-	if _, kernel := r.Host(); !kernel {
-		plan.Userspace = UserspaceReason(s.cfg.Dataplane)
+	var old OldServer
+	if q.DryRun {
+		old = OldServerOf(&q.Server, plan.ServerInterface)
 	}
-	switch err = s.checkImport(r, &im, q.Server.Port); {
+	switch err = s.checkImport(r, &im, q.Server.Port, old); {
 	case q.DryRun && errors.As(err, &plan.Obstacle):
 		return plan, nil
 	case q.DryRun || err != nil:
@@ -48,9 +54,10 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
 }
 
-// ImportAtStart is Import for a gateway that is not running yet. The caller must have checked the host.
-func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
-	im, plan, err := s.planImport(api.Import{Server: server})
+// ImportAtStart is Import for a gateway that is not running yet. The caller must have checked the host. The parameter
+// userspace is as in [ImportHost].
+func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer, userspace string) error {
+	im, plan, err := s.planImport(api.Import{Server: server}, userspace)
 	if err == nil {
 		err = s.store.CheckImport(&im)
 	}
@@ -68,12 +75,21 @@ func UserspaceReason(configured string) string {
 	return "the TUN data plane needs Linux and root"
 }
 
-func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, error) {
+func (s *Service) planImport(q api.Import, userspace string) (cluster.Import, api.ImportPlan, error) {
 	pool, err := s.store.Pool()
 	if err != nil {
 		return cluster.Import{}, api.ImportPlan{}, err
 	}
-	im, plan, err := PlanImport(q, pool)
+	networks, err := s.store.NetworksWithoutRoutes()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	interfaces, err := kernel.Interfaces()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	host := ImportHost{Gateway: s.self, Interfaces: interfaces, Userspace: userspace, HasNetworks: len(networks) > 0}
+	im, plan, err := PlanImport(q, pool, host)
 	if err != nil {
 		return im, plan, err
 	}
@@ -87,7 +103,7 @@ func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, erro
 }
 
 // checkImport returns an error if the running cluster cannot import a server now.
-func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error {
+func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old OldServer) error {
 	last := s.store.ImportState()
 	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
 		return api.Errorf(api.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
@@ -101,7 +117,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
 	}
-	return r.CheckImport(port, im.Pool)
+	return r.CheckImport(port, im.Pool, old)
 }
 
 // install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the server
@@ -122,7 +138,8 @@ func (s *Service) install(ctx context.Context, im *cluster.Import, public string
 	if err := s.store.Import(ctx, im); err != nil {
 		return importError(err)
 	}
-	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT)
+	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT,
+		"routed_networks", len(im.Networks))
 	return nil
 }
 
@@ -157,6 +174,51 @@ func (s *Service) checkImported() []api.Check {
 // maxPeers bounds the peers of an imported server.
 const maxPeers = 1 << 18
 
+// ImportHost describes the gateway that takes the place of an imported server, and the gateway's host.
+type ImportHost struct {
+	Gateway     gateway.ID         // zero in a dry run without a gateway
+	Interfaces  []kernel.Interface // empty if unknown
+	Userspace   string             // why the gateway has no TUN interface; "": it has one
+	HasNetworks bool               // the gateway's cluster has named networks
+}
+
+// OldServer is what a running server holds on this host, and releases when it stops. The zero value holds nothing.
+type OldServer struct {
+	Interface string
+	Port      uint16
+}
+
+// OldServerOf returns what a server holds on this host, given [api.ImportPlan.ServerInterface]. A container's interface is not
+// visible, and the container may be published at any port. So a server in a container is assumed to hold the imported port.
+func OldServerOf(server *api.WireGuardServer, running string) OldServer {
+	switch {
+	case running != "":
+		return OldServer{running, cmp.Or(server.FormerPort, server.Port)}
+	case server.Container:
+		return OldServer{Port: server.Port}
+	}
+	return OldServer{}
+}
+
+// serverInterface returns the name of the interface on which the server runs, or "". A name alone is no evidence, since wg0 may
+// be another server. If the server's address was guessed, only the name and the network agree.
+func serverInterface(server *api.WireGuardServer, interfaces []kernel.Interface) (name string) {
+	for _, i := range interfaces {
+		if !i.WireGuard {
+			continue
+		}
+		for _, own := range server.Addresses {
+			if slices.ContainsFunc(i.Addresses, func(p netip.Prefix) bool { return p.Addr() == own.Addr() }) {
+				return i.Name
+			}
+			if (server.Interface == "" || server.Interface == i.Name) && slices.ContainsFunc(i.Addresses, own.Overlaps) {
+				name = i.Name
+			}
+		}
+	}
+	return name
+}
+
 // importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it in order
 // to connect. If the value affects only future configuration files, it is dropped with a warning.
 type importPlanner struct {
@@ -169,9 +231,9 @@ func (p *importPlanner) warnf(format string, args ...any) {
 	p.warnings = append(p.warnings, fmt.Sprintf(format, args...))
 }
 
-// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's interfaces.
+// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's proxy ARP.
 // Errors are of type *api.Error.
-func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan, error) {
+func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Import, api.ImportPlan, error) {
 	server := &q.Server
 	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
 	refuse := func(err error) (cluster.Import, api.ImportPlan, error) {
@@ -179,6 +241,9 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	}
 	if len(server.Peers) > maxPeers || len(server.Addresses) > maxPeers {
 		return refuse(fmt.Errorf("the server has more than %d peers or addresses", maxPeers))
+	}
+	if max(len(server.NATRules), len(server.ForwardRules)) > api.MaxFirewallRules {
+		return refuse(fmt.Errorf("the server has more than %d firewall rules of one kind", api.MaxFirewallRules))
 	}
 	if err := p.planKey(server); err != nil {
 		return refuse(err)
@@ -209,6 +274,8 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
 	}
 	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, kernel.LinkAround)
+	plan.Userspace, plan.ServerInterface = host.Userspace, serverInterface(server, host.Interfaces)
+	p.im.Networks, plan.Changes = compareFirewall(server, p.im.Pool, plan.NoNAT, host)
 	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
 		plan.Capacity = (n/step + 1) * step
 	}
@@ -373,10 +440,11 @@ type linkFunc func(netip.Prefix) (kernel.Link, error)
 func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
 	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
 		link, err := around(p)
+		translated := len(versionOf(p).rules(server.NATRules)) > 0
 		if p.Addr().Is4() {
-			return server.NAT4 || !link.ProxyARP
+			return translated || server.NAT4 || !link.ProxyARP
 		}
-		return server.NAT6 || !globalIPv6.Contains(p.Addr()) || link.Name != "" || err != nil
+		return translated || server.NAT6 || !globalIPv6.Contains(p.Addr()) || link.Name != "" || err != nil
 	})
 }
 

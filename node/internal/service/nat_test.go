@@ -30,6 +30,7 @@ func TestRoutedByServer(t *testing.T) {
 	}
 	for want, server := range map[string]*api.WireGuardServer{
 		"[192.168.7.208/28 2001:db8:8::/64]": {}, "[2001:db8:8::/64]": {NAT4: true}, "[192.168.7.208/28]": {NAT6: true},
+		"[]": {NATRules: []api.FirewallRule{{From: version4.all, Out: "eth0"}, {From: version6.all, Out: "eth0"}}},
 	} {
 		if got := fmt.Sprint(routedByServer(server, imported, testLinks)); got != want {
 			t.Errorf("got %s, want %s", got, want)

@@ -105,7 +105,8 @@ type Running struct {
 
 	Exits func(cluster.Network) []api.Exit // the state of a network's exits
 
-	CheckImport func(port uint16, pool cluster.Pool) error // returns an error if this host cannot use a server's port or networks
+	// CheckImport returns an error if this host cannot use a server's port or networks. It disregards what `old` holds.
+	CheckImport func(port uint16, pool cluster.Pool, old OldServer) error
 
 	Admin     func() *api.AdminPort // returns nil if the port is off or in use
 	Authority func(context.Context) (api.Authority, error)

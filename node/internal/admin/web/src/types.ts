@@ -795,6 +795,14 @@ export interface FileOptions {
   allow_cluster?: boolean
 }
 
+export interface FirewallRule {
+  from: string
+  out?: string
+  except?: boolean
+  address?: string
+  transit?: boolean
+}
+
 export interface Flow {
   id: string
   gateway: string
@@ -965,6 +973,11 @@ export interface Import {
   dry_run: boolean
 }
 
+export interface ImportChange {
+  text: string
+  opens?: string
+}
+
 export interface ImportPlan {
   pool: Array<string> | null
   no_nat: Array<string> | null
@@ -973,6 +986,8 @@ export interface ImportPlan {
   warnings: Array<string> | null
   userspace: string
   obstacle?: Error | null
+  changes: Array<ImportChange> | null
+  server_interface: string
 }
 
 export interface Invitation {
@@ -2085,8 +2100,14 @@ export interface WireGuardServer {
   public: string
   mtu: number
   addresses: Array<string> | null
+  former_port?: number
+  interface?: string
+  container?: boolean
+  nat_rules?: Array<FirewallRule> | null
   nat4?: boolean
   nat6?: boolean
+  nat_to_clients?: boolean
+  forward_rules?: Array<FirewallRule> | null
   defaults: ClientSettings
   peers: Array<WireGuardPeer> | null
 }

@@ -1,0 +1,89 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"net/netip"
+	"os"
+	"strings"
+	"testing"
+
+	"gatemesh/node/lab/labtest"
+)
+
+// fileWithHook is like file, and adds a PostUp line.
+func (s *stockServer) fileWithHook(command string) string {
+	text, err := os.ReadFile(s.file())
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return s.write("wg0.conf", strings.Replace(string(text), "[Interface]\n", "[Interface]\nPostUp = "+command+"\n", 1))
+}
+
+// The server had NAT only on its uplink. One LAN has a route to the clients, and the other LAN has none.
+func TestLabImportNATOnUplink(t *testing.T) {
+	lab := newLab(t)
+	s := newStockServer(t, lab, labtest.WireGuardPort, "10.8.0.1/24")
+	g, nas, vault, outside := s.gws[0], lab.Node("nas", 0, 0), lab.Node("vault", 0, 0), lab.Node("outside", labtest.Internet, 60)
+	office, closed := lab.Segment("office", prefixList("192.168.7.0/24")...), lab.Segment("closed", prefixList("192.168.8.0/24")...)
+	router, atNAS := office.Plug(g.Node, 2)[0], office.Plug(nas, 5)[0]
+	inClosed, atVault := closed.Plug(g.Node, 2)[0], closed.Plug(vault, 5)[0]
+	nas.Run("ip", "route", "add", "10.8.0.0/24", "via", router.String())
+	remote := netip.MustParseAddr("203.0.113.7") // the client is on the uplink's segment, and would reach outside.Addr directly
+	outside.Run("ip", "address", "add", remote.String(), "dev", "lo")
+	g.Run("ip", "route", "add", remote.String(), "via", outside.Addr.String())
+	file := s.peer("10.8.0.2/32")
+	phone, own := lab.Client("phone", file), file.Addresses[0].Addr()
+	port := uint16(8000)
+	seenAt := func(server *labtest.Node, at netip.Addr) netip.Addr {
+		port++
+		return sourceSeen(t, phone.Node, server, netip.AddrPortFrom(at, port))
+	}
+	wantSeen := func(server *labtest.Node, at, want netip.Addr) {
+		lab.Eventually(recoverLimit, server.Name+" sees "+want.String(), func() bool { return seenAt(server, at) == want })
+	}
+
+	g.Start("--name", g.Name, "--import", s.fileWithHook("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE"), "--yes")
+	g.WaitReady()
+	phone.Up()
+	wantSeen(outside, remote, g.Addr)
+	wantSeen(nas, atNAS, own)
+	lab.Eventually(recoverLimit, "the office reaches the client", func() bool { return answersPing(nas, own.String()) })
+	lab.Must(!seenAt(vault, atVault).IsValid(), "the LAN without a route back stays unreachable")
+	lab.Must(!listsProblem(g.CLI("status")), "status has no problem")
+
+	g.CLI("network", "remove", "closed")
+	wantSeen(vault, atVault, inClosed)
+}
+
+// A dry run beside the running server refuses what the import will refuse, with and without a running gateway.
+func TestLabImportDryRun(t *testing.T) {
+	lab := newLab(t)
+	s := newStockServer(t, lab, 443, "10.8.0.1/24")
+	g := s.gws[0]
+	s.peer("10.8.0.2/32")
+	s.start()
+	path := s.file()
+	want := func(refusal string, flags ...string) {
+		t.Helper()
+		args := append([]string{g.Program(), "--socket", g.Socket(), "import", path, "--dry-run"}, flags...)
+		out, err := g.Try("", args...)
+		if (err == nil) != (refusal == "") || (err != nil && !strings.Contains(err.Error(), refusal)) {
+			t.Errorf("want the refusal %q, got %v\n%s", refusal, err, out)
+		}
+	}
+	other := g.Stock(labtest.Module, labtest.Config{PrivateKey: s.conf.PrivateKey, ListenPort: 444, Addresses: prefixList("10.9.0.1/24")})
+	other.Up()
+	check := func() {
+		t.Helper()
+		want("")
+		want("port :444 is not free", "--port", "444")
+		g.Run("ip", "route", "add", "10.8.0.0/24", "dev", "eth0", "metric", "500")
+		want("collides with this host's 10.8.0.0/24 dev eth0")
+		g.Run("ip", "route", "del", "10.8.0.0/24", "dev", "eth0", "metric", "500")
+	}
+	check()
+	g.Start()
+	g.WaitReady()
+	check()
+}
