@@ -292,12 +292,26 @@ func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Ga
 			return nil, fmt.Errorf("write own entry: %w", err)
 		}
 	}
+	var networks *dns.NetworkConfig
+	if n.plane.kind == DataplaneTUN && n.cfg.TUN == nil { // otherwise the host has no address in the tunnel
+		networks = &dns.NetworkConfig{Sources: n.inboundSources, Redirect: n.host.SetNameServer, Listen: dns.Listen}
+	}
 	return dns.New(dns.Config{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Outside: outside, Loads: n.sessions.Loads,
 		Resolve: n.cfg.Resolve, Dial: n.cfg.dialDNS, Log: n.log.With("component", "dns"),
+		Networks: networks, Rules: func() dns.Rules { return n.rules.Latest() },
 		MayForward: func(from netip.Addr) bool { return n.rules.Latest().AllowsPublicDNS(from) },
 		Changed:    n.clients.GatewaysChanged,
 	})
+}
+
+// inboundSources is dns.NetworkConfig.Sources.
+func (n *Node) inboundSources() ([]netip.Prefix, error) {
+	rules, err := n.rules.Current()
+	if err != nil {
+		return nil, err
+	}
+	return rules.InboundSources(), nil
 }
 
 // Special values of Config.TCP.

@@ -147,6 +147,65 @@ func TestLabDNS(t *testing.T) {
 	}
 }
 
+// TestLabDNSForNetworks asks for the names of devices from the office and from the gateway's host, which has a resolver of its own
+// at port 53 of all addresses.
+func TestLabDNSForNetworks(t *testing.T) {
+	l := newDNSLab(t, "tun")
+	conf, g, office := l.device.Config, l.gateway, l.Node("office", labtest.LAN, 53)
+	v4, v6, inner4, inner6 := conf.Addresses[0].Addr().String(), conf.Addresses[1].Addr().String(), conf.DNS[0], conf.DNS[1]
+	g.AddDevice("bob")
+	g.Run("ip", "address", "add", "fd99::1/64", "dev", "eth1", "nodad")
+	office.Run("ip", "address", "add", "fd99::53/64", "dev", "eth1", "nodad")
+	office.Run("ip", "route", "add", inner4, "via", g.LAN.String())
+	office.Run("ip", "route", "add", inner6, "via", "fd99::1")
+	l.stranger.Run("ip", "route", "add", inner4, "via", g.Addr.String())
+	const anna, dig, silent = "anna.gatemesh.internal", "dig +tries=1 +time=1 ", "no servers could be reached"
+	ask := func(n *labtest.Node, server, query string, texts ...string) {
+		t.Helper()
+		l.want(n, nil, dig+"@"+server+" "+query+" || true", texts...)
+	}
+	await := func(n *labtest.Node, text string) {
+		t.Helper()
+		l.Eventually(10*time.Second, n.Name+" gets "+text, func() bool {
+			out, _ := n.Try("", "sh", "-c", dig+"@"+inner4+" "+anna+" || true")
+			return strings.Contains(out, text)
+		})
+	}
+	ask(office, inner4, anna, silent)
+
+	g.CLI("rule", "allow", "--from", "fd99::53", "--to", "Anna:icmp")
+	g.CLI("rule", "allow", "--from", office.LAN.String(), "--to", "Anna:icmp")
+	await(office, v4)
+	for _, server := range []string{inner4, inner6} {
+		for _, transport := range []string{"+notcp ", "+tcp "} {
+			ask(office, server, transport+anna+" A "+anna+" AAAA", "IN A "+v4, "IN AAAA "+v6, "flags: qr aa rd;")
+			ask(office, server, transport+"-x "+v4+" -x "+v6, "in-addr.arpa. 5 IN PTR "+anna, "ip6.arpa. 5 IN PTR "+anna)
+			ask(office, server, transport+"bob.gatemesh.internal", "NXDOMAIN")
+			ask(office, server, transport+"www.example.com", "REFUSED")
+		}
+	}
+	ask(l.stranger, inner4, anna, silent)
+	ask(l.device.Node, inner4, "-p 7953 "+anna, silent)
+	ask(g.Node, inner4, "-p 7953 "+anna, "REFUSED")
+
+	g.Stop()
+	serveDNS(t, g.Node, netip.IPv4Unspecified(), answerAnything)
+	g.Start("--dns", "none")
+	g.WaitReady()
+	await(office, v4)
+	ask(g.Node, inner4, "www.example.com", "203.0.113.1")
+	g.CLI("rule", "allow", "--from", "gateways", "--to", "devices:icmp")
+	await(g.Node, v4)
+	ask(g.Node, inner6, "+tcp -x "+v4, "IN PTR "+anna)
+	ask(g.Node, inner4, "-p 7953 bob.gatemesh.internal", "ANSWER: 1")
+	ask(g.Node, "127.0.0.1", "www.example.com", "203.0.113.1")
+	ask(office, g.LAN.String(), "www.example.com", "203.0.113.1")
+
+	g.CLI("dns", "set", "--inside", "forward")
+	await(office, silent)
+	g.Stop()
+}
+
 // TestLabDNSResolved asks both name servers through the stub of systemd-resolved; the outside one also through unbound, which
 // follows the records that `gatemesh dns show` prints. GATEMESH_LAB_RESOLVERS is a directory into which Debian's packages
 // systemd-resolved, libsystemd-shared, unbound, libevent-2.1-7 and libprotobuf-c1 were unpacked by `dpkg -x`.

@@ -178,6 +178,17 @@ func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) De
 	return f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
 }
 
+// Reaches reports whether src may open a flow of any protocol and port to dst, without regard to Policy.Login.
+func (f *Filter) Reaches(src, dst netip.Addr) bool {
+	if f == nil {
+		return true
+	}
+	from, to := f.classOf(src), end{f.classOf(dst), &dst}
+	return slices.ContainsFunc([]uint8{TCP, UDP, ICMP}, func(protocol uint8) bool {
+		return f.decideByRules(from, to, protocol, somePort).Allowed
+	})
+}
+
 // decideByRules returns the verdict for a new flow, without regard to Policy.Login.
 func (f *Filter) decideByRules(src *class, dst end, protocol uint8, to port) Decision {
 	if dst.traits&special != 0 {

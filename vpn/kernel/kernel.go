@@ -210,6 +210,21 @@ type Networks struct {
 
 	// Announce says what a routing daemon sees of the pools and of Branches.
 	Announce Announce
+
+	// NameServer gets the DNS queries that hosts outside the tunnel send to the gateway's addresses in the tunnel.
+	NameServer NameServer
+}
+
+// NameServer is a DNS server on this host that listens at another port than 53. The zero value is none.
+type NameServer struct {
+	Addresses []netip.Addr   // those of Config.Addresses at which the server listens, by UDP and TCP
+	Port      uint16         // the port at which the server listens
+	Sources   []netip.Prefix // only queries from these sources, which may include this host, are redirected to Port
+}
+
+// Equal reports whether both have the same values in the same order.
+func (s NameServer) Equal(o NameServer) bool {
+	return slices.Equal(s.Addresses, o.Addresses) && s.Port == o.Port && slices.Equal(s.Sources, o.Sources)
 }
 
 // Announce is a value of Networks.Announce.
@@ -235,7 +250,7 @@ type NATAddress struct {
 func (n Networks) Equal(o Networks) bool {
 	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
 		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) && n.Shared == o.Shared && n.Announce == o.Announce &&
-		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) &&
+		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) && n.NameServer.Equal(o.NameServer) &&
 		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool { return a.Address == b.Address && slices.Equal(a.To, b.To) })
 }
 

@@ -57,6 +57,8 @@ var chains = []nftables.Chain{
 	nft.BaseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw),
 	nft.BaseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle), // after connection tracking
 	nft.BaseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityMangle),
+	nft.BaseChain("queries", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest),
+	nft.BaseChain("own_queries", nftables.ChainTypeNAT, nftables.ChainHookOutput, nftables.ChainPriorityNATDest),
 	forwardChain,
 	nft.BaseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
 	// The first NAT rule that matches decides. A NAT address must come before a router's own masquerade rule.
@@ -86,7 +88,7 @@ func tunnelRules(c Config) (l nft.Rules) {
 	// program can use any IPv6 source address, including an address in a routed network.
 	l.Add("output", "forged by a local user", nft.IPv6.Any(), nft.OutLink.Match(nft.Is, c.Name), nft.NotOfRoot, nft.Source.Local(nft.IsNot), nft.Counter, nft.Drop)
 	for _, f := range nft.Families {
-		l = slices.Concat(l, addressRules(c, f), natRules(c, f), natAddressRules(c, f))
+		l = slices.Concat(l, nameServerRules(c, f), addressRules(c, f), natRules(c, f), natAddressRules(c, f))
 	}
 	return l
 }
@@ -118,6 +120,24 @@ func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	l.Add("spoofed", "routers of branches", f.In(nft.Source, c.Networks.tunnelled()), nft.UDPTo(c.Port), nft.Destination.Local(nft.Is), nft.Return)
 	l.Add("spoofed", "forged", f.Any(), nft.Counter, nft.Drop)
 	l.Add("inner", "not for neighbours", f.Any(), nft.Counter, nft.Drop)
+	return l
+}
+
+// nameServerRules redirect port 53 to Networks.NameServer. They must precede the rules from addressRules and natRules.
+func nameServerRules(c Config, f nft.Family) (l nft.Rules) {
+	const dnsPort = 53
+	server := c.Networks.NameServer
+	for _, a := range server.Addresses {
+		to, from := f.In(nft.Destination, []netip.Prefix{netip.PrefixFrom(a, a.BitLen())}), f.In(nft.Source, server.Sources)
+		redirect := f.DNAT(netip.AddrPortFrom(a, server.Port))
+		for _, toPort := range []func(uint16) nft.Term{nft.UDPTo, nft.TCPTo} {
+			l.Add("inner", "DNS", to, from, toPort(dnsPort), nft.Return)
+			l.Add("queries", "DNS of networks", to, from, toPort(dnsPort), redirect)
+			l.Add("own_queries", "DNS of this host", to, from, toPort(dnsPort), redirect)
+			l.Add("postrouting", "DNS keeps its source", to, toPort(server.Port), nft.Accept)
+			l.Add("input", "not for devices", nft.InLink.Match(nft.Is, c.Name), to, toPort(server.Port), nft.Drop)
+		}
+	}
 	return l
 }
 

@@ -73,6 +73,10 @@ func everyRule() nft.Rules {
 			Branches: mustPrefixes("10.20.0.0/24 10.20.1.0/24 10.30.0.0/23 fd00:20::/48"), Kept: mustPrefixes("10.30.1.0/24"),
 			ByDevice: [][]netip.Prefix{mustPrefixes("10.20.0.0/24 10.20.1.0/24"), mustPrefixes("10.30.0.0/23 fd00:20::/48")},
 			Routed:   mustPrefixes("192.0.2.0/24 2001:db8::/64"),
+			NameServer: NameServer{
+				Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00:1::1")}, Port: 7953,
+				Sources: mustPrefixes("10.99.0.53/32 192.0.2.0/24 2001:db8::/64"),
+			},
 			NATAddresses: []NATAddress{
 				{netip.MustParseAddr("10.99.0.250"), mustPrefixes("10.99.0.0/24 fd99::/64")},
 				{netip.MustParseAddr("fd99::250"), mustPrefixes("10.99.0.0/24 fd99::/64")},

@@ -38,7 +38,7 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
-	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/netstack"},
+	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/kernel", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
 	"node/internal/monitor/history":        {"node/internal/peers", "node/internal/problem", "node/api", "cluster", "mesh", "vpn"},
@@ -76,7 +76,7 @@ var mayImport = map[string][]string{
 	"packaging":          {"+node/lab/labtest", "+node/api"},
 
 	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
-	"vpn/agent/proxy": {"vpn/agent/host", "vpn/stacklink"},
+	"vpn/agent/proxy": {"vpn/agent/host", "vpn/packet", "vpn/stacklink"},
 
 	"node/internal/session/core":         {"node/internal/clientkind", "node/internal/peers", "node/internal/session/vip", "node/api", "cluster", "cluster/placement", "mesh", "vpn"},
 	"node/internal/expiry":               {"node/api", "cluster"},

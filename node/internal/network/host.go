@@ -41,6 +41,7 @@ type Host struct {
 
 	mu      sync.Mutex // guards the fields below
 	kernel  *kernel.Dataplane
+	names   kernel.NameServer
 	plan    hostPlan
 	applied bool // plan has been applied to kernel
 }
@@ -63,6 +64,19 @@ func (h *Host) Attach(k *kernel.Dataplane) {
 	h.mu.Unlock()
 	h.update(first)
 	loop.Wake(h.changed)
+}
+
+// SetNameServer redirects the DNS queries of networks to a server, and returns when the kernel has the change. Check reports any
+// problem.
+func (h *Host) SetNameServer(s kernel.NameServer) {
+	h.mu.Lock()
+	same := h.names.Equal(s)
+	h.names = s
+	h.mu.Unlock()
+	if !same {
+		h.update(false)
+		loop.Wake(h.changed) // so that Run retries after a failure
+	}
 }
 
 // Run applies changes of the store and the host until ctx ends.
@@ -132,6 +146,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	plan.addRouted(networks, h.self, len(own.Virtual) > 0 || returns != cluster.ReturnStatic)
 	plan.addAnnounced(own, balancer, returns, h.announcement.routes.Load())
 	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
+	plan.NameServer = h.names
 	return plan, cmp.Or(err1, err2, err3)
 }
 

@@ -286,3 +286,39 @@ func TestPeers(t *testing.T) {
 		}
 	}
 }
+
+func TestInboundSources(t *testing.T) {
+	closed := cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}
+	device := netip.MustParseAddr("100.64.0.9")
+	for _, c := range []struct {
+		defaults               cluster.Defaults
+		rule, reaching, others string // others are in no prefix
+	}{
+		{cluster.FirstDefaults, "devices any", "10.5.0.1", "9.9.9.9 100.64.0.1 8.8.8.8"},
+		{closed, "devices devices", "", "10.5.0.1 9.9.9.9 100.64.0.1"},
+		{closed, "gateways devices", "100.64.0.1 fd00::1 172.17.0.1", "10.5.0.1"},
+		{closed, "network:dmz tag:branch:icmp", "9.9.9.9", "10.5.0.1"},
+		{closed, "10.1.1.53 100.64.0.0/24:udp/7", "10.1.1.53", "10.1.1.54"},
+		{closed, "10.1.1.53 any:tcp/22", "10.1.1.53", "10.1.1.54"},
+		{closed, "internet devices", "8.8.8.8", ""},
+		{closed, "any internet", "", "8.8.8.8 10.1.1.53"},
+		{closed, "10.1.1.53 10.20.0.0/16", "", "10.1.1.53"},
+		{cluster.Defaults{}, "devices any", "8.8.8.8 100.64.0.1", ""},
+	} {
+		office := cluster.Network{Name: "office", Routed: true, Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16")}}
+		s := ruleState(t, c.defaults, c.rule).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{office}})
+		rules := s.Compile()
+		for want, addresses := range map[bool]string{true: c.reaching, false: c.others} {
+			for text := range strings.FieldsSeq(addresses) {
+				a := netip.MustParseAddr(text)
+				listed := slices.ContainsFunc(rules.InboundSources(), func(p netip.Prefix) bool { return p.Contains(a) })
+				if reaches := rules.Reaches(a, device); listed != want || reaches != want {
+					t.Errorf("%+v and %s: %s is listed: %v, and reaches the device: %v", c.defaults, c.rule, a, listed, reaches)
+				}
+			}
+		}
+		if s.Rules[0].Disabled = true; c.defaults == closed && len(s.Compile().InboundSources()) > 0 {
+			t.Errorf("%s counts although it is disabled", c.rule)
+		}
+	}
+}

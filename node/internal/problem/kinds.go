@@ -236,6 +236,10 @@ var (
 		Code: "dns-resolver", Scope: Gateway, Probed: true, Category: "tunnels",
 		Summary: "a resolver does not answer, or the cluster's domain hides one of its zones",
 	})
+	DNSNetworks = declare(Kind{
+		Code: "dns-networks", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
+		Summary: "networks cannot look up the names of devices at this gateway",
+	})
 	DNSPublicName = declare(Kind{
 		Code: "dns-public-name", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
 		Summary: "the cluster's public name does not lead to all gateways, or lacks name servers",

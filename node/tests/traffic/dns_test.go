@@ -50,7 +50,10 @@ func dnsQuery(name string, padding int) []byte {
 }
 
 // lookUpInside has a device ask the name server in the tunnel.
-func lookUpInside(d *nodetest.Device, name string) string {
+func lookUpInside(d *nodetest.Device, name string) string { return askInside(d, dnsQuery(name, 0)) }
+
+// askInside has a device send a message to the name server in the tunnel.
+func askInside(d *nodetest.Device, q []byte) string {
 	const udp, udpHeader = 17, 8
 	answers := make(chan []byte, 8)
 	before := d.TUN.Handle(func(packet []byte) {
@@ -59,7 +62,6 @@ func lookUpInside(d *nodetest.Device, name string) string {
 		}
 	})
 	defer func() { d.TUN.Handle(before) }()
-	q := dnsQuery(name, 0)
 	header := binary.BigEndian.AppendUint16([]byte{9, 9, 0, 53}, uint16(udpHeader+len(q)))
 	d.TUN.Inject(vpntest.Packet(d.Inner, nodetest.Inner, udp, slices.Concat(header, []byte{0, 0}, q)))
 	select {
@@ -139,6 +141,15 @@ func TestDNSInside(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		if got := lookUpInside(d, "wiki.corp.example"); got != "10.99.0.53" {
 			t.Errorf("with the network: %s", got)
+		}
+
+		// The update of a PTR record takes the same way.
+		nodetest.ChangeSettings(t, a, map[string]string{"dns-resolvers": "in-addr.arpa=10.99.0.53"})
+		owner, _ := dns.ReverseAddr(d.Inner.String())
+		update := new(dns.Msg).SetUpdate("in-addr.arpa.")
+		update.Insert([]dns.RR{&dns.PTR{Hdr: dns.RR_Header{Name: owner, Rrtype: dns.TypePTR}, Ptr: "d1.corp.example."}})
+		if got := askInside(d, nodetest.Must(update.Pack())); got != "10.99.0.53" {
+			t.Errorf("update: %s", got)
 		}
 
 		// Without the network, a gateway that only forwards still finds the gateway whose resolvers work.

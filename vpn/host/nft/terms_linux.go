@@ -189,6 +189,14 @@ func (f Family) SNAT(a netip.Addr, ports conntrack.PortRange) Term {
 		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3, Specified: true})
 }
 
+// DNAT translates the destination address and port. It must follow a term that matches only TCP or only UDP.
+func (f Family) DNAT(to netip.AddrPort) Term {
+	return newTerm(fmt.Sprintf("dnat %s to %s", f.header, to),
+		&expr.Immediate{Register: 1, Data: to.Addr().AsSlice()},
+		&expr.Immediate{Register: 2, Data: binary.BigEndian.AppendUint16(nil, to.Port())},
+		&expr.NAT{Type: expr.NATTypeDestNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, Specified: true})
+}
+
 // HasLabel matches the packets of flows with a conntrack label.
 func HasLabel(l conntrack.Label) Term {
 	return newTerm(fmt.Sprintf("ct label %d", l),

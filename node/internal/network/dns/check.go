@@ -107,6 +107,9 @@ func (s *Server) Check() (all []api.Check) {
 	if v.Forward {
 		all = s.checkForwarding(v)
 	}
+	if c := s.networks.problem.Load(); c != nil {
+		all = append(all, *c)
+	}
 	return append(all, s.checkPublic(v)...)
 }
 

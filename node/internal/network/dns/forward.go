@@ -410,34 +410,59 @@ func (h *hostResolvers) get() []*resolver {
 // space, and the query; the response is the resolver's answer.
 const kindQuery mesh.Method[[]byte, []byte] = "dns"
 
-// exchange queries a resolver, directly or through the gateways that offer the resolver's network. If this gateway offers the
-// network, it is tried first. The other gateways are tried next, because this host may have lost its link to the network.
-func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
+// exchange queries a resolver, directly or through another gateway.
+func (s *Server) exchange(ctx context.Context, r *resolver, q question) (m *dns.Msg, err error) {
+	err = s.tryExits(ctx, r, func(exit gateway.ID) error {
+		if exit == s.cfg.Self {
+			m, err = s.exchangeHere(ctx, r.addr, q)
+			return err
+		}
+		query, err := q.message().Pack()
+		if err == nil {
+			m, err = s.exchangeAt(ctx, exit, meshRequest(r.addr, query))
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+// tryExits calls send with each gateway that offers a resolver's network until a call succeeds, or with this gateway if the
+// resolver is in no network. If this gateway offers the network, it is tried first. The other gateways are tried next, because this
+// host may have lost its link to the network.
+func (s *Server) tryExits(ctx context.Context, r *resolver, send func(exit gateway.ID) error) (err error) {
 	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
 	if r.ofHost || len(via) == 0 {
-		return s.exchangeHere(ctx, r.addr, q)
+		return send(s.cfg.Self)
 	}
 	if i := slices.Index(via, s.cfg.Self); i > 0 {
 		via = slices.Concat(via[i:], via[:i])
 	}
-	query, err := q.message().Pack()
-	if err != nil {
-		return nil, err
-	}
-	payload, first := append([]byte(r.addr.String()+" "), query...), r.health().exit
+	first := r.health().exit
 	for i := 0; i < len(via) && (i == 0 || ctx.Err() == nil); i++ {
-		var m *dns.Msg
-		if exit := via[(first+i)%len(via)]; exit == s.cfg.Self {
-			m, err = s.exchangeHere(ctx, r.addr, q)
-		} else {
-			m, err = s.exchangeAt(ctx, exit, payload)
-		}
-		if err == nil {
-			return m, nil
+		if err = send(via[(first+i)%len(via)]); err == nil {
+			return nil
 		}
 		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
 	}
-	return nil, fmt.Errorf("query through the gateways of the resolver's network: %w", err)
+	return fmt.Errorf("query through the gateways of the resolver's network: %w", err)
+}
+
+// meshRequest returns the request of kindQuery or kindUpdate.
+func meshRequest(to netip.AddrPort, message []byte) []byte {
+	return append([]byte(to.String()+" "), message...)
+}
+
+// parseMeshRequest is the inverse of meshRequest. The request is nil unless it is for a resolver that is configured for the cluster.
+func (s *Server) parseMeshRequest(payload []byte) (to netip.AddrPort, r *request) {
+	address, message, _ := strings.Cut(string(payload), " ")
+	to, _ = netip.ParseAddrPort(address)
+	if !slices.ContainsFunc(s.view.Load().Resolvers, func(c cluster.Resolver) bool { return c.Addr == to }) {
+		return to, nil
+	}
+	return to, parse([]byte(message))
 }
 
 // exchangeAt sends a request of kindQuery to another gateway.
@@ -462,10 +487,8 @@ func exitsTo(a netip.Addr, networks []cluster.Network) []gateway.ID {
 
 // onQuery handles kindQuery. It only queries resolvers that are configured for the cluster.
 func (s *Server) onQuery(ctx context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
-	address, query, _ := strings.Cut(string(payload), " ")
-	at, _ := netip.ParseAddrPort(address)
-	r := parse([]byte(query))
-	if r == nil || r.fault != 0 || !slices.ContainsFunc(s.view.Load().Resolvers, func(c cluster.Resolver) bool { return c.Addr == at }) {
+	at, r := s.parseMeshRequest(payload)
+	if r == nil || r.fault != 0 {
 		return nil, errors.New("not a query for one of the cluster's resolvers")
 	}
 	ctx, cancel := context.WithTimeout(ctx, attemptWait)
@@ -492,15 +515,25 @@ func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question
 	return m, err
 }
 
-// roundTrip sends one query from a new socket, so that a forger must guess the port as well as the ID (RFC 5452, section 9).
-func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (*dns.Msg, error) {
+// roundTrip sends one query, and waits for its answer.
+func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (m *dns.Msg, err error) {
 	b, err := query.Pack()
 	if err != nil {
 		return nil, err
 	}
+	err = s.send(ctx, network, at, b, func(response []byte) bool {
+		m = answerTo(query, response)
+		return m != nil
+	})
+	return m, err
+}
+
+// send sends a message, and reads until accept, which may keep its argument, returns true. It uses a new socket, so that a forger
+// must guess the port as well as the ID (RFC 5452, section 9).
+func (s *Server) send(ctx context.Context, network string, at netip.AddrPort, b []byte, accept func([]byte) bool) error {
 	c, err := s.cfg.Dial(ctx, network, at.String())
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })()
@@ -512,13 +545,11 @@ func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPor
 		err = writeMessage(c, b)
 	}
 	for err == nil {
-		if b, err = read(); err == nil {
-			if m := answerTo(query, b); m != nil {
-				return m, nil
-			}
+		if b, err = read(); err == nil && accept(b) {
+			return nil
 		}
 	}
-	return nil, err
+	return err
 }
 
 func readDatagram(c net.Conn) ([]byte, error) {

@@ -83,7 +83,11 @@ func answerWith(q *dns.Msg, addresses ...string) *dns.Msg {
 func wantAnswer(t *testing.T, s *Server, name, want string, took time.Duration) *dns.Msg {
 	t.Helper()
 	begin := time.Now()
-	m := s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(name, dns.TypeA)))
+	m := new(dns.Msg)
+	if err := m.Unpack(s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(name, dns.TypeA)))); err != nil {
+		t.Fatal(err)
+	}
+	m.Compress = true
 	if got := summary(pack(m, dns.MinMsgSize)); got != want || time.Since(begin) != took {
 		t.Errorf("%s: %s after %v, want %s after %v", name, got, time.Since(begin), want, took)
 	}
@@ -266,7 +270,11 @@ func TestLoop(t *testing.T) {
 			if time.Now().After(mended) {
 				return []*dns.Msg{answerWith(q, "192.0.2.7")}
 			}
-			m := s.answerInside(t.Context(), ip("100.64.0.8"), parse(query(q.Question[0].Name, q.Question[0].Qtype)))
+			m := new(dns.Msg)
+			b := s.answerInside(t.Context(), ip("100.64.0.8"), parse(query(q.Question[0].Name, q.Question[0].Qtype)))
+			if err := m.Unpack(b); err != nil {
+				t.Error(err)
+			}
 			m.Id = q.Id
 			return []*dns.Msg{m}
 		})

@@ -32,7 +32,7 @@ func ips(all ...string) (out []netip.Addr) {
 // testServer returns an inside server without a store. Resolvers are given as in the setting.
 func testServer(resolvers string) *Server {
 	s := &Server{
-		cfg: Config{Log: slog.New(slog.DiscardHandler)}, limits: newLimits(noBranch),
+		cfg: Config{Log: slog.New(slog.DiscardHandler), Rules: func() Rules { return testRules{} }}, limits: newLimits(noBranch),
 		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
 	}
 	v := &view{inside: insideZone{
@@ -43,6 +43,7 @@ func testServer(resolvers string) *Server {
 	v.Resolvers, _ = cluster.ParseResolvers(resolvers)
 	v.Domain = "mesh.test"
 	v.forwarder, v.inside.shared = s.newForwarder(v.Resolvers), sharedDomains(v.DNS)
+	v.inside.delegated = reverseDomains(v.DNS)
 	for i, d := range []cluster.Device{
 		{Name: "GWA", Addresses: ips("100.64.0.2")},
 		{Name: "printer", Addresses: ips("100.64.0.3"), Details: cluster.Details{OwnerID: "1"}},
@@ -138,6 +139,11 @@ func TestOwnNames(t *testing.T) {
 		{"PTR of the server", query(reverse("100.64.0.1"), dns.TypePTR), "NOERROR mesh.test."},
 		{"PTR of who lost its name", query(reverse("100.64.0.2"), dns.TypePTR), "NXDOMAIN in 64.100.in-addr.arpa."},
 		{"free address", query(reverse("fd00::99"), dns.TypePTR), "NXDOMAIN in 0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa."},
+		{"a reverse zone", query("64.100.in-addr.arpa.", dns.TypeNS), "NOERROR mesh.test."},
+		{"within a reverse zone", query("0.64.100.in-addr.arpa.", dns.TypeNS), "NOERROR in 64.100.in-addr.arpa."},
+		{"above the reverse zones", query("100.in-addr.arpa.", dns.TypeSOA), "none"},
+		{"a leading zero", query("04.0.64.100.in-addr.arpa.", dns.TypePTR), "none"},
+		{"below an address", query("1."+reverse("100.64.0.4"), dns.TypePTR), "none"},
 		{"foreign address", query(reverse("192.0.2.2"), dns.TypePTR), "none"},
 		{"the public name", query("vpn.mesh.test.", dns.TypeA), "none"},
 		{"a dot within a label", query(`gwa\.mesh.test.`, dns.TypeA), "none"},
@@ -176,6 +182,12 @@ func TestSharedDomain(t *testing.T) {
 		{"ad.mesh.test=10.0.0.1", "dc.ad.mesh.test.", forwarded},
 		{"ad.mesh.test=10.0.0.1", "mail.mesh.test.", "NOERROR 100.64.0.10"},
 		{"ad.mesh.test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
+		{"64.100.in-addr.arpa=10.0.0.1", reverse("100.64.0.4"), forwarded},
+		{"64.100.in-addr.arpa=10.0.0.1", "64.100.in-addr.arpa.", forwarded},
+		{"64.100.in-addr.arpa=10.0.0.1", reverse("100.65.0.4"), "NXDOMAIN in 65.100.in-addr.arpa."},
+		{"100.in-addr.arpa=10.0.0.1", reverse("100.64.0.99"), forwarded},
+		{"d.f.ip6.arpa=10.0.0.1", reverse("fd00::4"), forwarded},
+		{"10.0.0.1", reverse("100.64.0.99"), "NXDOMAIN in 64.100.in-addr.arpa."},
 		{"10.0.0.1,test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
 	} {
 		s := testServer(c.resolvers)
@@ -217,6 +229,7 @@ func FuzzPacket(f *testing.F) {
 	f.Add(packetOf("100.64.0.4", query("gwa.mesh.test.", dns.TypeANY, withEDNS)))
 	f.Add(packetOf("fd00::4", query(reverse("fd00::4"), dns.TypePTR)))
 	f.Add(packetOf("fd00::4", query("x.gatemesh-loop.", dns.TypeTXT)))
+	f.Add(packetOf("100.64.0.4", updateOf(reverse("100.64.0.4")+" PTR anna.corp.test.")))
 	syn := packetOf("fd00::4", []byte{0, 0, 0, 0, 5 << 4, byte(header.TCPFlagSyn), 1, 0, 0, 0, 0, 0})
 	header.IPv6(syn).SetNextHeader(uint8(header.TCPProtocolNumber))
 	f.Add(syn)
@@ -233,7 +246,7 @@ func FuzzPacket(f *testing.F) {
 			stack.receive(segment)
 		case q := <-s.queries:
 			q.release()
-			pack(s.forward(context.Background(), q.answer.to.Addr(), q.request), q.datagramSize())
+			s.passOn(context.Background(), q.answer.to.Addr(), q.request, q.datagramSize())
 		default:
 		}
 		if b == nil {

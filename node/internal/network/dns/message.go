@@ -18,6 +18,7 @@ const (
 	maxDatagram = 1232 // largest message that is never fragmented, in bytes
 	ttl         = 5    // seconds; short, because devices get renamed and gateways fail
 	soaMailbox  = "."
+	responseBit = 0x80 // in the third byte of a message
 )
 
 // request is a parsed query that must be answered.
@@ -27,18 +28,22 @@ type request struct {
 	kind  uint16   // question type
 	edns  *dns.OPT // nil: none
 	fault int      // rcode with which to reject it; 0: none
+
+	update []byte // the whole message if it is an update of the PTR record of name, which only the inside server takes
 }
 
 // parse parses a query. It returns nil for responses and for messages shorter than a header, which get no answer. It does not
 // retain b.
 func parse(b []byte) *request {
-	const responseBit = 0x80
 	if len(b) < headerSize || b[2]&responseBit != 0 {
 		return nil
 	}
 	r := new(request)
 	_ = r.Unpack(b[:headerSize]) // a header alone always unpacks
 	switch {
+	case r.Opcode == dns.OpcodeUpdate:
+		r.fault = dns.RcodeNotImplemented
+		r.parseUpdate(b)
 	case r.Opcode != dns.OpcodeQuery:
 		r.fault = dns.RcodeNotImplemented
 	case len(b) > maxDatagram, !isPlainQuery(b), r.Unpack(b) != nil, !r.hasQuestion():

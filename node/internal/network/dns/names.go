@@ -154,6 +154,13 @@ func (x *hosts) at(a netip.Addr) string {
 	return ""
 }
 
+// haveSameHost reports whether one host has both addresses.
+func (x *hosts) haveSameHost(a, b netip.Addr) bool {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return slices.ContainsFunc(x.byAddress[a], func(h *host) bool { return slices.Contains(h.addresses, b) })
+}
+
 // insideZone holds the names for which the inside server is authoritative. The domain name itself resolves to the inside server,
 // unless the domain is shared with a configured resolver.
 type insideZone struct {
@@ -163,6 +170,23 @@ type insideZone struct {
 	pool   []netip.Prefix
 	shared []string // domains, at or below the cluster's, that also have configured resolvers
 	hosts  *hosts
+
+	delegated []string         // reverse zones that have configured resolvers, and are left to them
+	hides     func(*host) bool // reports whether a host has no name; nil: all have
+}
+
+// reverseDomains returns the resolver domains that are reverse zones.
+func reverseDomains(d cluster.DNS) (domains []string) {
+	for _, r := range d.Resolvers {
+		if domain := r.Domain + "."; within(domain, reverse4) || within(domain, reverse6) {
+			domains = append(domains, domain)
+		}
+	}
+	return domains
+}
+
+func (z *insideZone) isDelegated(name string) bool {
+	return slices.ContainsFunc(z.delegated, func(domain string) bool { return within(name, domain) })
 }
 
 // sharedDomains returns the resolver domains that are within the cluster's domain.
@@ -183,7 +207,7 @@ func (z *insideZone) isShared(name string) bool {
 // returns only hosts that an administrator has named, because another device could impersonate one of the company's servers.
 func (z *insideZone) hostNamed(name string) *host {
 	h := z.hosts.named(strings.TrimSuffix(name, "."+z.domain))
-	if h != nil && h.rank > adminRank && z.isShared(name) {
+	if h == nil || (h.rank > adminRank && z.isShared(name)) || (z.hides != nil && z.hides(h)) {
 		return nil
 	}
 	return h
@@ -206,53 +230,84 @@ func (z *insideZone) answer(r *request) *dns.Msg {
 		m.Rcode = dns.RcodeSuccess // even if the host has no addresses
 		return m
 	}
-	a := parseReverse(r.name)
-	if !a.IsValid() {
+	return z.answerReverse(r)
+}
+
+// answerReverse is like answer, for a name outside the domain.
+func (z *insideZone) answerReverse(r *request) *dns.Msg {
+	p := parseReverse(r.name)
+	if !p.IsValid() || z.isDelegated(r.name) {
 		return nil
 	}
-	i := slices.IndexFunc(z.pool, func(p netip.Prefix) bool { return p.Contains(a) })
+	i := slices.IndexFunc(z.pool, func(pool netip.Prefix) bool { return cluster.Covers(pool, p) })
 	zone := r.name
 	if i >= 0 {
-		zone = reverseZone(r.name, z.pool[i])
+		zone = reverseZone(r.name, p, z.pool[i])
 	}
-	switch label := z.hosts.at(a); {
-	case slices.Contains(z.inner, a) && !z.isShared(z.domain):
-		return r.authoritative(zone, []dns.RR{&dns.PTR{Hdr: r.owner(dns.TypePTR), Ptr: z.domain}})
-	case label != "" && z.hostNamed(label+"."+z.domain) != nil:
-		return r.authoritative(zone, []dns.RR{&dns.PTR{Hdr: r.owner(dns.TypePTR), Ptr: label + "." + z.domain}})
-	case i >= 0:
+	if target := z.nameAt(p); target != "" {
+		return r.authoritative(zone, []dns.RR{&dns.PTR{Hdr: r.owner(dns.TypePTR), Ptr: target}})
+	}
+	switch {
+	case i < 0:
+		return nil
+	case p.IsSingleIP():
 		return r.authoritative(zone, nil)
+	case r.name == zone:
+		return r.authoritative(zone, []dns.RR{soa(r.Question[0].Name), &dns.NS{Hdr: r.owner(dns.TypeNS), Ns: z.domain}})
 	}
-	return nil
+	m := r.authoritative(zone, nil)
+	m.Rcode = dns.RcodeSuccess // NXDOMAIN would deny the names below this one, too (RFC 8020)
+	return m
 }
 
-// parseReverse returns the address that a name stands for, or zero. RFC 1035, section 3.5; RFC 3596, section 2.5.
-func parseReverse(name string) netip.Addr {
-	if text, ok := strings.CutSuffix(name, ".in-addr.arpa."); ok {
-		if a, _ := netip.ParseAddr(text); a.Is4() {
-			b := a.As4()
-			return netip.AddrFrom4([4]byte{b[3], b[2], b[1], b[0]})
-		}
+// nameAt returns the name of a single address, or "".
+func (z *insideZone) nameAt(p netip.Prefix) string {
+	if !p.IsSingleIP() {
+		return ""
+	}
+	if slices.Contains(z.inner, p.Addr()) && !z.isShared(z.domain) {
+		return z.domain
+	}
+	if label := z.hosts.at(p.Addr()); label != "" && z.hostNamed(label+"."+z.domain) != nil {
+		return label + "." + z.domain
+	}
+	return ""
+}
+
+// The roots of reverse names. RFC 1035, section 3.5; RFC 3596, section 2.5.
+const reverse4, reverse6 = "in-addr.arpa.", "ip6.arpa."
+
+// parseReverse returns the address or prefix that a name stands for, or zero.
+func parseReverse(name string) netip.Prefix {
+	size, base, bits := 4, 10, 8 // bytes of an address; how a label is written, and its bits
+	labels, ok := strings.CutSuffix(name, "."+reverse4)
+	if !ok {
+		size, base, bits = 16, 16, 4
+		labels, ok = strings.CutSuffix(name, "."+reverse6)
+	}
+	length := (strings.Count(labels, ".") + 1) * bits
+	if !ok || length > 8*size {
+		return netip.Prefix{}
 	}
 	var b [16]byte
-	if len(name) != 4*len(b)+len("ip6.arpa.") || !strings.HasSuffix(name, "ip6.arpa.") {
-		return netip.Addr{}
-	}
-	for i := range 2 * len(b) {
-		digit, err := strconv.ParseUint(name[2*i:2*i+1], 16, 4)
-		if err != nil || name[2*i+1] != '.' {
-			return netip.Addr{}
+	end := length
+	for label := range strings.SplitSeq(labels, ".") {
+		n, err := strconv.ParseUint(label, base, bits)
+		if err != nil || (len(label) > 1 && label[0] == '0') {
+			return netip.Prefix{}
 		}
-		b[len(b)-1-i/2] |= byte(digit) << (i % 2 * 4)
+		b[(end-1)/8] |= byte(n) << (end % 8)
+		end -= bits
 	}
-	return netip.AddrFrom16(b)
+	a, _ := netip.AddrFromSlice(b[:size])
+	return netip.PrefixFrom(a, length)
 }
 
-// reverseZone returns the largest reverse zone that contains the reverse name and is entirely within prefix p.
-func reverseZone(name string, p netip.Prefix) string {
+// reverseZone returns the largest reverse zone that contains the name of prefix p, and is entirely within the pool.
+func reverseZone(name string, p, pool netip.Prefix) string {
 	bits := 4 // per label
 	if p.Addr().Is4() {
 		bits = 8
 	}
-	return name[dns.Split(name)[(p.Addr().BitLen()-p.Bits())/bits]:]
+	return name[dns.Split(name)[(p.Bits()-pool.Bits())/bits]:]
 }

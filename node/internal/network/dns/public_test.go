@@ -152,7 +152,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	z, done := testZone("vpn.example.org."), make(chan struct{})
 	go func() {
 		defer close(done)
-		serveTCP(t.Context(), l, subscriber, noBranch, func(_ context.Context, _ netip.Addr, r *request) *dns.Msg { return z.answer(r) })
+		serveTCP(t.Context(), l, subscriber, noBranch, packed(func(_ context.Context, _ netip.Addr, r *request) *dns.Msg { return z.answer(r) }))
 	}()
 	t.Cleanup(func() { <-done })
 	var answered []bool

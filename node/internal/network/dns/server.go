@@ -1,8 +1,10 @@
-// Package dns implements a gateway's two name servers: the inside server for devices in the tunnel, and the outside server for
-// the cluster's public name.
+// Package dns implements a gateway's name servers: the inside server for devices in the tunnel, the server for networks, and the
+// outside server for the cluster's public name.
 //
 //	device ─► engine ─► query ─┬─ UDP ───────────┬─► inside ─┬─ hosts: devices and gateways, from memory
 //	                           └─ TCP: tcpStack ─┘           └─ forwarder ─► resolvers, or the gateway that reaches them
+//
+//	network, own host ─► kernel: port 53 to networkPort ─► hosts that the sender may connect to, and nothing else
 //
 //	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
 //
@@ -50,17 +52,26 @@ type Mesh interface {
 	mesh.Caller
 }
 
-// Config configures a Server. All fields but Outside and Dial are required.
+// Rules are the access rules at one moment.
+type Rules interface {
+	IsDevice(netip.Addr) bool                          // also true for a network behind a device
+	Reaches(from, device netip.Addr) bool              // whether any flow may be opened
+	AllowsUDP(from netip.Addr, to netip.AddrPort) bool // whether this flow may be opened
+}
+
+// Config configures a Server. All fields but Outside, Networks and Dial are required.
 type Config struct {
-	Self    gateway.ID
-	Store   *cluster.Store
-	Engine  Engine
-	Mesh    Mesh                    // must not run yet
-	Outside *Sockets                // Run closes them; nil: there is no outside server
-	Loads   func() []placement.Load // returns the loads of all live gateways
-	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
-	Log     *slog.Logger
+	Self     gateway.ID
+	Store    *cluster.Store
+	Engine   Engine
+	Mesh     Mesh                    // must not run yet
+	Outside  *Sockets                // Run closes them; nil: there is no outside server
+	Networks *NetworkConfig          // nil: there is no server for networks
+	Rules    func() Rules            // must not block
+	Loads    func() []placement.Load // returns the loads of all live gateways
+	Resolve  func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	Dial     func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
+	Log      *slog.Logger
 
 	// MayForward reports whether a device's address gets answers while the inside server only forwards. It must not block.
 	MayForward func(from netip.Addr) bool
@@ -68,14 +79,15 @@ type Config struct {
 	Changed func()
 }
 
-// Server runs the inside and outside name servers of a gateway. It caches the devices only while it answers for their names.
+// Server runs the name servers of a gateway. It caches the devices only while it answers for their names.
 type Server struct {
-	cfg     Config
-	view    atomic.Pointer[view]
-	host    hostResolvers
-	outside outside
-	count   counters
-	watch   resolverWatch
+	cfg      Config
+	view     atomic.Pointer[view]
+	host     hostResolvers
+	outside  outside
+	networks networkServer
+	count    counters
+	watch    resolverWatch
 
 	limits   limits
 	queries  chan waitingQuery
@@ -112,12 +124,14 @@ func New(cfg Config) (*Server, error) {
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
-	s.watch.wakeup = make(chan struct{}, 1)
+	s.watch.wakeup, s.networks.wakeup = make(chan struct{}, 1), make(chan struct{}, 1)
 	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))
 	kindQuery.Handle(cfg.Mesh, s.onQuery)
 	kindForward.Handle(cfg.Mesh, s.onForward)
+	kindUpdate.Handle(cfg.Mesh, s.onUpdate)
 	cfg.Store.Subscribe(s.onChange)
+	loop.Follow(cfg.Store.Subscribe, changesSources, s.networks.wakeup)
 	if err := s.readView(); err != nil {
 		return nil, fmt.Errorf("read names: %w", err)
 	}
@@ -131,10 +145,13 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return s.forwardLoop(ctx) })
 	g.Go(func() error { return s.segmentLoop(ctx) })
 	g.Go(func() error { return s.watchLoop(ctx) })
+	if s.cfg.Networks != nil {
+		g.Go(func() error { return s.networkLoop(ctx) })
+	}
 	if o := s.cfg.Outside; o != nil {
 		g.Go(func() error { return s.lookupLoop(ctx) })
 		g.Go(func() error { s.serveUDP(ctx, o.UDP); return nil })
-		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, noBranch, s.answerOutside); return nil })
+		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, noBranch, packed(s.answerOutside)); return nil })
 	}
 	return g.Wait()
 }
@@ -239,6 +256,7 @@ func (s *Server) readView() error {
 		return err
 	}
 	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS)}
+	v.inside.delegated = reverseDomains(v.DNS)
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."
 	}
@@ -258,6 +276,7 @@ func (s *Server) readView() error {
 	s.cfg.Engine.SetResolver(answered, s.query)
 	loop.Wake(s.outside.lookup)
 	loop.Wake(s.watch.wakeup)
+	loop.Wake(s.networks.wakeup)
 	return nil
 }
 
@@ -324,6 +343,14 @@ func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.
 	return r.forwarded(m, 0)
 }
 
+// passOn returns the encoded response to a request that answerAtOnce has left open. The answer to a query has at most limit bytes.
+func (s *Server) passOn(ctx context.Context, from netip.Addr, r *request, limit int) []byte {
+	if r.update != nil {
+		return s.relayUpdate(ctx, from, r)
+	}
+	return pack(s.forward(ctx, from, r), limit)
+}
+
 // Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
 const (
 	maxWaiting, maxWaitingOfEach = 4096, 512
@@ -385,6 +412,11 @@ func (s *Server) query(answer, packet []byte) []byte {
 func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
 	v := s.view.Load()
 	switch {
+	case r.update != nil && v.Answers():
+		if len(s.updateTargets(v, from, r)) > 0 {
+			return nil
+		}
+		m = r.reply(dns.RcodeRefused)
 	case r.fault != 0:
 		m = r.reply(r.fault)
 	case !v.Answers(): // the inside server was just disabled
@@ -416,25 +448,25 @@ func (s *Server) forwardLoop(ctx context.Context) error {
 	for q := range loop.Receive(ctx, s.queries) {
 		wg.Go(func() {
 			defer q.release()
-			q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
+			q.answer.payload = s.passOn(ctx, q.answer.to.Addr(), q.request, q.datagramSize())
 			s.cfg.Engine.Send(q.answer.appendTo(nil))
 		})
 	}
 	return nil
 }
 
-// answerInside answers a query that came over TCP.
-func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+// answerInside is the answerFunc of the inside server.
+func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) []byte {
 	if m := s.answerAtOnce(from, r); m != nil {
-		return m
+		return pack(m, dns.MaxMsgSize)
 	}
 	release := s.limits.waiting.Take(from)
 	if release == nil {
 		s.count.busy.Add(1)
-		return r.forwarded(nil, 0)
+		return pack(r.forwarded(nil, 0), dns.MaxMsgSize)
 	}
 	defer release()
-	return s.forward(ctx, from, r)
+	return s.passOn(ctx, from, r, dns.MaxMsgSize)
 }
 
 func noBranch(netip.Addr) string { return "" }

@@ -25,7 +25,7 @@ import (
 	"gatemesh/vpn/netstack"
 )
 
-// Limits of TCP, for each of the two servers. RFC 7766, section 6.2.
+// Limits of TCP, for each listener. RFC 7766, section 6.2.
 const (
 	maxConns       = 512
 	maxConnsOfEach = 16              // per source
@@ -37,12 +37,20 @@ const (
 	stackLinger  = 2 * time.Second // how long the stack remembers a closed connection
 )
 
-type answerFunc func(ctx context.Context, from netip.Addr, r *request) *dns.Msg
+// answerFunc returns the encoded response to a request that came over TCP.
+type answerFunc func(ctx context.Context, from netip.Addr, r *request) []byte
+
+func packed(answer func(context.Context, netip.Addr, *request) *dns.Msg) answerFunc {
+	return func(ctx context.Context, from netip.Addr, r *request) []byte {
+		return pack(answer(ctx, from, r), dns.MaxMsgSize)
+	}
+}
 
 // serveTCP serves the connections of l until ctx ends, and then closes l.
 func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string, answer answerFunc) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
+	defer l.Close() // also if ctx has ended before the call, so that the port is free on return
 	context.AfterFunc(ctx, func() { l.Close() })
 	conns := netstack.NewQuota(maxConns, maxConnsOfEach, branchOf)
 	for ctx.Err() == nil {
@@ -61,7 +69,7 @@ func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip
 			defer release()
 			defer c.Close()
 			defer context.AfterFunc(ctx, func() { c.Close() })()
-			serveConn(c, func(r *request) *dns.Msg { return answer(ctx, from, r) })
+			serveConn(c, func(r *request) []byte { return answer(ctx, from, r) })
 		})
 	}
 }
@@ -73,7 +81,7 @@ func addrOf(a net.Addr) netip.Addr {
 }
 
 // serveConn answers queries sequentially.
-func serveConn(c net.Conn, answer func(*request) *dns.Msg) {
+func serveConn(c net.Conn, answer func(*request) []byte) {
 	for began := time.Now(); time.Since(began) < connLife; {
 		_ = c.SetDeadline(time.Now().Add(connIdle)) // fails only if it is closed
 		b, err := readMessage(c, maxDatagram)
@@ -81,7 +89,7 @@ func serveConn(c net.Conn, answer func(*request) *dns.Msg) {
 		if err != nil || r == nil {
 			return
 		}
-		b = pack(answer(r), dns.MaxMsgSize)
+		b = answer(r)
 		_ = c.SetDeadline(time.Now().Add(connIdle))
 		if writeMessage(c, b) != nil {
 			return

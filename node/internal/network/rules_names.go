@@ -1,0 +1,49 @@
+package network
+
+import (
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+// Reaches reports whether the rules let an address open any flow to a device's address. A locked device counts as unlocked.
+func (c *CompiledRules) Reaches(from, device netip.Addr) bool { return c.filter.Reaches(from, device) }
+
+// AllowsUDP reports whether the rules allow a new UDP flow.
+func (c *CompiledRules) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
+	return c.filter.Explain(from, to.Addr(), filter.UDP, to.Port()).Allowed
+}
+
+// InboundSources returns sorted prefixes that contain every address outside the tunnel for which [CompiledRules.Reaches] can be
+// true. They may contain further addresses, and do not depend on which devices exist.
+func (c *CompiledRules) InboundSources() (all []netip.Prefix) {
+	if c.Defaults.Networks != cluster.Deny {
+		all = slices.Clone(c.inbound(c.selected))
+	}
+	for _, r := range c.Rules {
+		if r.Disabled || selectsOnlyDevices(r.From) || !c.maySelectDevices(r.To) {
+			continue
+		}
+		from := c.set(r.From, c.selected)
+		if all = append(all, from.Prefixes...); from.Internet {
+			all = append(all, everywhere...)
+		}
+	}
+	return sortedPrefixes(all)
+}
+
+func selectsOnlyDevices(s cluster.Selector) bool {
+	switch s.Kind {
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
+		return true
+	default:
+		return false
+	}
+}
+
+func (c *CompiledRules) maySelectDevices(s cluster.Selector) bool {
+	inPool := s.Kind == cluster.SelectPrefix && slices.ContainsFunc(c.Pool, s.Prefix.Overlaps)
+	return selectsOnlyDevices(s) || s.Kind == cluster.SelectAny || inPool
+}
