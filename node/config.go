@@ -150,6 +150,7 @@ type Config struct {
 	Bind     conn.Bind
 	TUN      wgtun.Device
 	Mappings network.MappingTable                                // the NAT mappings of the TUN field's host
+	Inbound  network.InboundTable                                // the inbound flows of the TUN field's host
 	OpenTUN  func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
 	Control  net.Listener                                        // listener to use instead of the control socket
 	Probe    func(ctx context.Context, toward []netip.Addr) bool // see session.Config

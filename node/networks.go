@@ -50,13 +50,29 @@ func (n *Node) newNATSync(peers *mesh.Mesh) *network.NATSync {
 	return s
 }
 
+// newInbound creates the component that moves inbound flows between exits. The mesh must not be running yet.
+func (n *Node) newInbound(peers *mesh.Mesh, plane *dataplane) *network.Inbound {
+	table := func() network.InboundTable {
+		if plane.kernel.Load() != nil {
+			return conntrack.Table{}
+		}
+		return n.cfg.Inbound
+	}
+	return network.NewInbound(network.InboundConfig{Self: n.self, Mesh: peers, Table: table}, peers)
+}
+
 // reportProbes implements [session.Config.Probes]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at
 // most, so moving the flows to another exit would disturb them more than the fence does.
 func (n *Node) reportProbes(fenced bool) peers.Probes {
 	fitness := peers.Fit
+	graceEnds, closing := n.sessions.ClosingExit()
 	switch {
 	case n.membership.Silenced() || n.sessions.Has(session.DataplaneLost|session.HostBroken|session.Isolated):
 		fitness = peers.Unfit
+	case closing && time.Now().Before(graceEnds):
+		fitness = peers.Closing
+	case closing:
+		fitness = peers.Closed
 	case fenced || n.sessions.Has(session.Starting|session.DataplaneDown|session.Draining|session.Stopping|session.UplinkDown):
 		fitness = peers.Reluctant
 	}

@@ -354,7 +354,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale, BackupPeer: n.sessions.OnBackupPeer,
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
-		Answered: n.onAnswered, Replied: n.onReplied,
+		Answered: n.onAnswered, Replied: n.onReplied, Track: n.newInbound(peers, plane).Track,
 		Now: n.store.Now,
 		Log: n.log.With("component", "vpn"),
 

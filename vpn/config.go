@@ -51,6 +51,9 @@ type Config struct {
 	// if a handshake with that device is about to be initiated; no ICMP error is sent in that case. It runs on the packet path
 	// and must not block. A nil function counts as returning false.
 	Wanted func(netip.Addr) bool
+	// Track prepares an exit, which may be this gateway, for flows that began at another exit; see [TrackFunc]. nil: exits need no
+	// preparation.
+	Track TrackFunc
 	// Answered is called when another gateway answers a probe; see [Gateway.Probe]. It must not block; nil: none.
 	Answered func(PartnerID)
 	// Replied is called with each reply to [Gateway.AskLiveness], and the age of the request. It must not block; nil: none.

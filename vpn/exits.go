@@ -3,6 +3,7 @@ package vpn
 import (
 	"bytes"
 	"cmp"
+	"hash/crc32"
 	"net/netip"
 	"slices"
 	"time"
@@ -12,17 +13,27 @@ import (
 )
 
 // A flow that is masqueraded works only at the exit that has its NAT mapping. So the gateway that serves a device pins each flow to
-// the exit at which the flow began, and the pins move with the device. What happens to a pinned flow depends on the state of its exit:
+// the exit at which the flow began. A server expects a client's further flows from the same address, so the device also has an
+// affinity for each network: the exit that its new flows take. Pins and affinities move with the device. What becomes of them depends
+// on the state of the exit:
 //
-//	ExitUp    the flow's packets go to the exit, even if new flows go elsewhere
-//	ExitAway  the packets are dropped; the exit's kernel keeps the mapping while its process restarts
-//	ExitLost  a TCP connection is reset, so that its program reconnects; any other flow takes a new exit
+//	                pinned flows                                new flows
+//	ExitUp          stay                                        follow the affinity
+//	ExitClosing     stay                                        take another exit, and the affinity moves
+//	ExitClosed      TCP stays; other flows take another exit    likewise
+//	ExitRestarting  are dropped; the kernel keeps the mappings  are dropped
+//	ExitAway        likewise                                    take another exit, but the affinity stays
+//	ExitLost        TCP is reset; other flows take a new exit   take another exit, and the affinity moves
+//
+// Pings and DNS queries follow an affinity, but never wait for an exit, and do not keep an affinity alive. For the flows that a
+// network opens, see inbound.go.
 
 // Exits says at which gateways the flows of devices leave the cluster.
 type Exits struct {
 	Self PartnerID
 
-	// Networks are the address ranges that only certain gateways reach. A new flow to any other address leaves at this gateway.
+	// Networks are the address ranges that only certain gateways reach. All other addresses count as one more network, which any
+	// gateway reaches, and whose first exit is this gateway.
 	Networks []Network
 
 	// Gateways describes each gateway, including this one. A missing gateway is lost.
@@ -33,23 +44,31 @@ type Exits struct {
 type Exit struct {
 	State ExitState
 	NoNAT []netip.Prefix // the device addresses that the gateway does not masquerade
+	Heir  PartnerID      // another gateway that now holds a virtual address of this gateway; zero: none
 }
 
-// ExitState says whether a gateway carries the flows that are pinned to it.
+// ExitState says which flows a gateway carries.
 type ExitState uint8
 
 // The values of ExitState.
 const (
-	ExitLost ExitState = iota
-	ExitAway
+	ExitLost       ExitState = iota
+	ExitAway                 // it may return
+	ExitRestarting           // it was stopped in order a moment ago
+	ExitClosed               // like ExitClosing, after the grace period for other flows than TCP
+	ExitClosing              // it is being emptied, as for a reboot
 	ExitUp
 )
+
+// carries reports whether the gateway forwards packets.
+func (s ExitState) carries() bool { return s >= ExitClosed }
 
 // Network is a range of addresses behind gateways.
 type Network struct {
 	Prefix netip.Prefix
 	Exits  []PartnerID // the gateways that can currently reach the network, nearest first; empty if it is unreachable
 	Mode   NetworkMode
+	Name   string // a device keeps one exit for all ranges with the same name; "": each new flow takes the first exit
 }
 
 // NetworkMode says which source address a network's hosts see, and so which exits can continue a flow.
@@ -73,11 +92,24 @@ type exitTable struct {
 	networks  prefixmap.Map[*network]
 	elsewhere network // all addresses outside the networks
 	gateways  map[filter.Exit]exit
+	byID      map[filter.NetworkID]*network // a range of each network in which devices have affinities
 }
 
 type network struct {
 	exits []exit
 	mode  NetworkMode
+	id    filter.NetworkID // 0: devices have no affinity
+}
+
+// elsewhereID is the ID of exitTable.elsewhere.
+const elsewhereID filter.NetworkID = 1
+
+// networkID returns the value for network.id.
+func networkID(n Network) filter.NetworkID {
+	if n.Name == "" || n.Mode != Masqueraded {
+		return 0
+	}
+	return max(filter.NetworkID(crc32.ChecksumIEEE([]byte(n.Name))), elsewhereID+1)
 }
 
 // exit is a gateway at which flows can leave.
@@ -87,6 +119,7 @@ type exit struct {
 	state ExitState
 	trunk *trunk // nil: this gateway
 	noNAT []netip.Prefix
+	heir  filter.Exit // 0: none
 }
 
 // keepsSource reports whether the exit forwards a device's packets without masquerading them.
@@ -94,7 +127,7 @@ func (e *exit) keepsSource(device netip.Addr) bool {
 	return slices.ContainsFunc(e.noNAT, func(p netip.Prefix) bool { return p.Contains(device) })
 }
 
-func (e *exit) hop() hop {
+func (e exit) hop() hop {
 	if e.trunk == nil {
 		return hop{kind: toTUN}
 	}
@@ -102,30 +135,41 @@ func (e *exit) hop() hop {
 }
 
 func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
-	exitOf := func(id PartnerID, state ExitState) exit {
-		x := exit{id: id, name: filter.ExitOf(id), state: state, noNAT: slices.Clone(e.Gateways[id].NoNAT)}
+	exitOf := func(id PartnerID) exit {
+		g := e.Gateways[id]
+		x := exit{id: id, name: filter.ExitOf(id), state: g.State, noNAT: slices.Clone(g.NoNAT)}
 		if id != e.Self {
 			x.trunk = trunkTo(id)
 		}
+		if g.Heir != (PartnerID{}) && e.Gateways[g.Heir].State.carries() {
+			x.heir = filter.ExitOf(g.Heir)
+		}
 		return x
 	}
-	t := &exitTable{
-		elsewhere: network{exits: []exit{exitOf(e.Self, ExitUp)}},
-		gateways:  map[filter.Exit]exit{},
+	offered := func(ids ...PartnerID) []exit {
+		exits := make([]exit, len(ids))
+		for i, id := range ids {
+			if exits[i] = exitOf(id); !exits[i].state.carries() {
+				exits[i].state = ExitUp
+			}
+		}
+		return exits
 	}
-	for id, g := range e.Gateways {
-		x := exitOf(id, g.State)
+	t := &exitTable{elsewhere: network{exits: offered(e.Self), id: elsewhereID}, gateways: map[filter.Exit]exit{}}
+	t.byID = map[filter.NetworkID]*network{elsewhereID: &t.elsewhere}
+	for id := range e.Gateways {
+		x := exitOf(id)
 		other := t.gateways[x.name] // if two gateways have the same name, the choice must not change from one table to the next
 		if cmp.Or(cmp.Compare(x.state, other.state), bytes.Compare(x.id[:], other.id[:])) > 0 {
 			t.gateways[x.name] = x
 		}
 	}
-	for _, n := range e.Networks {
-		exits := make([]exit, len(n.Exits))
-		for i, id := range n.Exits {
-			exits[i] = exitOf(id, ExitUp)
+	for _, given := range e.Networks {
+		n := &network{offered(given.Exits...), given.Mode, networkID(given)}
+		t.networks.Insert(given.Prefix, n)
+		if n.id != 0 {
+			t.byID[n.id] = n
 		}
-		t.networks.Insert(n.Prefix, &network{exits, n.Mode})
 	}
 	return t
 }
@@ -146,10 +190,30 @@ func (t *exitTable) pinned(n *network, name filter.Exit) exit {
 		}
 	}
 	e := t.gateways[name]
-	if e.state == ExitUp && n != &t.elsewhere && n.mode != SharedNAT {
+	if e.state.carries() && n != &t.elsewhere && n.mode != SharedNAT {
 		e.state = ExitLost
 	}
 	return e
+}
+
+// exitOfFlow returns the exit to which a flow to network n is pinned, and its state for that flow.
+func (t *exitTable) exitOfFlow(n *network, pin filter.Pin, protocol uint8) exit {
+	if pin.Inbound {
+		n = &t.elsewhere // the network's route may lead to any gateway
+	}
+	e := t.pinned(n, pin.Exit)
+	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound && n.hasOpenExit() {
+		e.state = ExitLost
+	}
+	return e
+}
+
+// hasOpenExit reports whether the network has an exit to which flows can move from a closing exit.
+func (n *network) hasOpenExit() bool { return len(n.exits) > 0 && n.exits[0].state == ExitUp }
+
+// accepts reports whether new flows to the network may take an exit.
+func (n *network) accepts(e exit) bool {
+	return e.state == ExitUp || (e.state.carries() && !n.hasOpenExit())
 }
 
 // needs reports whether a flow from a device's address to the network works only at the exit e to which it is pinned. That is so
@@ -166,14 +230,21 @@ func (n *network) needs(e exit, device netip.Addr) bool {
 }
 
 // exitHop returns the next hop for a device's packet to an address behind gateways, and pins the packet's flow.
-func (t *exitTable) exitHop(flows *filter.Flows, p *filter.Packet, now time.Duration) hop {
-	n, name := t.networkOf(p.Dst), flows.Exit(p, now)
-	if name != 0 && !p.Starts() {
-		switch e := t.pinned(n, name); {
-		case e.state == ExitUp:
+func (g *Gateway) exitHop(f *policy, from *peer, p *filter.Packet, now time.Duration) hop {
+	t, flows := g.routes.exits.Load(), &from.flows
+	n := t.networkOf(p.Dst)
+	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
+	if pin.Exit != 0 && !p.Starts() {
+		switch e := t.exitOfFlow(n, pin, p.Protocol); {
+		case e.state.carries():
+			if renewed {
+				n.renewAffinity(flows, pin, now)
+			}
 			return e.hop()
 		case p.Protocol == filter.ICMP || !n.needs(e, p.Src):
-		case e.state == ExitAway:
+		case pin.Inbound && g.moveToHeir(f, from, p, e):
+			return hop{kind: exitAway}
+		case e.state != ExitLost:
 			return hop{kind: exitAway}
 		case p.Protocol == filter.TCP:
 			flows.End(p, filter.FromDevice, now)
@@ -183,13 +254,87 @@ func (t *exitTable) exitHop(flows *filter.Flows, p *filter.Packet, now time.Dura
 	if len(n.exits) == 0 {
 		return hop{kind: unreachable}
 	}
-	switch isQuery := p.Starts() && p.Protocol != filter.TCP; {
-	case n.mode == SharedNAT && name != 0:
-		flows.Pin(p, filter.FromDevice, 0, now)
-	case n.mode != SharedNAT && !isQuery:
-		flows.Pin(p, filter.FromDevice, n.exits[0].name, now)
+	e := n.exits[0]
+	if p.Starts() && p.Protocol != filter.TCP {
+		return t.exitForQuery(f, n, flows, p, now).hop()
 	}
-	return n.exits[0].hop()
+	if n.id != 0 && !f.IsInner(p.Dst) { // each gateway has the inner address
+		e = t.exitForFlow(n, flows, p.Src, now)
+	}
+	switch {
+	case e.state == ExitRestarting:
+		return hop{kind: exitAway}
+	case n.mode != SharedNAT:
+		flows.Pin(p, filter.FromDevice, filter.Pin{Exit: e.name}, now)
+	case pin.Exit != 0:
+		flows.Pin(p, filter.FromDevice, filter.Pin{}, now)
+	}
+	return e.hop()
+}
+
+// exitForQuery returns the exit for a ping or a DNS query to a network that has exits.
+func (t *exitTable) exitForQuery(f *policy, n *network, flows *filter.Flows, p *filter.Packet, now time.Duration) exit {
+	if n.id == 0 {
+		return n.exits[0]
+	}
+	name := flows.Affinity(n.id, now)
+	if name == 0 || name == n.exits[0].name {
+		return n.exits[0]
+	}
+	if e := t.pinned(n, name); n.accepts(e) && n.needs(e, p.Src) && !f.IsInner(p.Dst) {
+		return e
+	}
+	return n.exits[0]
+}
+
+// exitForFlow returns the exit for a new flow from a device's address, and updates the device's affinity. The network has exits and
+// an ID. If the result is in the state ExitRestarting, the flow must wait.
+func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Addr, now time.Duration) exit {
+	e := t.pinned(n, flows.Affinity(n.id, now))
+	if !n.mayKeep(e) {
+		e = t.busiestExit(n, flows, now)
+	}
+	if !n.needs(e, source) {
+		return n.exits[0]
+	}
+	flows.SetAffinity(n.id, e.name, now)
+	if e.state == ExitAway {
+		return n.exits[0]
+	}
+	return e
+}
+
+// mayKeep reports whether a device may have an affinity for an exit of the network.
+func (n *network) mayKeep(e exit) bool {
+	return n.accepts(e) || e.state == ExitAway || e.state == ExitRestarting
+}
+
+// busiestExit returns the exit for a new affinity: the exit of most of the device's open connections to the network, or else the
+// network's first exit. A silent connection, such as that of FTP, can outlast the affinity.
+func (t *exitTable) busiestExit(n *network, flows *filter.Flows, now time.Duration) exit {
+	best, counts := n.exits[0], map[filter.Exit]int{}
+	for _, c := range flows.Connections(now) {
+		if e := t.pinned(n, c.Exit); !c.Inbound && t.networkOf(c.Remote.Addr()).id == n.id && n.mayKeep(e) {
+			if counts[e.name]++; counts[e.name] > counts[best.name] {
+				best = e
+			}
+		}
+	}
+	return best
+}
+
+// renewAffinity keeps a device's affinity alive, because a flow with the given pin is in use.
+func (n *network) renewAffinity(flows *filter.Flows, pin filter.Pin, now time.Duration) {
+	if n.id != 0 && !pin.Inbound && flows.Affinity(n.id, now) == pin.Exit {
+		flows.SetAffinity(n.id, pin.Exit, now)
+	}
+}
+
+// keepAlive records that a flow is in use although the device may only be receiving, as from a video camera.
+func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Duration) {
+	if pin, renewed := flows.UsePin(p, filter.ToDevice, now); renewed {
+		t.networkOf(p.Src).renewAffinity(flows, pin, now)
+	}
 }
 
 // pinToSender pins the flow of a packet for a device to the gateway that sent the packet, if replies might otherwise leave at
@@ -202,45 +347,72 @@ func (t *exitTable) pinToSender(flows *filter.Flows, p *filter.Packet, from Part
 	if n != &t.elsewhere && (!p.SYN || n.mode != Masqueraded) {
 		return
 	}
-	if was := flows.PinnedTo(p, filter.ToDevice, now); was != name && was != 0 && !p.Starts() {
-		if e := t.pinned(n, was); e.trunk != nil && e.state != ExitLost {
-			name = was
+	pin := filter.Pin{Exit: name}
+	if was := flows.PinOf(p, filter.ToDevice, now); was.Exit != 0 && !p.Starts() {
+		if was.Exit == name {
+			pin = was
+		} else if e := t.pinned(n, was.Exit); e.trunk != nil && e.state != ExitLost {
+			pin = was
 		}
 	}
-	flows.Pin(p, filter.ToDevice, name, now)
+	flows.Pin(p, filter.ToDevice, pin, now)
 }
 
-// exitOf returns the exit on which a connection depends. ok is false if any exit can continue the connection.
+// exitOf returns the exit on which a connection depends. ok is false if another exit can continue the connection.
 func (t *exitTable) exitOf(c filter.Connection) (e exit, ok bool) {
 	n := t.networkOf(c.Remote.Addr())
-	e = t.pinned(n, c.Exit)
+	e = t.exitOfFlow(n, c.Pin, c.Protocol)
 	return e, c.Exit != 0 && n.needs(e, c.Device.Addr())
 }
 
-// ConnectionsByExit counts the open connections of a device that this gateway serves, by the exit on which they depend. Connections
-// are established TCP connections, and UDP flows other than DNS that were used in the last minute. Connections that any exit can
-// continue, and those whose exit is lost, are not counted. The result is nil if there are no connections.
-func (g *Gateway) ConnectionsByExit(device Key) map[PartnerID]int {
-	if p := g.peer(device); p != nil {
-		return g.countConnections(p)
+// ExitsInUse counts what ties a device that this gateway serves to each exit: its affinities and its open connections. The result
+// is nil if nothing does.
+func (g *Gateway) ExitsInUse(device Key) (byExit map[PartnerID]int) {
+	p := g.peer(device)
+	if p == nil || p.paused.Load() {
+		return nil
 	}
-	return nil
-}
-
-// ConnectionsAt is like ConnectionsByExit, but counts the connections of all devices that this gateway serves, for one exit.
-func (g *Gateway) ConnectionsAt(exit PartnerID) int { return g.countConnections(g.allPeers()...)[exit] }
-
-func (g *Gateway) countConnections(peers ...*peer) (byExit map[PartnerID]int) {
-	g.eachConnection(peers, func(_ *peer, _ filter.Connection, e exit) {
-		if e.state == ExitLost {
-			return
-		}
+	g.eachTie(p, func(e exit) {
 		if byExit == nil {
 			byExit = map[PartnerID]int{}
 		}
 		byExit[e.id]++
 	})
 	return byExit
+}
+
+// eachTie calls visit with the exit of each affinity and each open connection of a device, unless that exit is lost.
+func (g *Gateway) eachTie(p *peer, visit func(exit)) {
+	t, now := g.routes.exits.Load(), g.now()
+	for id, n := range t.byID {
+		if name := p.flows.Affinity(id, now); name != 0 {
+			if e := t.pinned(n, name); n.mayKeep(e) {
+				visit(e)
+			}
+		}
+	}
+	g.eachConnection([]*peer{p}, func(_ *peer, _ filter.Connection, e exit) {
+		if e.state != ExitLost {
+			visit(e)
+		}
+	})
+}
+
+// ConnectionsAt counts the connections that a reboot of an exit's host would break, for all devices that this gateway serves.
+// Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
+// After the grace period of a closing exit, those other flows count only if the network has no other exit.
+func (g *Gateway) ConnectionsAt(id PartnerID) (n int) {
+	f := g.routes.policy.Load()
+	g.eachConnection(g.allPeers(), func(_ *peer, c filter.Connection, e exit) {
+		switch {
+		case e.id != id || e.state == ExitLost:
+		case c.Inbound && passesToHeir(f, c, e):
+		case c.Inbound && e.state == ExitClosed && c.Protocol != filter.TCP: // only a route in the network can move the flow
+		default:
+			n++
+		}
+	})
+	return n
 }
 
 // eachConnection calls visit for each connection that depends on its exit. It skips paused peers, which another gateway serves.

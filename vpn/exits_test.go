@@ -27,7 +27,7 @@ func TestPinnedFlows(t *testing.T) {
 	self, exit := PartnerID{1}, PartnerID{2}
 	here, away, lost, there := toTUN, exitAway, exitLost, toTrunk
 	named := func(mode NetworkMode, exits ...PartnerID) []Network {
-		return []Network{{netip.MustParsePrefix("192.0.2.0/24"), exits, mode}}
+		return []Network{{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: exits, Mode: mode}}
 	}
 	for name, c := range map[string]struct {
 		state    ExitState
@@ -38,6 +38,10 @@ func TestPinnedFlows(t *testing.T) {
 	}{
 		"up":                    {state: ExitUp, tcp: there, udp: there, counted: 2},
 		"away":                  {state: ExitAway, tcp: away, udp: away, counted: 2},
+		"restarting":            {state: ExitRestarting, tcp: away, udp: away, counted: 2},
+		"closing":               {state: ExitClosing, tcp: there, udp: there, counted: 2},
+		"closed":                {state: ExitClosed, tcp: there, udp: here, counted: 1},
+		"closed, the only exit": {state: ExitClosed, networks: named(Masqueraded, exit), tcp: there, udp: there, counted: 2},
 		"lost":                  {state: ExitLost, tcp: lost, udp: here},
 		"still an exit":         {state: ExitUp, networks: named(Masqueraded, self, exit), tcp: there, udp: there, counted: 2},
 		"no longer an exit":     {state: ExitUp, networks: named(Masqueraded, self), tcp: lost, udp: here},
@@ -61,14 +65,17 @@ func TestPinnedFlows(t *testing.T) {
 
 		gateways := map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: c.state}}
 		for _, id := range c.noNAT {
-			gateways[id] = Exit{gateways[id].State, []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}}
+			gateways[id] = Exit{State: gateways[id].State, NoNAT: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}}
 		}
 		g.SetExits(Exits{Self: self, Networks: c.networks, Gateways: gateways})
-		if got := g.ConnectionsByExit(anna.key)[exit]; got != c.counted {
+		if got := g.ConnectionsAt(exit); got != c.counted {
 			t.Errorf("%s: %d connections at the exit, want %d", name, got, c.counted)
 		}
 		if tcp, udp := next(segment), next(datagram); tcp != c.tcp || udp != c.udp {
 			t.Errorf("%s: the hops are %d for TCP and %d for UDP, want %d and %d", name, tcp, udp, c.tcp, c.udp)
+		}
+		if c.state == ExitRestarting { // see TestAffinityFollowsTheStateOfItsExit
+			continue
 		}
 		fresh := next(udpPacket(device, server, 2, 7, 0))
 		syn := tcpPacket(device, server, 1, 22, flagSYN)
@@ -91,7 +98,7 @@ func TestSharedNATFollowsTheHolder(t *testing.T) {
 		exits []PartnerID
 		want  hopKind
 	}{{[]PartnerID{other, self}, toTrunk}, {[]PartnerID{self, other}, toTUN}, {[]PartnerID{other}, toTrunk}} {
-		g.SetExits(Exits{Self: self, Networks: []Network{{netip.MustParsePrefix("192.0.2.0/24"), step.exits, SharedNAT}}})
+		g.SetExits(Exits{Self: self, Networks: []Network{{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: step.exits, Mode: SharedNAT}}})
 		if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.kind != step.want {
 			t.Errorf("with the exits %v: hop %d, want %d", step.exits, got.kind, step.want)
 		}

@@ -193,11 +193,13 @@ func (g *Gateway) ImportFlows(chunk []byte) error {
 	return nil
 }
 
-// keepPins keeps the flows of a device whose session has expired, if some of its connections leave at other gateways. The device
+// keepPins keeps the flows of a device whose session has expired, if the device is tied to other exits than this gateway. The device
 // may only be asleep.
 func (g *Gateway) keepPins(p *peer, now time.Duration) {
 	elsewhere := false
-	g.eachConnection([]*peer{p}, func(_ *peer, _ filter.Connection, e exit) { elsewhere = elsewhere || e.trunk != nil })
+	if !p.paused.Load() {
+		g.eachTie(p, func(e exit) { elsewhere = elsewhere || e.trunk != nil })
+	}
 	m := &g.importedFlows
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -61,19 +61,41 @@ func (g *Gateway) deviceHop(dst netip.Addr) hop {
 
 // filtered returns h, or a dropping hop if h leads to a local device and the filter denies the packet.
 func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
-	if h.kind == toPeer && !f.admits(h.peer, p, filter.ToDevice, now) {
+	if h.kind != toPeer {
+		return h
+	}
+	if passes, _ := f.admits(h.peer, p, filter.ToDevice, now); !passes {
 		return hop{}
 	}
 	return h
 }
 
 // admits reports whether the filter lets a packet pass to a local device, and records the end of a TCP connection.
-func (f *policy) admits(to *peer, p *filter.Packet, d filter.Direction, now time.Duration) bool {
-	passes := f.Pass(p, d, &to.flows, now)
+func (f *policy) admits(to *peer, p *filter.Packet, d filter.Direction, now time.Duration) (bool, filter.Facts) {
+	passes, facts := f.Evaluate(p, d, &to.flows, now)
 	if passes && p.Closes() {
 		to.flows.End(p, filter.ToDevice, now)
 	}
-	return passes
+	return passes, facts
+}
+
+// arrives reports whether the filter lets a packet pass that comes for a local device by a trunk, or from the TUN if the trunk is nil.
+// It pins the packet's flow where its replies need that.
+func (g *Gateway) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d filter.Direction, now time.Duration) bool {
+	passes, facts := f.admits(to, p, d, now)
+	switch {
+	case !passes || facts.WithDevice:
+		return passes
+	case facts.Inbound:
+		g.pinInbound(to, by, p, now)
+		return true
+	case facts.Uncached && p.Protocol != filter.TCP && p.Protocol != filter.ICMP:
+		g.routes.exits.Load().keepAlive(&to.flows, p, now)
+	}
+	if by != nil {
+		g.routes.exits.Load().pinToSender(&to.flows, p, by.id, now)
+	}
+	return true
 }
 
 // loops reports whether p is addressed to the outer endpoint of h's device. That happens if the device's endpoint is an address that
@@ -105,7 +127,7 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 		}
 		return hop{kind: toControl}
 	}
-	passes, forDevice := f.Evaluate(p, filter.FromDevice, &from.flows, now)
+	passes, facts := f.Evaluate(p, filter.FromDevice, &from.flows, now)
 	switch {
 	case !passes:
 		return hop{}
@@ -114,8 +136,8 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 	}
 	h := g.deviceHop(p.Dst)
 	switch {
-	case h.kind == unreachable && !forDevice:
-		return g.routes.exits.Load().exitHop(&from.flows, p, now)
+	case h.kind == unreachable && !facts.WithDevice:
+		return g.exitHop(f, from, p, now)
 	case f.hairpin:
 		return hop{kind: toTUN}
 	}
@@ -127,11 +149,12 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 	if g.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
-	f := g.routes.policy.Load()
-	h := g.deviceHop(p.Dst).filtered(f, p, now)
+	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
 	switch {
-	case h.kind == toPeer && !f.IsDevice(p.Src):
-		g.routes.exits.Load().pinToSender(&h.peer.flows, p, from.id, now)
+	case h.kind == toPeer:
+		if !g.arrives(f, h.peer, from, p, filter.ToDevice, now) {
+			return hop{}
+		}
 	case h.trunk == from: // each gateway thinks that the other one serves the device
 		return hop{kind: unreachable}
 	case h.kind != unreachable || f.IsDevice(p.Dst):
@@ -153,8 +176,10 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 	case p.SrcPort == g.port && h.loops(p):
 		return hop{}
 	case f.hairpin:
-		return h.filtered(f, p, now)
-	case h.kind == toPeer && f.admits(h.peer, p, filter.FromNetwork, now):
+		if h.kind == toPeer && !g.arrives(f, h.peer, nil, p, filter.ToDevice, now) {
+			return hop{}
+		}
+	case h.kind == toPeer && g.arrives(f, h.peer, nil, p, filter.FromNetwork, now):
 	case f.IsDevice(p.Src): // a spoofed source would get that device's permissions
 		return hop{kind: badSource}
 	case h.kind == toPeer:

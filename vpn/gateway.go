@@ -56,6 +56,7 @@ type Gateway struct {
 	importedFlows      importedFlows
 	dueFlows           dueFlows
 	tickles            tickles
+	moves              inboundMoves
 	shapers            shapers
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
@@ -141,6 +142,7 @@ func New(cfg Config) (*Gateway, error) {
 	g.routes.init()
 	g.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
 	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
+	g.moves.wake = make(chan struct{}, 1)
 	g.shapers.wake, g.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
 	g.dev.Store(&cfg.TUN)
 	g.cfg.TUN = nil
@@ -205,6 +207,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	group.Go(func() error { return g.sendCookies(ctx) })
 	group.Go(func() error { return g.runTimers(ctx) })
 	group.Go(func() error { return g.runTickles(ctx) })
+	group.Go(func() error { return g.runMoves(ctx) })
 	group.Go(func() error { return g.notify(ctx) })
 	group.Go(func() error { return g.watchTUN(ctx) })
 	group.Go(func() error { return g.watchBackupPeers(ctx) })

@@ -85,6 +85,7 @@ func (g *Gateway) unpausePeer(p *peer) {
 		}
 	}
 	p.quality.ignored = moveSettles
+	p.arrived.Store(int64(g.now()))
 	p.reportHeardFrom.Store(0)
 	p.transferred.Store(false)
 	p.paused.Store(false)
@@ -150,7 +151,7 @@ func (g *Gateway) Deliver(k Key, pkt []byte) bool {
 func (g *Gateway) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
 	if p := g.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !g.routes.policy.Load().IsDevice(parsed.Src) {
-		if p.flows.PinnedTo(&parsed, filter.ToDevice, g.now()) == 0 {
+		if p.flows.PinOf(&parsed, filter.ToDevice, g.now()).Exit == 0 {
 			g.routes.exits.Load().pinToSender(&p.flows, &parsed, from, g.now())
 		}
 	}

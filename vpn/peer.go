@@ -34,6 +34,7 @@ type peer struct {
 	mtu             atomic.Int32 // see Device
 	tooBigDue       atomic.Int64 // rate limiter state for the ICMP errors of fitMTU, on the engine's clock
 	reportHeardFrom atomic.Int64 // earliest time to report HeardWhilePaused, on the engine's clock; 0: not paused; written under mu
+	arrived         atomic.Int64 // when this gateway began to serve the device, on the engine's clock; written under mu
 	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
 
 	timers    timers

@@ -222,6 +222,9 @@ func (g *Gateway) route(p *peer) {
 	if p.flows.HasConnections() {      // they may have been lost while the device was elsewhere or out of reach
 		g.tickles.request(func(r *tickleRequest) { r.peers[p] = true })
 	}
+	if !p.routed {
+		p.arrived.Store(int64(g.now()))
+	}
 	p.routed = true
 	g.allowed.insert(p, p.addresses)
 }

@@ -14,6 +14,7 @@ type Network struct {
 	rng     *rand.Rand
 	latency time.Duration
 	jitter  time.Duration
+	queues  map[netip.Addr]time.Duration // see Congest
 	loss    float64
 	hosts   map[netip.Addr]*Host
 	cuts    map[direction]bool
@@ -31,8 +32,8 @@ type direction struct{ from, to netip.Addr }
 // loss and jitter.
 func NewNetwork(seed uint64) *Network {
 	return &Network{
-		sent: map[netip.Addr]int{},
-		rng:  rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
+		sent: map[netip.Addr]int{}, queues: map[netip.Addr]time.Duration{},
+		rng: rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
 		hosts: map[netip.Addr]*Host{}, cuts: map[direction]bool{}, gone: map[netip.Addr]bool{},
 		pipes: map[*pipe]bool{}, rejects: map[netip.Addr]bool{}, lan: newLANState(),
 	}
@@ -43,6 +44,13 @@ func (n *Network) Latency(d, jitter time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.latency, n.jitter = d, jitter
+}
+
+// Congest adds d to the latency of what a host sends in streams, as a queue on its line would.
+func (n *Network) Congest(addr netip.Addr, d time.Duration) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.queues[addr] = d
 }
 
 // Loss sets the probability with which datagrams and multicasts get lost.

@@ -51,7 +51,7 @@ func (n *Network) connect(from *Host, fromAddr netip.AddrPort, to *Host, toAddr 
 
 // send appends a segment. The caller holds n.mu.
 func (p *pipe) send(s segment) {
-	s.at = time.Now().Add(p.net.latency)
+	s.at = time.Now().Add(p.net.latency + p.net.queues[p.from.addr])
 	if s.at.Before(p.lastAt) {
 		s.at = p.lastAt
 	}

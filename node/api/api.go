@@ -244,6 +244,11 @@ type Trunk struct {
 type Drain struct {
 	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"`
 	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"` // name or ID; "": the responding gateway
+
+	// CloseExit prepares a reboot: devices whose exit is the gateway take another exit for their new connections, and so change the
+	// address that servers see. After GraceSeconds, their open flows other than TCP take another exit too.
+	CloseExit    bool   `json:"close_exit,omitempty"`
+	GraceSeconds uint32 `json:"grace_seconds,omitempty"`
 }
 
 // Drained is the result of a drain.
@@ -257,7 +262,7 @@ type Drained struct {
 }
 
 // Connections counts the connections of devices that depend on one gateway, because only that gateway has their NAT mappings.
-// Connections are established TCP connections, and UDP flows other than DNS that were used in the last minute.
+// Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
 type Connections struct {
 	GatewayID  string   `json:"gateway_id"`
 	Open       int      `json:"open"`

@@ -22,17 +22,19 @@ func drainCommand() *cli.Command {
 		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
 			"when the other gateways have reached the devices; devices that cannot be moved yet are retried. Stopping\n" +
 			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; the default is this gateway.\n\n" +
-			"Open connections still leave at the drained gateway. They survive a restart of gatemesh with a TUN device, but\n" +
-			"not a reboot of its host: before a reboot, use --wait.",
+			"The devices' connections still leave at the drained gateway, so that servers go on seeing one address. They survive\n" +
+			"a restart of gatemesh with a TUN device, but not a reboot of its host: before a reboot, use --wait. New connections\n" +
+			"then leave at other gateways. So do UDP, GRE, ESP and other flows without an end, after half of the timeout.",
 		Flags: []cli.Flag{
-			&cli.BoolFlag{Name: "wait", Usage: "also wait until no open connection leaves at the gateway"},
+			&cli.BoolFlag{Name: "wait", Usage: "also send new connections to other gateways, and wait until the open connections have ended"},
 			&cli.StringFlag{Name: "timeout", Usage: "`DURATION` with --wait: give up after this time, with exit status 1", Value: "15m"},
 		},
 	}, readDrain, printDrained)
 }
 
 func readDrain(c *cli.Context, d *api.Drain) error {
-	switch _, err := parseSeconds(c.String("timeout")); {
+	timeout, err := parseSeconds(c.String("timeout"))
+	switch {
 	case c.NArg() == 1 && d.Gateway == "":
 		return usagef("GATEWAY is empty")
 	case d.Undo && c.Bool("wait"):
@@ -42,8 +44,14 @@ func readDrain(c *cli.Context, d *api.Drain) error {
 	case err != nil:
 		return usagef("--timeout: %v", err)
 	}
+	if c.Bool("wait") {
+		d.CloseExit, d.GraceSeconds = true, uint32(graceOf(timeout))
+	}
 	return nil
 }
+
+// graceOf returns how long flows other than TCP may stay at a gateway, for a timeout of --wait. Both are in seconds.
+func graceOf(timeout int) int { return timeout / 2 }
 
 func printDrained(o *output, d api.Drained) error {
 	it, arg := "this gateway", ""
@@ -82,6 +90,9 @@ func connectionsText(c api.Connections) string {
 func waitForConnections(o *output, d api.Drained, it string) (err error) {
 	seconds, _ := parseSeconds(o.String("timeout")) // readDrain has checked it
 	began, timeout := time.Now(), time.Duration(seconds)*time.Second
+	if d.Connections.Open > 0 {
+		o.notef("New connections leave at other gateways. Flows other than TCP follow in %v.\n", time.Duration(graceOf(seconds))*time.Second)
+	}
 	for noted, wasNone := began.Add(-drainProgress), false; ; o.asJSON(d) {
 		none := d.Connections.Open == 0 && len(d.Connections.Unanswered) == 0
 		switch {

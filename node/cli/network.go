@@ -20,7 +20,7 @@ func networkCommand() *cli.Command {
 	return &cli.Command{
 		Name: "network", Usage: "manage the networks behind gateways",
 		Description: "Every device reaches a network through the nearest healthy gateway that offers it, as the rules allow.\n" +
-			"Traffic to other destinations exits at the device's own gateway.",
+			"Traffic to other destinations exits at the gateway that served the device when that traffic began.",
 		Subcommands: []*cli.Command{
 			derive(api.AddNetwork, cli.Command{
 				Name: "add", Usage: "add a network", ArgsUsage: "NAME PREFIXES",
@@ -158,7 +158,7 @@ func networkText(n api.Network) string {
 			text += " (" + e.Problem + ")"
 		}
 		if e.Rank == 1 {
-			text += "; this gateway uses it as the exit for new flows"
+			text += "; the first choice of this gateway"
 		}
 		row("via", text)
 	}

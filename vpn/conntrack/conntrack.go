@@ -82,6 +82,22 @@ type Change struct {
 	Ended bool
 }
 
+// Inbound is a TCP connection or UDP flow that a host in a network has opened to a device. Such a flow is not translated.
+type Inbound struct {
+	Protocol       uint8 // TCP or UDP
+	Remote, Device netip.AddrPort
+}
+
+// Valid reports whether f is a flow between two different unicast addresses of one IP version.
+func (f Inbound) Valid() bool {
+	for _, a := range [...]netip.Addr{f.Device.Addr(), f.Remote.Addr()} {
+		if !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != "" || a.Is4() != f.Device.Addr().Is4() {
+			return false
+		}
+	}
+	return (f.Protocol == TCP || f.Protocol == UDP) && f.Device.Addr() != f.Remote.Addr()
+}
+
 // ErrFull means that copies were left out, because the table has too little room for the host's own connections.
 var ErrFull = errors.New("the connection tracking table is nearly full")
 

@@ -397,3 +397,35 @@ func TestTranslatedEntries(t *testing.T) {
 		}
 	})
 }
+
+func TestTrack(t *testing.T) {
+	const ack = header.TCPFlagAck
+	for name, before := range map[string]func(h host, request, reply tuple){
+		"unknown": func(host, tuple, tuple) {},
+		"stale": func(h host, request, reply tuple) {
+			h.forward(request, header.TCPFlagSyn, 0, 0)
+			h.forward(reply, header.TCPFlagSyn|ack, 0, 1)
+			h.forward(request, ack, 1, 1)
+		},
+		"translated": func(h host, request, reply tuple) {
+			h.forward(reply, ack, 1, 1)
+			h.forward(request, ack, 1, 1)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			forEachKind(t, func(h host, m Mapping) {
+				f, request, reply := Inbound{m.Protocol, m.Remote, m.Device}, tuple{m.Protocol, m.Remote, m.Device}, m.original()
+				before(h, request, reply)
+				h.check(Table{}.Track([]Inbound{f}))
+				if out, in := h.forward(reply, ack, 1<<30, 1<<30), h.forward(request, ack, 1<<30, 1<<30); out != reply || in != request {
+					h.Errorf("the packets become %v and %v", out, in)
+				}
+				e, err := h.get(request)
+				h.check(err)
+				if e.original != request || (m.Protocol == TCP && !e.liberal) {
+					h.Errorf("the entry is %+v", e)
+				}
+			})
+		})
+	}
+}

@@ -21,3 +21,6 @@ func (Table) Apply([]Change, func(netip.Addr) bool) error { return errors.ErrUns
 
 // Translate returns errors.ErrUnsupported.
 func (Table) Translate([]Mapping) error { return errors.ErrUnsupported }
+
+// Track returns errors.ErrUnsupported.
+func (Table) Track([]Inbound) error { return errors.ErrUnsupported }

@@ -7,15 +7,31 @@ import (
 	"time"
 )
 
-// Connection is a pinned flow that a program would miss: an established TCP connection, or a UDP flow other than DNS.
+// Connection is a pinned flow that a program would miss: an established TCP connection, or a flow of another protocol than ICMP and
+// DNS by UDP. The ports are 0 unless the protocol is TCP or UDP.
 type Connection struct {
 	Device, Remote netip.AddrPort
 	Protocol       uint8
-	Exit           Exit
+	Pin
 }
 
-// udpActive is how long a UDP flow counts as a connection after its entry was refreshed.
-const udpActive = 2 * refreshAfter
+// ConnectionOf returns a packet's flow, without a pin. ok is false if such a flow is never a Connection, or if the packet does not
+// identify its flow.
+func ConnectionOf(p *Packet, d Direction) (c Connection, ok bool) {
+	u, ok := tupleOf(p, d)
+	return u.connection(Pin{}), ok
+}
+
+// Packet returns a packet of the connection from the device.
+func (c Connection) Packet() Packet {
+	p := Packet{Protocol: c.Protocol, kind: following}
+	p.Src, p.SrcPort = c.Device.Addr(), c.Device.Port()
+	p.Dst, p.DstPort = c.Remote.Addr(), c.Remote.Port()
+	return p
+}
+
+// activeFor is how long a flow other than TCP counts as a connection after its entry was refreshed.
+const activeFor = 2 * refreshAfter
 
 // Connections returns the open connections, in no particular order.
 func (t *Flows) Connections(now time.Duration) (all []Connection) {
@@ -26,8 +42,8 @@ func (t *Flows) Connections(now time.Duration) (all []Connection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for hash, u := range s.byHash {
-		if _, e := tab.find(hash, now); u.isOpen(e) && (u.protocol() == TCP || e.age(now) < udpActive) {
-			all = append(all, Connection{addrPortAt(u[:]), addrPortAt(u[addrPortSize:]), u.protocol(), e.exit()})
+		if _, e := tab.find(hash, now); u.isOpen(e) && (u.protocol() == TCP || e.age(now) < activeFor) {
+			all = append(all, u.connection(e.pin()))
 		}
 	}
 	return all
@@ -39,7 +55,7 @@ func (t *Flows) HasConnections() bool { return t.tuples.Load() != nil }
 // End records that the TCP connection of a packet has ended. The pin stays for the connection's last segments.
 func (t *Flows) End(p *Packet, d Direction, now time.Duration) {
 	if s, e := t.find(p, d, forPin, now); s != nil {
-		t.refresh(s, e, newEntry(now, e.exit(), closed))
+		t.refresh(s, e, e.pin().entry(closed, now))
 	}
 }
 
@@ -62,7 +78,7 @@ func tupleOf(p *Packet, d Direction) (u tuple, ok bool) {
 	putAddrPort(u[:], device)
 	putAddrPort(u[addrPortSize:], remote)
 	u[tupleSize-1] = p.Protocol
-	return u, p.kind == following && (p.Protocol == TCP || (p.Protocol == UDP && remote.Port() != dnsPort))
+	return u, p.kind == following && p.Protocol != ICMP && (p.Protocol != UDP || remote.Port() != dnsPort)
 }
 
 func putAddrPort(b []byte, a netip.AddrPort) {
@@ -75,6 +91,10 @@ func addrPortAt(b []byte) netip.AddrPort {
 }
 
 func (u tuple) protocol() uint8 { return u[tupleSize-1] }
+
+func (u tuple) connection(pin Pin) Connection {
+	return Connection{addrPortAt(u[:]), addrPortAt(u[addrPortSize:]), u.protocol(), pin}
+}
 
 // isOpen reports whether e, the pin of the tuple's flow, is that of an open connection.
 func (u tuple) isOpen(e entry) bool {

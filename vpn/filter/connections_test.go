@@ -21,15 +21,15 @@ func TestConnections(t *testing.T) {
 		var flows, copied, successor Flows
 		segment := func(port uint16, flags byte) *Packet { return parsed(t, tcp(f.anna, f.server, port, 443, flags)) }
 		for port := range uint16(4) {
-			flows.Pin(segment(port, tcpSYN), FromDevice, 7, start)
+			flows.Pin(segment(port, tcpSYN), FromDevice, Pin{Exit: 7}, start)
 		}
 		for port := range uint16(3) {
-			flows.Exit(segment(1+port, tcpACK), start)
+			flows.UsePin(segment(1+port, tcpACK), FromDevice, start)
 		}
-		flows.Exit(segment(2, tcpFIN|tcpACK), start)
+		flows.UsePin(segment(2, tcpFIN|tcpACK), FromDevice, start)
 		flows.End(parsed(t, tcp(f.server, f.anna, 443, 3, tcpRST)), ToDevice, start)
-		flows.Pin(parsed(t, udp(f.server, f.anna, 5060, 4)), ToDevice, 8, start)
-		flows.Pin(parsed(t, udp(f.server, f.anna, dnsPort, 5)), ToDevice, 8, start)
+		flows.Pin(parsed(t, udp(f.server, f.anna, 5060, 4)), ToDevice, Pin{Exit: 8}, start)
+		flows.Pin(parsed(t, udp(f.server, f.anna, dnsPort, 5)), ToDevice, Pin{Exit: 8}, start)
 
 		for piece := range flows.Copies(false, MinCopy, start) {
 			if err := copied.Merge(piece, start); err != nil || len(piece) > MinCopy {
@@ -42,7 +42,7 @@ func TestConnections(t *testing.T) {
 			if got := devicePorts(table, start); !slices.Equal(got, []uint16{1, 4}) {
 				t.Errorf("%v: connections from the ports %v, want the established TCP connection and the UDP flow", f.anna, got)
 			}
-			want := Connection{netip.AddrPortFrom(f.anna, 1), netip.AddrPortFrom(f.server, 443), TCP, 7}
+			want := Connection{netip.AddrPortFrom(f.anna, 1), netip.AddrPortFrom(f.server, 443), TCP, Pin{Exit: 7}}
 			if got := table.Connections(start + time.Hour); len(got) != 1 || got[0] != want {
 				t.Errorf("after an hour of silence: %v, want %v", got, want)
 			}
@@ -55,8 +55,8 @@ func TestTuplesAreBounded(t *testing.T) {
 	f, now := families[0], start
 	for port := range uint16(5000) { // one connection at a time
 		now += time.Minute
-		flows.Pin(parsed(t, tcp(f.anna, f.server, port, 443, tcpACK)), FromDevice, 7, now)
-		flows.Exit(parsed(t, tcp(f.anna, f.server, port, 443, tcpRST)), now)
+		flows.Pin(parsed(t, tcp(f.anna, f.server, port, 443, tcpACK)), FromDevice, Pin{Exit: 7}, now)
+		flows.UsePin(parsed(t, tcp(f.anna, f.server, port, 443, tcpRST)), FromDevice, now)
 	}
 	if n := len(flows.tuples.Load().byHash); n > 8 {
 		t.Errorf("%d tuples of closed connections", n)
@@ -64,7 +64,7 @@ func TestTuplesAreBounded(t *testing.T) {
 	sharedSlots.Add(2 * maxSharedSlots)
 	defer sharedSlots.Add(-2 * maxSharedSlots)
 	for i := range 8 * ownSlots {
-		flows.Pin(numbered(i), FromDevice, 7, now)
+		flows.Pin(numbered(i), FromDevice, Pin{Exit: 7}, now)
 	}
 	if n := len(flows.tuples.Load().byHash); n > ownSlots/2 {
 		t.Errorf("%d tuples for %d slots", n, ownSlots)
@@ -85,7 +85,7 @@ func BenchmarkConnectionMemory(b *testing.B) {
 		for i := range devices * each {
 			p := &Packet{Src: families[0].anna, Dst: families[0].server, SrcPort: uint16(i), DstPort: 443, Protocol: TCP, kind: following}
 			all[i%devices].open(p, FromDevice, only(FromDevice), start)
-			all[i%devices].Pin(p, FromDevice, 7, start)
+			all[i%devices].Pin(p, FromDevice, Pin{Exit: 7}, start)
 		}
 		b.ReportMetric((heap()-before)/(devices*each), "B/connection")
 		runtime.KeepAlive(all)
@@ -104,10 +104,10 @@ func TestLaterCopyWinsDespiteRounding(t *testing.T) {
 			}
 		}
 	}
-	owner.Pin(&p, FromDevice, 7, 10950*ms)
+	owner.Pin(&p, FromDevice, Pin{Exit: 7}, 10950*ms)
 	copyAt(10950 * ms)
 	p.SYN, p.kind = false, following
-	owner.Exit(&p, 10960*ms)
+	owner.UsePin(&p, FromDevice, 10960*ms)
 	copyAt(11050 * ms)
 	if got := successor.Connections(12 * time.Second); len(got) != 1 {
 		t.Errorf("the successor has the connections %v, want one", got)

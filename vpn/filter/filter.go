@@ -15,6 +15,8 @@
 // A TCP segment of an unrecorded connection passes if either side may initiate the connection, so connections survive a restart.
 // All sides that may initiate it are then recorded as its initiators.
 //
+// A TFTP request admits one further flow: from any port of the server to the requesting port (RFC 1350 §4).
+//
 // An ICMP error passes only if it is addressed to the sender of the quoted packet, and the quoted packet belongs to a recorded
 // flow that is still allowed. Redirects never pass. A NAT64 address is evaluated by its embedded IPv4 address.
 //
@@ -51,7 +53,7 @@ const (
 
 func (d Direction) opposite() Direction { return d ^ 1 }
 
-// directions is a set of FromDevice and ToDevice.
+// directions is a set of FromDevice and ToDevice. As the initiator of a flow, it may also have the flag byTFTP.
 type directions uint16
 
 func only(d Direction) directions { return 1 << d }
@@ -301,31 +303,44 @@ func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	return passes
 }
 
-// Evaluate is like Pass, and also reports, at no extra cost, whether the packet's other end is a device.
-func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duration) (passes, device bool) {
+// Facts is what Evaluate finds out about a packet besides the verdict.
+type Facts struct {
+	WithDevice bool // the packet's other end is a device
+	Inbound    bool // the packet is for the device, and a host that is no device has opened its flow
+	Uncached   bool // the verdict was not cached; for a flow that passes, that is so about once a second
+}
+
+// Evaluate is like Pass, and also returns facts that cost nothing more.
+func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duration) (passes bool, facts Facts) {
 	if f == nil {
-		return true, false
+		return true, Facts{}
 	}
 	row, mark := f.memo.locate(p, d, flows, now)
 	for i := range row {
-		if difference := row[i].Load() ^ mark; difference&^withDevice == 0 {
-			return true, difference != 0
+		if flags := row[i].Load() ^ mark; flags&^(withDevice|isInbound) == 0 {
+			return true, Facts{WithDevice: flags&withDevice != 0, Inbound: flags&isInbound != 0}
 		}
 	}
 	other := p.Src
 	if d == FromDevice {
 		other = p.Dst
 	}
-	if device = f.IsDevice(other); device {
-		if d == FromNetwork {
-			return false, true
-		}
-		mark |= withDevice
+	facts = Facts{WithDevice: f.IsDevice(other), Uncached: true}
+	if (facts.WithDevice && d == FromNetwork) || !f.pass(p, min(d, ToDevice), flows, now) {
+		return false, facts
 	}
-	if passes = f.pass(p, min(d, ToDevice), flows, now); passes && p.kind != icmpError {
+	if facts.WithDevice {
+		mark |= withDevice
+	} else if d != FromDevice {
+		_, e := flows.find(p, ToDevice, forAnswers, now)
+		if facts.Inbound = e.initiator()&^byTFTP == only(ToDevice); facts.Inbound {
+			mark |= isInbound
+		}
+	}
+	if p.kind != icmpError && !p.isTFTPRequest() { // each request must be recorded
 		remember(row, mark)
 	}
-	return passes, device
+	return true, facts
 }
 
 func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
@@ -340,9 +355,9 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 		q := p.quoted()
 		_, allowed = f.decideBoth(&q, d.opposite())
 		_, e := flows.find(&q, d.opposite(), forAnswers, now)
-		return e.initiator().within(allowed)
+		return f.stillAllows(e, &q, d.opposite(), allowed)
 	case p.kind == following || p.kind == fragment:
-		if !flows.admit(p, d, allowed, now) {
+		if !f.admit(flows, p, d, allowed, now) {
 			return false
 		}
 		if p.flags&firstFragment != 0 && !forth.Allowed {
@@ -406,6 +421,9 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 	return is
 }
 
+// IsInner reports whether an address is in Policy.Inner.
+func (f *Filter) IsInner(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isInner != 0 }
+
 // memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each Filter has
 // its own memo, so a rule change takes effect at once.
 //
@@ -420,7 +438,9 @@ const (
 	memoRows = 1 << 13 // 256 KiB
 	tickBits = 30      // 2^30 ns
 
-	withDevice = memoRows // flag bit above the time bits; set if the other end is a device
+	// Flags above the time bits; see Facts.
+	withDevice = memoRows
+	isInbound  = 2 * memoRows
 )
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
@@ -430,7 +450,7 @@ func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (
 	tick := uint64(now >> tickBits)
 	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
 	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // a different Flows must record the packet again
-	return &m.rows[hash%memoRows], hash&^(2*memoRows-1) | tick%memoRows
+	return &m.rows[hash%memoRows], hash&^(2*isInbound-1) | tick%memoRows
 }
 
 // remember stores mark in the row's first slot that is not from the current second, or else in the last slot.

@@ -136,7 +136,7 @@ func TestAnswers(t *testing.T) {
 			check("first fragment "+when, fragmentOf(answer, 0, 16), ToDevice, want)
 			check("later fragment "+when, fragmentOf(answer, 2, 8), ToDevice, want)
 		}
-		flows.Pin(parsed(t, answer), ToDevice, 1, now)
+		flows.Pin(parsed(t, answer), ToDevice, Pin{Exit: 1}, now)
 		answers("unasked", false)
 		check("query", query, FromDevice, true)
 		check("ping", ping, FromDevice, true)
@@ -184,7 +184,7 @@ func TestPassDoesNotAllocate(t *testing.T) {
 			filter.Pass(&p, ToDevice, flows, now)
 			filter.Guards(&p)
 			filter.IsDevice(p.Dst)
-			flows.Pin(&p, FromDevice, flows.Exit(&p, now)+1, now)
+			flows.Pin(&p, FromDevice, Pin{Exit: exitOf(flows, &p, now) + 1}, now)
 		}
 	}); n != 0 {
 		t.Errorf("%v allocations", n)

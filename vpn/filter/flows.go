@@ -1,6 +1,7 @@
 package filter
 
 import (
+	"cmp"
 	"crypto/rand"
 	"errors"
 	"iter"
@@ -12,29 +13,24 @@ import (
 	"unsafe"
 )
 
-// Exit identifies the gateway at which a flow leaves the mesh. All gateways compute the same value, which is never 0.
-type Exit uint16
-
-// ExitOf returns the Exit of a gateway's ID.
-func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
-
-// Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. The zero value is
-// empty and has the size of three pointers. Flows is safe for concurrent use.
+// Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. It also holds the
+// device's affinities. The zero value is empty and has the size of three pointers. Flows is safe for concurrent use.
 //
 // A flow expires after 150 to 180 s of silence, an established TCP connection after a day. When the table is full, new flows
-// evict the device's least recently used flows.
+// evict the device's least recently used flows, but no affinity.
 type Flows struct {
 	table   atomic.Pointer[table]    // nil: empty
 	tuples  atomic.Pointer[tupleSet] // nil: there has been no connection
 	changed atomic.Bool              // see Changed
 }
 
-// purpose separates the two kinds of entries, so that an exit pin never admits a packet.
+// purpose separates the kinds of entries, so that an exit pin never admits a packet.
 type purpose uint8
 
 const (
 	forAnswers purpose = iota
 	forPin
+	forAffinity
 )
 
 // open records the initiator of a packet's flow. Another SYN from the same initiator does not shorten an established
@@ -52,14 +48,16 @@ func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Dura
 
 // admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. The argument allowed holds
 // the directions in which the current rules let such a flow start.
-func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Duration) bool {
+func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forAnswers, now)
 	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
 	switch {
-	case e.initiator().within(allowed):
-		var state entry
+	case f.stillAllows(e, p, d, allowed):
+		state := e & stateBits
 		if segment {
 			state = e.stateAfter(p, d, allowed)
+		} else if p.isTFTPRequest() {
+			state = 0
 		}
 		t.refresh(s, e, newEntry(now, e.exit(), state))
 		return true
@@ -68,6 +66,8 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 		return false
 	case segment:
 		return t.admitUnknown(p, d, allowed, now)
+	case s == nil && f.admitTFTP(t, p, d, now):
+		return true
 	case mayBegin && s == nil && p.kind == following && p.Protocol != ICMP:
 		t.open(p, d, only(d), now)
 	}
@@ -107,75 +107,6 @@ func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
 	return established
 }
 
-// Exit returns the exit to which the flow of a device's packet is pinned, or 0, and refreshes the pin. An ICMP error uses the
-// exit of the quoted flow, and a later fragment uses the exit of the most recent first fragment.
-func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
-	if p.kind == icmpError {
-		q := p.quoted()
-		_, e := t.find(&q, ToDevice, forPin, now)
-		return e.exit()
-	}
-	s, e := t.find(p, FromDevice, forPin, now)
-	if s != nil {
-		t.keepPin(s, e, p, FromDevice, e.exit(), now)
-	} else if p.flags&firstFragment != 0 { // the later fragments must not follow another flow's pin
-		rest := p.laterFragments()
-		if s, other := t.find(&rest, FromDevice, forPin, now); other.exit() != 0 {
-			t.update(s, other, newEntry(now, 0, 0))
-		}
-	}
-	return e.exit()
-}
-
-// PinnedTo returns the exit to which a packet's flow is pinned, or 0. Unlike [Flows.Exit], it does not refresh the pin.
-func (t *Flows) PinnedTo(p *Packet, d Direction, now time.Duration) Exit {
-	_, e := t.find(p, d, forPin, now)
-	return e.exit()
-}
-
-// Pin pins a packet's flow to an exit. An ICMP error pins nothing, because any router on the path may have sent it.
-func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
-	if p.kind == icmpError {
-		return
-	}
-	if s, e := t.find(p, d, forPin, now); s != nil {
-		t.keepPin(s, e, p, d, to, now)
-		return
-	}
-	e := newEntry(now, to, nextState(0, p))
-	t.noteConnection(p, d, e)
-	t.put(p, d, forPin, e)
-	t.pinFragments(p, d, to, now)
-}
-
-func (t *Flows) keepPin(s *slot, old entry, p *Packet, d Direction, to Exit, now time.Duration) {
-	e := newEntry(now, to, nextState(old&stateBits, p))
-	if e&stateBits != old&stateBits {
-		t.noteConnection(p, d, e)
-	}
-	t.refresh(s, old, e)
-	t.pinFragments(p, d, to, now)
-}
-
-func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration) {
-	if p.flags&firstFragment != 0 {
-		rest := p.laterFragments()
-		t.Pin(&rest, d, to, now)
-	}
-}
-
-// nextState returns the TCP state of a pinned flow after packet p. It may see only one direction of the connection. The tracking
-// is minimal: it only ensures that SYN scans and closed connections leave no long-lived entries.
-func nextState(state entry, p *Packet) entry {
-	switch {
-	case p.Protocol != TCP || p.kind != following || p.SYN:
-		return 0
-	case p.flags&closing != 0 || state == closed:
-		return closed
-	}
-	return established
-}
-
 // find returns the unexpired entry of a packet's flow, or nil and 0.
 func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*slot, entry) {
 	tab := t.table.Load()
@@ -185,11 +116,13 @@ func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*s
 	return tab.find(tab.key.hash(p, d, uint64(why)), now)
 }
 
-// refresh calls update if the state or exit has changed, or if the old entry is at least refreshAfter old.
-func (t *Flows) refresh(s *slot, old, e entry) {
-	if e&stateBits != old&stateBits || e.exit() != old.exit() || old.age(e.time()) >= refreshAfter {
-		t.update(s, old, e)
+// refresh calls update if the content has changed, or if the old entry is at least refreshAfter old. It reports whether it did.
+func (t *Flows) refresh(s *slot, old, e entry) bool {
+	if (e^old)&contentBits == 0 && old.age(e.time()) < refreshAfter {
+		return false
 	}
+	t.update(s, old, e)
+	return true
 }
 
 // update replaces an entry, unless another goroutine has changed it first.
@@ -289,10 +222,12 @@ func mayGrow(slots int) bool {
 
 // entry is the packed state of a flow; 0: empty.
 //
-//	last use, in seconds on the caller's clock 32 │ exit or initiator 16 │ flags 4 │ the top of its hash 12
+//	last use, in seconds on the caller's clock 30 │ kind 2 │ exit or initiator 16 │ flags 4 │ the top of its hash 12
 type entry uint64
 
 const (
+	affinity    entry = 1 << 33 // see Flows.Affinity
+	inbound     entry = 1 << 32 // see Pin.Inbound
 	taken       entry = 1 << 15
 	uncopied    entry = 1 << 14 // see Copies
 	established entry = 1 << 13
@@ -301,21 +236,32 @@ const (
 	stateBits       = established | closed
 	answered        = stateBits // a third state: the SYN has been answered
 	checkBits entry = 1<<12 - 1
+
+	kindBits    = affinity | inbound
+	contentBits = kindBits | 0xffff<<16 | stateBits
 )
 
-func newEntry(used time.Duration, e Exit, state entry) entry {
-	return entry(used/time.Second)<<32 | entry(e)<<16 | taken | uncopied | state
+// newEntry returns an entry. The flags are among stateBits and kindBits.
+func newEntry(used time.Duration, e Exit, flags entry) entry {
+	return entry(used/time.Second)<<34 | entry(e)<<16 | taken | uncopied | flags
 }
 
 func checkOf(hash uint64) entry { return entry(hash >> 52) }
 
 func (e entry) exit() Exit                          { return Exit(e >> 16) }
 func (e entry) initiator() directions               { return directions(e >> 16) }
-func (e entry) time() time.Duration                 { return time.Duration(int32(e>>32)) * time.Second }
+func (e entry) time() time.Duration                 { return time.Duration(int64(e)>>34) * time.Second }
 func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
 
 func (e entry) lives(now time.Duration) bool {
-	return e != 0 && (e.age(now) < shortLife || (e&stateBits == established && e.age(now) < longLife))
+	switch age := e.age(now); {
+	case age < shortLife:
+		return e != 0
+	case e&affinity != 0:
+		return age < AffinityLife
+	default:
+		return e&stateBits == established && age < longLife
+	}
 }
 
 // slot holds an entry. A writer claims the slot by swapping the entry, and then sets the hash. Each entry contains the top bits of
@@ -386,7 +332,7 @@ func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool
 	}
 }
 
-// vacancy returns the first free slot for a hash, or else the least recently used slot.
+// vacancy returns the first free slot for a hash, or else the least recently used slot. It spares affinities if it can.
 func (t *table) vacancy(hash uint64, now time.Duration) (best *slot, old entry) {
 	for i := range uint64(window) {
 		s := t.slot(hash, i)
@@ -394,7 +340,7 @@ func (t *table) vacancy(hash uint64, now time.Duration) (best *slot, old entry) 
 		if !e.lives(now) {
 			return s, e
 		}
-		if best == nil || e.time() < old.time() {
+		if best == nil || cmp.Or(cmp.Compare(e&affinity, old&affinity), cmp.Compare(e.time(), old.time())) < 0 {
 			best, old = s, e
 		}
 	}
@@ -470,7 +416,7 @@ func halves(a *netip.Addr) *[2]uint64 { return (*[2]uint64)(unsafe.Pointer(a)) }
 const (
 	flowSize    = 14 // without a tuple
 	stateOffset = 11
-	withTuple   = 1 << 2
+	withTuple   = 1 << 2 // the state has stateBits below this bit, and kindBits above
 )
 
 // MinCopy is the size in bytes that suffices for a copy of any one flow.
@@ -522,7 +468,7 @@ func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 
 func appendFlow(b []byte, hash uint64, e entry, now time.Duration) []byte {
 	b = be.AppendUint64(b, hash)
-	b = be.AppendUint32(b, uint32(max(e.age(now), 0)/time.Second)<<8|uint32(e&stateBits>>12))
+	b = be.AppendUint32(b, uint32(max(e.age(now), 0)/time.Second)<<8|uint32(e&kindBits>>29|e&stateBits>>12))
 	return be.AppendUint16(b, uint16(e.exit()))
 }
 
@@ -541,7 +487,8 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
 		hash := be.Uint64(b)
-		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
+		state := entry(b[stateOffset])
+		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), state<<29&kindBits|state<<12&stateBits)
 		t.merge(key, hash, e, now)
 		if sizeOfFlow(b) > flowSize && e.lives(now) {
 			t.addTuple(hash, tuple(b[flowSize:]), now)

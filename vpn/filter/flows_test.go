@@ -31,28 +31,34 @@ func TestHalves(t *testing.T) {
 	}
 }
 
+// exitOf returns the exit of the flow of a device's packet.
+func exitOf(t *Flows, p *Packet, now time.Duration) Exit {
+	pin, _ := t.UsePin(p, FromDevice, now)
+	return pin.Exit
+}
+
 func TestPins(t *testing.T) {
 	for _, f := range families {
 		var flows Flows
 		now := start
 		check := func(what string, b []byte, want Exit) {
 			t.Helper()
-			if got := flows.Exit(parsed(t, b), now); got != want {
+			if got := exitOf(&flows, parsed(t, b), now); got != want {
 				t.Errorf("%s, at %v: exit %d, want %d", what, f.anna, got, want)
 			}
 		}
 		segment := func(port uint16, flags byte) []byte { return tcp(f.anna, f.server, port, 443, flags) }
 		for port := range uint16(3) {
-			flows.Pin(parsed(t, segment(port, tcpSYN)), FromDevice, 7, now)
+			flows.Pin(parsed(t, segment(port, tcpSYN)), FromDevice, Pin{Exit: 7}, now)
 		}
 		check("established", segment(1, tcpACK), 7)
 		for _, flags := range []byte{tcpACK, tcpFIN | tcpACK, tcpACK} {
 			check("closing", segment(2, flags), 7)
 		}
 		query, answer := udp(f.server, f.anna, 9, 10), udp(f.anna, f.server, 10, 9)
-		flows.Pin(parsed(t, query), ToDevice, 7, now)
-		flows.Pin(parsed(t, query), ToDevice, 8, now)
-		flows.Pin(parsed(t, tooBig(f.router, f.anna, answer)), ToDevice, 9, now)
+		flows.Pin(parsed(t, query), ToDevice, Pin{Exit: 7}, now)
+		flows.Pin(parsed(t, query), ToDevice, Pin{Exit: 8}, now)
+		flows.Pin(parsed(t, tooBig(f.router, f.anna, answer)), ToDevice, Pin{Exit: 9}, now)
 		check("answer", answer, 8)
 		check("error", tooBig(f.anna, f.server, query), 8)
 		check("first fragment", fragmentOf(answer, 0, 16), 8)
@@ -130,7 +136,7 @@ func TestCopies(t *testing.T) {
 		return flows
 	}
 	segment := parsed(t, tcp(families[0].anna, families[0].server, 1, 443, tcpACK))
-	owner.Pin(segment, FromDevice, 7, start)
+	owner.Pin(segment, FromDevice, Pin{Exit: 7}, start)
 	for i := range 100 {
 		owner.open(numbered(i), FromDevice, only(FromDevice), now)
 	}
@@ -146,7 +152,7 @@ func TestCopies(t *testing.T) {
 	}
 	successor.open(numbered(500), FromDevice, only(FromDevice), now+skew) // under a key of its own
 	successor.Adopt(&copied, now+skew)
-	if n, e := known(&successor, 0, 200, now+skew), successor.Exit(segment, now+skew); n != 100 || e != 7 {
+	if n, e := known(&successor, 0, 200, now+skew), exitOf(&successor, segment, now+skew); n != 100 || e != 7 {
 		t.Errorf("%d flows, exit %d", n, e)
 	}
 	if n := known(&successor, 0, 200, now+skew+80*time.Second); n != 1 {
@@ -157,7 +163,7 @@ func TestCopies(t *testing.T) {
 func FuzzMerge(f *testing.F) {
 	var flows Flows
 	flows.open(numbered(1), FromDevice, only(FromDevice), start)
-	flows.Pin(numbered(2), FromDevice, 7, start)
+	flows.Pin(numbered(2), FromDevice, Pin{Exit: 7}, start)
 	for piece := range flows.Copies(true, 1000, start) {
 		f.Add(slices.Clone(piece))
 	}
@@ -176,4 +182,33 @@ func FuzzMerge(f *testing.F) {
 		}
 		flows.Connections(start)
 	})
+}
+
+func TestAffinityOutlastsAScan(t *testing.T) {
+	sharedSlots.Add(2 * maxSharedSlots)
+	defer sharedSlots.Add(-2 * maxSharedSlots)
+	var flows, successor Flows
+	flows.SetAffinity(1, 7, start)
+	flows.SetAffinity(2, 8, start)
+	now := start + time.Minute
+	for i := range 64 * ownSlots {
+		flows.Pin(numbered(i), FromDevice, Pin{7, true}, now)
+	}
+	for piece := range flows.Copies(true, 1000, now) {
+		if err := successor.Merge(piece, now); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, table := range []*Flows{&flows, &successor} {
+		if pin := table.PinOf(numbered(64*ownSlots-1), FromDevice, now); pin != (Pin{7, true}) || len(table.table.Load().slots) != ownSlots {
+			t.Errorf("the last flow has the pin %v, in a table of %d slots", pin, len(table.table.Load().slots))
+		}
+		late := start + 30*time.Minute
+		if got := [...]Exit{table.Affinity(1, late), table.Affinity(2, late), table.Affinity(3, late)}; got != [...]Exit{7, 8, 0} {
+			t.Errorf("the affinities are %v", got)
+		}
+		if got := table.Affinity(1, start+AffinityLife); got != 0 {
+			t.Errorf("an idle device keeps its affinity for %d", got)
+		}
+	}
 }

@@ -108,8 +108,8 @@ func FuzzPass(f *testing.F) {
 			return
 		}
 		var flows Flows
-		flows.Pin(&p, ToDevice, 1, start)
-		flows.Exit(&p, start)
+		flows.Pin(&p, ToDevice, Pin{Exit: 1}, start)
+		flows.UsePin(&p, FromDevice, start)
 		about, isError := p.About()
 		for _, a := range families {
 			if src == a.bob && (!isError || about == src) && filter.Pass(&p, FromDevice, &flows, start) {

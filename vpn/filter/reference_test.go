@@ -222,8 +222,8 @@ func TestAgainstReference(t *testing.T) {
 				passes := passed[this] || ((asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now))
 				passed[this] = passes
 				for range 2 { // the second time from memory
-					if got, device := filter.Evaluate(&p, asked, flows, now); got != passes || device != dst.device {
-						t.Fatalf("%+v in direction %d passes: %v, with a device: %v", p, asked, got, device)
+					if got, facts := filter.Evaluate(&p, asked, flows, now); got != passes || facts.WithDevice != dst.device {
+						t.Fatalf("%+v in direction %d passes: %v, with a device: %v", p, asked, got, facts.WithDevice)
 					}
 				}
 			}

@@ -47,16 +47,16 @@ type Exits struct {
 	gateways map[gateway.ID]cluster.Gateway
 	view     peers.View               // as of the last call of followView
 	own      peers.Probes             // this gateway's report; its map is replaced, never modified
-	lostAt   map[gateway.ID]time.Time // while a gateway carries no flows: when they are given up; see deadline
+	waits    map[gateway.ID]deadlines // while a gateway carries no flows: how long they wait; see deadlines
 	started  time.Time                // when this gateway started, or last stopped being unfit
-	nextLoss time.Time                // when the next gateway that is away counts as lost; zero: none is away
+	nextLoss time.Time                // the next of the deadlines of gateways that are away; zero: none is away
 }
 
 // NewExits returns an Exits, which is idle until Attach is called.
 func NewExits(cfg ExitsConfig) *Exits {
 	return &Exits{
 		cfg: cfg, changed: make(chan struct{}, 1), waiting: make(chan struct{}, 1), started: time.Now(),
-		own: peers.Probes{Fitness: peers.Reluctant}, lostAt: map[gateway.ID]time.Time{},
+		own: peers.Probes{Fitness: peers.Reluctant}, waits: map[gateway.ID]deadlines{},
 	}
 }
 
@@ -131,7 +131,7 @@ func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 	}
 	if x.own.Fitness == peers.Unfit && f != peers.Unfit { // give all gateways as much time to return as after this gateway's start
 		x.started = time.Now()
-		clear(x.lostAt)
+		clear(x.waits)
 	}
 	was := x.gateway(x.cfg.Self)
 	x.own.Fitness, x.own.CutOff = f, cutOff
@@ -173,18 +173,18 @@ func (x *Exits) gateway(id gateway.ID) peers.Gateway {
 	return peers.Gateway{Contact: peers.Contact{ID: id, Presence: peers.Up}, Report: peers.Report{Probes: x.own}, Reported: x.started}
 }
 
-// deadline returns when the flows of a gateway that does not carry them are given up. A gateway that has not been heard since this
+// deadlines returns how long flows wait for a gateway that does not carry them. A gateway that has not been heard since this
 // process started may be restarting too. The caller holds x.mu.
-func (x *Exits) deadline(id gateway.ID) time.Time {
-	if at, ok := x.lostAt[id]; ok {
-		return at
+func (x *Exits) deadlines(id gateway.ID) deadlines {
+	if d, ok := x.waits[id]; ok {
+		return d
 	}
-	return x.started.Add(restartWait)
+	return deadlines{pinned: x.started.Add(restartWait)}
 }
 
 // updateDeadline follows the change of a gateway. The caller holds x.mu.
 func (x *Exits) updateDeadline(was, is peers.Gateway) {
-	x.lostAt[is.ID] = nextDeadline(x.deadline(is.ID), was, is, x.gateways[is.ID].CanRoute(), time.Now())
+	x.waits[is.ID] = nextDeadlines(x.deadlines(is.ID), was, is, x.gateways[is.ID].CanRoute(), time.Now())
 }
 
 func (x *Exits) offersNetwork(id gateway.ID) bool {
@@ -213,24 +213,34 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 	all = map[vpn.PartnerID]vpn.Exit{}
 	for _, g := range append(x.view.Where(peers.Gateway.HasReport), x.gateway(x.cfg.Self)) {
 		if carries(g) { // its entry may not be in the store yet
-			all[g.ID] = vpn.Exit{State: vpn.ExitUp}
+			all[g.ID] = vpn.Exit{State: exitState(g, deadlines{}, now)}
 		}
 	}
 	for id, g := range x.gateways {
-		lostAt := x.deadline(id)
-		e := vpn.Exit{State: exitState(x.gateway(id), lostAt, now)}
+		d := x.deadlines(id)
+		e := vpn.Exit{State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g)}
 		if g.CanRoute() {
 			e.NoNAT = g.NoNAT
 		}
-		switch {
+		switch at := d.next(now); {
 		case e.State == vpn.ExitLost && x.own.Fitness == peers.Unfit: // this gateway may be the one that is cut off, as when the LAN's switch restarts
 			e.State = vpn.ExitAway
-		case e.State == vpn.ExitAway && (nextLoss.IsZero() || lostAt.Before(nextLoss)):
-			nextLoss = lostAt
+		case (e.State == vpn.ExitAway || e.State == vpn.ExitRestarting) && (nextLoss.IsZero() || at.Before(nextLoss)):
+			nextLoss = at
 		}
 		all[id] = e
 	}
 	return all, nextLoss
+}
+
+// heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. The caller holds x.mu.
+func (x *Exits) heirOf(g cluster.Gateway) gateway.ID {
+	for _, a := range g.Virtual {
+		if holder, _ := x.cfg.Holders(a); !holder.IsZero() && holder != g.Node && x.gateways[holder].CanRoute() {
+			return holder
+		}
+	}
+	return gateway.ID{}
 }
 
 // unansweredProbes returns the value for [peers.Probes.Networks]. The caller holds x.mu.
@@ -366,7 +376,7 @@ func orderExits(all []candidate) []candidate {
 
 func (c candidate) willing() peers.Fitness {
 	if c.masquerades {
-		return peers.Reluctant
+		return min(c.fitness, peers.Reluctant)
 	}
 	return c.fitness
 }
@@ -383,7 +393,7 @@ func (c candidate) health() string {
 		return api.ExitUnsure
 	case c.masquerades:
 		return api.ExitMasquerades
-	case c.fitness == peers.Reluctant:
+	case c.fitness != peers.Fit:
 		return api.ExitDraining
 	}
 	return api.ExitHealthy
@@ -405,7 +415,7 @@ func routesOf(n cluster.Network, exits []candidate, holders map[netip.Addr][]gat
 		ids[i] = vpn.PartnerID(e.node)
 	}
 	for _, p := range n.Routes {
-		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode}
+		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode, Name: n.Name}
 		for address, gateways := range holders {
 			if address.Is4() == p.Addr().Is4() {
 				route.Exits, route.Mode = nil, vpn.SharedNAT
@@ -447,40 +457,68 @@ func reachabilityOf(r peers.Probes, network string) peers.ProbeState {
 	}
 }
 
-// How long the flows that are pinned to a gateway wait for it. Waiting saves the connections if the gateway returns, and delays
-// their reset if it does not.
+// How long flows wait for a gateway. Waiting saves the connections if the gateway returns, and delays their reset if it does not.
 const (
 	restartWait = 15 * time.Second // the process has exited but its host responds, so the kernel still has the NAT mappings
 	silenceWait = 3 * time.Second  // the gateway may be frozen or powered off
+
+	// newFlowWait is how long even new flows wait after an orderly stop, so that a restart changes no device's address.
+	newFlowWait = 5 * time.Second
 )
+
+// deadlines says how long flows wait for a gateway that does not carry them.
+type deadlines struct {
+	pinned time.Time // for the flows that are pinned to the gateway
+	fresh  time.Time // for new flows of the devices whose exit it is; zero: they do not wait
+}
+
+// next returns the first of the two deadlines that matters after the given time.
+func (d deadlines) next(now time.Time) time.Time {
+	if now.Before(d.fresh) && d.fresh.Before(d.pinned) {
+		return d.fresh
+	}
+	return d.pinned
+}
 
 // carries reports whether a gateway forwards the flows that are pinned to it.
 func carries(g peers.Gateway) bool { return g.Report.Fitness != peers.Unfit && !g.Report.CutOff }
 
-// exitState returns the state of a gateway whose flows are given up at the time lostAt. The flows of a gateway that is cut off do
-// not wait, because its probe has already failed for seconds.
-func exitState(g peers.Gateway, lostAt, now time.Time) vpn.ExitState {
+// exitState returns the state of a gateway. The flows of a gateway that is cut off do not wait, because its probe has already failed
+// for seconds.
+func exitState(g peers.Gateway, d deadlines, now time.Time) vpn.ExitState {
 	switch {
+	case carries(g) && g.Report.Fitness == peers.Closed:
+		return vpn.ExitClosed
+	case carries(g) && g.Report.Fitness == peers.Closing:
+		return vpn.ExitClosing
 	case carries(g):
 		return vpn.ExitUp
-	case now.Before(lostAt) && !g.Report.CutOff:
-		return vpn.ExitAway
+	case !now.Before(d.pinned) || g.Report.CutOff:
+		return vpn.ExitLost
+	case now.Before(d.fresh):
+		return vpn.ExitRestarting
 	}
-	return vpn.ExitLost
+	return vpn.ExitAway
 }
 
-// nextDeadline returns when the flows of a gateway are given up, after the gateway has changed. inKernel is false if the gateway's
-// process holds its NAT mappings.
-func nextDeadline(lostAt time.Time, was, is peers.Gateway, inKernel bool, now time.Time) time.Time {
+// nextDeadlines returns how long flows wait for a gateway, after the gateway has changed. inKernel is false if the gateway's process
+// holds its NAT mappings.
+func nextDeadlines(d deadlines, was, is peers.Gateway, inKernel bool, now time.Time) deadlines {
+	next := d
+	if carries(is) {
+		next.fresh = time.Time{}
+	} else if is.Presence == peers.Stopped && was.Report.Fitness >= peers.Reluctant { // a closing exit expects no new flows
+		next.fresh = now.Add(newFlowWait)
+	}
 	wentDown := is.Down() && !was.Down()
 	exited := is.Exited() && !was.Exited() // the host's refusal may arrive after the gateway has been found silent
 	switch {
-	case is.Presence == peers.Left, is.Report.CutOff, exitState(was, lostAt, now) == vpn.ExitLost, exited && !inKernel:
-		return now
+	case is.Presence == peers.Left, is.Report.CutOff, exitState(was, d, now) == vpn.ExitLost, exited && !inKernel:
+		next.pinned = now
 	case exited:
-		return now.Add(restartWait)
+		next.pinned = now.Add(restartWait)
 	case wentDown, carries(was):
-		return now.Add(silenceWait)
+		next.pinned = now.Add(silenceWait)
 	}
-	return lostAt
+	return next
 }

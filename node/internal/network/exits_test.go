@@ -130,33 +130,46 @@ func TestExitStates(t *testing.T) {
 	reporting := func(r peers.Probes) peers.Gateway {
 		return peers.Gateway{Contact: peers.Contact{Presence: peers.Up}, Report: peers.Report{Probes: r}}
 	}
+	down := func(p peers.Presence) peers.Gateway { return peers.Gateway{Contact: peers.Contact{Presence: p}} }
 	fit, unfit := reporting(peers.Probes{Fitness: peers.Fit}), reporting(peers.Probes{})
-	cutOff := reporting(peers.Probes{Fitness: peers.Reluctant, CutOff: true})
-	silent, exited := peers.Gateway{Contact: peers.Contact{Presence: peers.Silent}}, peers.Gateway{Contact: peers.Contact{Presence: peers.Refused}}
+	cutOff, closing := reporting(peers.Probes{Fitness: peers.Reluctant, CutOff: true}), reporting(peers.Probes{Fitness: peers.Closing})
+	silent, exited, stopped := down(peers.Silent), down(peers.Refused), down(peers.Stopped)
 	for name, c := range map[string]struct {
-		changes   []peers.Gateway
-		userspace bool
-		waits     time.Duration
+		changes         []peers.Gateway
+		userspace       bool
+		waits, newWaits time.Duration
 	}{
-		"silent":                  {[]peers.Gateway{silent}, false, silenceWait},
-		"exited":                  {[]peers.Gateway{exited}, false, restartWait},
-		"exited in userspace":     {[]peers.Gateway{exited}, true, 0},
-		"silent in userspace":     {[]peers.Gateway{silent}, true, silenceWait},
-		"silent, then exited":     {[]peers.Gateway{silent, exited}, false, restartWait},
-		"unfit":                   {[]peers.Gateway{unfit}, false, silenceWait},
-		"back, but unfit":         {[]peers.Gateway{exited, unfit}, false, restartWait},
-		"cut off":                 {[]peers.Gateway{cutOff}, false, 0},
-		"exited when it was lost": {[]peers.Gateway{cutOff, exited}, false, 0},
+		"silent":                   {[]peers.Gateway{silent}, false, silenceWait, 0},
+		"exited":                   {[]peers.Gateway{exited}, false, restartWait, 0},
+		"exited in userspace":      {[]peers.Gateway{exited}, true, 0, 0},
+		"silent in userspace":      {[]peers.Gateway{silent}, true, silenceWait, 0},
+		"silent, then exited":      {[]peers.Gateway{silent, exited}, false, restartWait, 0},
+		"unfit":                    {[]peers.Gateway{unfit}, false, silenceWait, 0},
+		"back, but unfit":          {[]peers.Gateway{exited, unfit}, false, restartWait, 0},
+		"cut off":                  {[]peers.Gateway{cutOff}, false, 0, 0},
+		"exited when it was lost":  {[]peers.Gateway{cutOff, exited}, false, 0, 0},
+		"stopped":                  {[]peers.Gateway{stopped}, false, restartWait, newFlowWait},
+		"stopped, and starting":    {[]peers.Gateway{stopped, unfit}, false, restartWait, newFlowWait},
+		"stopped in userspace":     {[]peers.Gateway{stopped}, true, 0, 0},
+		"stopped after closing":    {[]peers.Gateway{closing, stopped}, false, restartWait, 0},
+		"restarted, and then dead": {[]peers.Gateway{stopped, fit, exited}, false, restartWait, 0},
 	} {
-		g, lostAt := fit, time.Time{}
+		g, d := fit, deadlines{}
 		for _, next := range c.changes {
-			g, lostAt = next, nextDeadline(lostAt, g, next, !c.userspace, now)
+			g, d = next, nextDeadlines(d, g, next, !c.userspace, now)
 		}
-		end := now.Add(c.waits)
-		if exitState(g, lostAt, end) != vpn.ExitLost || (c.waits > 0 && exitState(g, lostAt, end.Add(-1)) != vpn.ExitAway) {
-			t.Errorf("%s: flows wait for %v, want %v", name, lostAt.Sub(now), c.waits)
+		for _, after := range []time.Duration{0, max(c.newWaits-1, 0), c.newWaits, max(c.waits-1, 0), c.waits} {
+			want := vpn.ExitLost
+			if after < c.newWaits {
+				want = vpn.ExitRestarting
+			} else if after < c.waits {
+				want = vpn.ExitAway
+			}
+			if got := exitState(g, d, now.Add(after)); got != want {
+				t.Errorf("%s: after %v the state is %d, want %d", name, after, got, want)
+			}
 		}
-		if exitState(fit, lostAt, now.Add(time.Hour)) != vpn.ExitUp {
+		if exitState(fit, d, now.Add(time.Hour)) != vpn.ExitUp {
 			t.Errorf("%s: the gateway does not carry flows again", name)
 		}
 	}

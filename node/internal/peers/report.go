@@ -66,7 +66,9 @@ type Fitness uint8
 // The values of Fitness.
 const (
 	Unfit     Fitness = iota // carries no packets
-	Reluctant                // keeps its flows; gets new ones only if no other gateway can take them
+	Closed                   // like Closing, but keeps only TCP connections
+	Closing                  // keeps its flows, but devices change to other exits for their new flows
+	Reluctant                // keeps its flows and its devices; becomes a device's exit only if no other gateway can
 	Fit
 )
 

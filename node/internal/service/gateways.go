@@ -336,8 +336,8 @@ const (
 )
 
 type drainRequest struct {
-	Undo bool          `json:"undo"`
-	By   cluster.Actor `json:"by"`
+	Drain api.Drain     `json:"drain"` // its Gateway is ignored
+	By    cluster.Actor `json:"by"`
 }
 
 type drainReply struct {
@@ -347,6 +347,9 @@ type drainReply struct {
 
 // Drain implements [api.DrainGateway].
 func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
+	if (d.Undo && d.CloseExit) || (d.GraceSeconds > 0 && !d.CloseExit) {
+		return api.Drained{}, api.Errorf(api.Invalid, "omit one of the fields", "close_exit excludes undo, and grace_seconds needs close_exit")
+	}
 	r := s.running.Load()
 	if d.Gateway != "" {
 		g, err := s.store.FindGateway(d.Gateway)
@@ -354,20 +357,20 @@ func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 			return api.Drained{}, gatewayError(d.Gateway, err)
 		}
 		if g.Node != s.self {
-			return drainPeer(ctx, r.Mesh, g, d.Undo)
+			return drainPeer(ctx, r.Mesh, g, d)
 		}
 	}
-	return s.drainSelf(ctx, d.Undo)
+	return s.drainSelf(ctx, d)
 }
 
 // drainSelf drains this gateway or undoes the drain. It waits for the result until ctx ends; the drain continues regardless.
-func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error) {
+func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, error) {
 	audit := func(action string) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
 		defer cancel()
 		s.audit(ctx, action, fmt.Sprintf("gateway %s %s", s.membership.Self().Name, s.self))
 	}
-	if undo {
+	if d.Undo {
 		audit("undrain")
 		return api.Drained{Left: s.sessions.Undrain()}, nil
 	}
@@ -375,16 +378,19 @@ func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error)
 		return api.Drained{}, err
 	}
 	audit("drain")
+	if d.CloseExit {
+		s.sessions.CloseExit(time.Duration(d.GraceSeconds) * time.Second)
+	}
 	moved, left := s.sessions.Drain(ctx)
 	drained := api.Drained{Moved: moved, Left: len(left), LeftBehind: s.cfg.Assessor.LeftBehind(left)}
 	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.self, Probe: true})
 	return drained, nil
 }
 
-func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {
+func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, d api.Drain) (api.Drained, error) {
 	by := cluster.ActorOf(ctx)
 	by.Name = strings.ToValidUTF8(by.Name, "\uFFFD") // CBOR requires UTF-8; an account name may be in any encoding
-	reply, err := kindDrain.Call(ctx, peers, g.Node, drainRequest{undo, by})
+	reply, err := kindDrain.Call(ctx, peers, g.Node, drainRequest{d, by})
 	const look = "`gatemesh gateway list` shows whether it is running, and whether it is draining"
 	switch {
 	case errors.Is(err, mesh.ErrNotLinked):
@@ -401,7 +407,7 @@ func (s *Service) onDrain(ctx context.Context, _ gateway.ID, q drainRequest) (dr
 	if q.By != (cluster.Actor{}) {
 		ctx = cluster.WithActor(ctx, q.By)
 	}
-	drained, err := s.drainSelf(ctx, q.Undo)
+	drained, err := s.drainSelf(ctx, q.Drain)
 	reply := drainReply{Drained: nameAtMost(drained, maxLeftBehind)}
 	if err != nil && !errors.As(err, &reply.Refusal) {
 		return drainReply{}, err

@@ -409,7 +409,7 @@ func (t *tracer) ruleStep() (api.Check, network.Outcome) {
 	return traceStep(api.OK, "", "allowed %s", outcomeText(t.rules, o)), o
 }
 
-// exitStep says where the flow leaves the cluster: at a device, at the exit of a network, or at the source's gateway.
+// exitStep says where the flow leaves the cluster: at a device, at the exit of a network, or at any gateway.
 func (t *tracer) exitStep(ctx context.Context) api.Check {
 	if !t.to.IsValid() {
 		return notResolved
@@ -428,7 +428,7 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 		return traceStep(api.Warn, "try another gateway", "the networks cannot be read: %v", err)
 	}
 	if n.Name == "" {
-		return traceStep(api.OK, "", "%s is in no network, so its exit is the device's own gateway", t.to)
+		return traceStep(api.OK, "", "%s is in no network, so any gateway can be its exit", t.to)
 	}
 	var states []string
 	result, hint := api.Fail, "see `gatemesh network show "+n.Name+"`"

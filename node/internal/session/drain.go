@@ -50,6 +50,24 @@ func (m *Manager) Drain(ctx context.Context) (moved int, left []cluster.Key) {
 	}), left
 }
 
+// CloseExit makes devices choose other exits than this gateway for their new flows, until Undrain. After the grace period, so do the
+// open flows other than TCP. A further call can shorten the grace period, but not extend it.
+func (m *Manager) CloseExit(grace time.Duration) {
+	ends := time.Now().Add(grace)
+	if was, closing := m.ClosingExit(); !closing || ends.Before(was) {
+		m.graceEnds.Store(&ends)
+	}
+	m.refreshHeartbeat()
+}
+
+// ClosingExit reports whether CloseExit is in effect, and when its grace period ends.
+func (m *Manager) ClosingExit() (graceEnds time.Time, closing bool) {
+	if t := m.graceEnds.Load(); t != nil {
+		return *t, true
+	}
+	return time.Time{}, false
+}
+
 // Evacuate is like Drain, for a gateway that leaves the cluster. It returns how many devices have moved and how many are left.
 func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 	had, _ := m.remainingDevices()
@@ -60,6 +78,7 @@ func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 // Undrain makes this gateway accept devices again. It returns its current number of devices.
 func (m *Manager) Undrain() (devices int) {
 	had, _ := m.remainingDevices()
+	m.graceEnds.Store(nil)
 	m.Set(Draining, false)
 	m.mesh.HeartbeatNow() // the next command may drain another gateway, which needs this gateway as a successor
 	m.log.Info("drain undone; serving devices again")

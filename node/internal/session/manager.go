@@ -84,6 +84,7 @@ type Manager struct {
 	mesh   *mesh.Mesh
 
 	conditions    conditions
+	graceEnds     atomic.Pointer[time.Time] // see CloseExit; nil: the exit is open
 	announcements announcements
 	gate          sendGate
 	heartbeat     heartbeatState
@@ -304,7 +305,7 @@ func (m *Manager) readers() core.Readers {
 			}
 		},
 		Backlog:     func() bool { return m.engine.AnyBacklog() },
-		Flows:       func(k cluster.Key) map[vpn.PartnerID]int { return m.engine.ConnectionsByExit(k) },
+		Flows:       func(k cluster.Key) map[vpn.PartnerID]int { return m.engine.ExitsInUse(k) },
 		DirectTrunk: func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },
 	}
 }

@@ -27,7 +27,8 @@ type office struct {
 	change     func(*node.Config)
 	natAddress atomic.Bool
 
-	resetsUnknown atomic.Bool // a segment without a mapping is answered with a reset, and not dropped
+	untranslated  atomic.Int32 // segments that have reached the server in flows that the server has opened
+	resetsUnknown atomic.Bool  // a segment without a mapping is answered with a reset, and not dropped
 
 	exit, other *nodetest.Gateway // the gateway at which the connection began, and another
 	conn        *tcpClient
@@ -78,7 +79,7 @@ func (o *office) start(g *nodetest.Gateway) {
 	})
 	h.tun.Store(tun)
 	g.Start(func(c *node.Config) {
-		if c.TUN, c.Dataplane, c.Mappings = tun, node.DataplaneTUN, h; o.change != nil {
+		if c.TUN, c.Dataplane, c.Mappings, c.Inbound = tun, node.DataplaneTUN, h, h; o.change != nil {
 			o.change(c)
 		}
 	})
@@ -86,6 +87,10 @@ func (o *office) start(g *nodetest.Gateway) {
 
 // forward takes a segment from a gateway's host to the server, and the answer back to the host that has its source address.
 func (o *office) forward(from *nodetest.Gateway, s segment) {
+	if o.hosts[from].tracks(s) {
+		o.untranslated.Add(1)
+		return
+	}
 	address := from.Addr
 	if o.natAddress.Load() {
 		address = nodetest.Virtual
@@ -223,7 +228,7 @@ func TestDrainCountsConnections(t *testing.T) {
 		forgotten, closed := o.open(), o.open()
 		time.Sleep(50 * time.Millisecond) // a connection counts from its last ACK, which is still on its way
 		forgotten.forget()
-		if got := nodetest.Must(o.other.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name})); got.Moved != 1 || got.Connections.Open != 3 {
+		if got := nodetest.Must(o.other.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name, CloseExit: true})); got.Moved != 1 || got.Connections.Open != 3 {
 			o.T.Errorf("the drain says %+v", got)
 		}
 		o.wantWorks("after the drain")
@@ -312,5 +317,31 @@ func TestNATAddress(t *testing.T) {
 		}
 		o.wantVerdict(true, "")
 		o.wantWorks("a connection that is older than the setting")
+	})
+}
+
+// The server's route leads through the virtual address. Like the viewer of a screen, the server only waits for data.
+func TestInboundConnectionSurvivesItsExit(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "power off", lanNetwork(), nodetest.WithVirtual, func(o *office) {
+		o.ChangeRules(o.other, api.RuleChange{Add: []api.NewRule{{From: officeServer.String(), To: "devices"}}})
+		time.Sleep(time.Second)
+		holder, screen, viewer := o.Holder(), netip.AddrPortFrom(o.Devices[0].Inner, 5900), netip.AddrPortFrom(officeServer, 40000)
+		o.Devices[0].TUN.Handle(func([]byte) {})
+		o.OK(o.hosts[holder].Track([]conntrack.Inbound{{Protocol: conntrack.TCP, Remote: viewer, Device: screen}}))
+		o.hosts[holder].tun.Load().Inject(segment{viewer, screen, flagSYN}.packet())
+		time.Sleep(100 * time.Millisecond)
+		send := func(when string, during time.Duration) {
+			o.untranslated.Store(0)
+			for end := time.Now().Add(during); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+				o.Devices[0].TUN.Inject(segment{screen, viewer, flagPSH | flagACK}.packet())
+			}
+			if o.untranslated.Load() == 0 {
+				o.T.Fatalf("%s: no segment reaches the server", when)
+			}
+		}
+		send("at first", time.Second)
+		holder.Disconnect()
+		send("without the holder", 2*time.Second)
 	})
 }

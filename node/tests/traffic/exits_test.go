@@ -99,13 +99,13 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		want("its exit has died", second, second, 0)
 		first.start()
 		stays("the nearest exit returns", second)
-		want("it has returned", second, first, 0)
+		want("it has returned", second, second, 0)
 
 		second.cutOff.Store(true)
 		time.Sleep(700 * time.Millisecond)
 		first.cutOff.Store(true)
 		stays("the probed host dies", second)
-		want("all probes fail", second, first, 1)
+		want("all probes fail", second, second, 1)
 		first.cutOff.Store(false)
 		time.Sleep(700 * time.Millisecond)
 		second.cutOff.Store(false)
@@ -117,11 +117,16 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		second.cutOff.Store(false)
 		stays("it is answered again", first)
 
-		if _, err := first.Drain(t.Context(), api.Drain{}); err != nil {
-			t.Fatal(err)
+		drain := func(d api.Drain) {
+			nodetest.Must(first.Drain(t.Context(), d))
+			time.Sleep(time.Second / 2)
 		}
-		time.Sleep(time.Second / 2)
-		want("its exit drains", first, second, 0)
+		drain(api.Drain{})
+		want("its exit drains", first, first, 0)
+		drain(api.Drain{CloseExit: true, GraceSeconds: 2})
+		want("its exit closes", first, second, 0)
+		time.Sleep(2 * time.Second)
+		want("the grace period has ended", second, second, 0)
 	})
 }
 

@@ -47,10 +47,12 @@ func parseSegment(packet []byte) (s segment, ok bool) {
 	return segment{netip.AddrPortFrom(src, binary.BigEndian.Uint16(b)), netip.AddrPortFrom(dst, binary.BigEndian.Uint16(b[2:])), b[13]}, true
 }
 
-// natHost is the kernel of a gateway's host, which outlasts the gateway's process. It implements network.MappingTable.
+// natHost is the kernel of a gateway's host, which outlasts the gateway's process. It implements network.MappingTable and
+// network.InboundTable.
 type natHost struct {
 	mu       sync.Mutex // guards the fields below
 	mappings map[conntrack.Mapping]bool
+	inbound  map[conntrack.Inbound]bool // the flows that Track has added
 	visit    func(conntrack.Change)
 	applyErr error // if set, Apply fails
 }
@@ -110,6 +112,25 @@ func (h *natHost) Apply(changes []conntrack.Change, _ func(netip.Addr) bool) err
 		}
 	}
 	return h.applyErr
+}
+
+func (h *natHost) Track(flows []conntrack.Inbound) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.inbound == nil {
+		h.inbound = map[conntrack.Inbound]bool{}
+	}
+	for _, f := range flows {
+		h.inbound[f] = true
+	}
+	return nil
+}
+
+// tracks reports whether a device's segment belongs to an inbound flow that the host knows.
+func (h *natHost) tracks(s segment) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.inbound[conntrack.Inbound{Protocol: conntrack.TCP, Remote: s.dst, Device: s.src}]
 }
 
 // tcpServers are the servers of all LANs.

@@ -622,6 +622,8 @@ export interface Disk {
 export interface Drain {
   undo: boolean
   gateway?: string
+  close_exit?: boolean
+  grace_seconds?: number
 }
 
 export interface Drained {

@@ -1,0 +1,59 @@
+package filter
+
+import (
+	"testing"
+	"time"
+)
+
+var annaReadsByTFTP = Rule{From: 0, To: 1, Ports: []Ports{{UDP, tftpPort, tftpPort}}}
+
+func TestTFTPRequestAdmitsOneTransfer(t *testing.T) {
+	eachSide(t, func(s *side, f family) {
+		request := udp(f.anna, f.bob, 4000, tftpPort)
+		data := func(port uint16) []byte { return udp(f.bob, f.anna, port, 4000) }
+		ack := func(port uint16) []byte { return udp(f.anna, f.bob, 4000, port) }
+		s.filter = between(annaReadsByTFTP)
+		s.expect("without a request", false, data(5000), ack(5000))
+		s.expect("request", true, request)
+		s.expect("the client cannot begin the transfer", false, ack(5000))
+		s.expect("another port of the client", false, udp(f.bob, f.anna, 5000, 4001))
+		s.expect("another protocol", false, tcp(f.bob, f.anna, 5000, 4000, tcpSYN), tcp(f.bob, f.anna, 5000, 4000, tcpACK))
+		s.expect("transfer", true, data(5000), ack(5000), tooBig(f.anna, f.bob, data(5000)), fragmentOf(data(5000), 0, 16), fragmentOf(data(5000), 2, 8))
+		s.expect("an answer from the port of the request", true, data(tftpPort))
+		s.expect("a second transfer", false, data(5001), ack(5001))
+		s.expect("the next request, at once", true, request, data(5001), ack(5001))
+		for range 10 {
+			s.now += time.Minute
+			s.expect("a long transfer", true, data(5000), ack(5000))
+		}
+		s.filter = between()
+		s.expect("without the rule", false, data(5000), ack(5000))
+
+		s.filter = between(annaReadsByTFTP)
+		s.expect("request", true, request)
+		s.filter = between()
+		s.expect("the rule ends before the transfer", false, data(5002))
+		s.filter, s.now = between(annaReadsByTFTP), s.now+shortLife
+		s.expect("too late", false, data(5002))
+	})
+}
+
+func TestTFTPTransferHasThePinOfItsRequest(t *testing.T) {
+	f, p := families[0], office()
+	p.Rules = []Rule{annaReadsByTFTP, {From: 1, To: 0, Ports: annaReadsByTFTP.Ports}}
+	for _, c := range []struct {
+		request, data []byte
+		asked         Direction
+	}{
+		{udp(f.anna, f.server, 4000, tftpPort), udp(f.server, f.anna, 5000, 4000), FromDevice},
+		{udp(f.server, f.anna, 4000, tftpPort), udp(f.anna, f.server, 5000, 4000), ToDevice},
+	} {
+		filter, flows, want := Compile(p), new(Flows), Pin{7, c.asked == ToDevice}
+		filter.Pass(parsed(t, c.request), c.asked, flows, start)
+		flows.Pin(parsed(t, c.request), c.asked, want, start)
+		passes := filter.Pass(parsed(t, c.data), c.asked.opposite(), flows, start)
+		if got := flows.PinOf(parsed(t, c.data), c.asked.opposite(), start); !passes || got != want {
+			t.Errorf("asked in direction %d: the transfer passes: %v, with the pin %v", c.asked, passes, got)
+		}
+	}
+}

@@ -1,0 +1,152 @@
+package vpn
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"testing"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
+)
+
+// The packets of flows that the server has opened, and the device's replies.
+var (
+	inboundSYN      = tcpPacket(rigServer, rigDevice, 1, 22, flagSYN)
+	inboundSegment  = tcpPacket(rigServer, rigDevice, 1, 22, flagACK)
+	inboundDatagram = udpPacket(rigServer, rigDevice, 1, 7, 0)
+	replySegment    = tcpPacket(rigDevice, rigServer, 22, 1, flagACK)
+	replyDatagram   = udpPacket(rigDevice, rigServer, 7, 1, 0)
+)
+
+func (r *exitRig) openInbound(at PartnerID) {
+	r.Helper()
+	r.arrive(at, inboundSYN)
+	r.want("the first reply", at, tcpPacket(rigDevice, rigServer, 22, 1, flagSYN|flagACK))
+	r.arrive(at, inboundSegment)
+	r.arrive(at, inboundDatagram)
+}
+
+// move carries out the requested moves. It expects n flows to be tracked at the exit, which answers with err.
+func (r *exitRig) move(exit PartnerID, n int, err error) {
+	r.Helper()
+	var tracked []InboundFlow
+	r.g.cfg.Track = func(_ context.Context, at PartnerID, flows []InboundFlow) error {
+		if at == exit {
+			tracked = append(tracked, flows...)
+		}
+		return err
+	}
+	for to, all := range r.g.moves.take() {
+		r.g.moveInbound(r.Context(), to, all)
+	}
+	connection := InboundFlow{filter.TCP, netip.MustParseAddrPort(rigServer + ":1"), netip.MustParseAddrPort(rigDevice + ":22")}
+	if len(tracked) != n || (n > 0 && !slices.Contains(tracked, connection)) {
+		r.Errorf("gateway %d tracks %v, want %d flows", exit[0], tracked, n)
+	}
+}
+
+func TestRepliesLeaveWhereTheFlowCameIn(t *testing.T) {
+	ping, noExit := pingOf(rigServer, rigDevice), PartnerID{4}
+	for _, hairpin := range []bool{false, true} {
+		for _, entry := range []PartnerID{thisExit, secondExit, noExit} {
+			eachNetwork(t, func(r *exitRig) {
+				r.g.SetFilter(filter.Compile(openPolicy()), hairpin)
+				r.set(noExit, Exit{State: ExitUp})
+				r.beginAt(firstExit, r.newFlows()...)
+				own := r.exitOf(r.newFlows()[0])
+				r.openInbound(entry)
+				r.arrive(entry, ping)
+				r.want("a reply", entry, replySegment, replyDatagram, vpntest.EchoReply(ping, netip.MustParseAddr(rigDevice)))
+				r.want("the device's own flows", own, r.newFlows()...)
+			}, Masqueraded, SharedNAT)
+		}
+	}
+}
+
+func TestInboundFlowFollowsItsPackets(t *testing.T) {
+	eachNetwork(t, func(r *exitRig) {
+		r.openInbound(firstExit)
+		arriveAt := func(exit PartnerID) {
+			r.arrive(exit, inboundSegment)
+			r.arrive(exit, inboundDatagram)
+		}
+		arriveAt(secondExit)
+		r.move(secondExit, 0, nil)
+		r.want("the former owner passes packets on", firstExit, replySegment, replyDatagram)
+
+		r.set(firstExit, Exit{State: ExitUp, Heir: secondExit})
+		arriveAt(secondExit)
+		r.want("the virtual address has moved", secondExit, replyDatagram)
+		r.move(secondExit, 1, errors.New("no answer"))
+		r.want("the new exit is not prepared", firstExit, replySegment)
+		arriveAt(secondExit)
+		r.move(secondExit, 1, nil)
+		r.want("the new exit is prepared", secondExit, replySegment)
+
+		r.now += 2 * relayTime
+		arriveAt(firstExit)
+		r.move(firstExit, 1, nil)
+		r.want("the route has changed", firstExit, replySegment, replyDatagram)
+	}, Masqueraded, SharedNAT)
+}
+
+func TestInboundFlowPassesToTheHeir(t *testing.T) {
+	for _, state := range []ExitState{ExitRestarting, ExitAway, ExitLost} {
+		eachNetwork(t, func(r *exitRig) {
+			r.openInbound(firstExit)
+			if got := r.g.ConnectionsAt(firstExit); got != 2 {
+				r.Errorf("a reboot would break %d connections, want 2", got)
+			}
+			r.set(firstExit, Exit{State: ExitClosing, Heir: secondExit})
+			if got := r.g.ConnectionsAt(firstExit); got != 0 {
+				r.Errorf("with an heir, a reboot would break %d connections", got)
+			}
+			r.set(firstExit, Exit{State: state, Heir: secondExit})
+			r.want("the heir is not prepared", waits, replySegment, replyDatagram)
+			r.move(secondExit, 2, nil)
+			r.want("the heir is prepared", secondExit, replySegment, replyDatagram)
+		}, Masqueraded, SharedNAT)
+	}
+}
+
+func TestInboundFlowEndsIfItCannotMove(t *testing.T) {
+	eachNetwork(t, func(r *exitRig) {
+		r.openInbound(firstExit)
+		r.set(firstExit, Exit{State: ExitAway})
+		r.want("without an heir", waits, replySegment)
+		for _, step := range []struct {
+			state ExitState
+			want  PartnerID
+		}{{ExitAway, waits}, {ExitLost, isReset}} {
+			r.set(firstExit, Exit{State: step.state, Heir: secondExit})
+			r.exitOf(replySegment)
+			r.move(secondExit, 1, errors.New("the table is full"))
+			r.want("the heir refuses", step.want, replySegment)
+		}
+	}, Masqueraded, SharedNAT)
+}
+
+// The heir has the inner address too, but not the socket.
+func TestFlowOfAGatewaysHostStays(t *testing.T) {
+	eachNetwork(t, func(r *exitRig) {
+		p := openPolicy()
+		p.Routed = append(p.Routed, netip.MustParsePrefix("10.0.0.1/32"))
+		r.g.SetFilter(filter.Compile(p), false)
+		r.arrive(firstExit, tcpPacket("10.0.0.1", rigDevice, 1, 22, flagSYN))
+		r.set(firstExit, Exit{State: ExitAway, Heir: secondExit})
+		r.want("its gateway restarts", waits, tcpPacket(rigDevice, "10.0.0.1", 22, 1, flagACK))
+		r.move(secondExit, 0, nil)
+	})
+}
+
+func TestMovesAreBounded(t *testing.T) {
+	m := inboundMoves{wake: make(chan struct{}, 1)}
+	for port := range uint16(2 * maxMoves) {
+		m.request(nil, filter.Connection{Remote: netip.AddrPortFrom(netip.IPv6Loopback(), port)}, 7)
+	}
+	if got := len(m.take()[7]); got != maxMoves {
+		t.Errorf("%d moves wait", got)
+	}
+}
