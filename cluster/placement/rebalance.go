@@ -39,6 +39,7 @@ type Transfer struct {
 	To     gateway.ID
 	Route  Route
 
+	// A device's traffic stays with its exits. Both counts include the networks that the device has used in the last 30 minutes.
 	FlowsThere int    // open flows that leave at the target, and so cross no trunk after the move
 	FlowsHere  int    // open flows that leave at this gateway, and so cross a trunk after the move
 	Traffic    uint64 // bytes of the session so far
@@ -127,10 +128,13 @@ func surpluses(loads []Load, shares []float64) []int {
 	return surplus
 }
 
+// intolerable returns the least deviation from a share at which rebalancing begins.
+func intolerable(share float64) float64 { return max(minDeviation, tolerance*share) }
+
 // isTolerable reports whether all loads are so close to their shares that no rebalancing should begin.
 func isTolerable(loads []Load, shares []float64) bool {
 	for i, l := range loads {
-		if math.Abs(float64(l.Sessions)-shares[i]) >= max(minDeviation, tolerance*shares[i]) {
+		if math.Abs(float64(l.Sessions)-shares[i]) >= intolerable(shares[i]) {
 			return false
 		}
 	}
@@ -201,6 +205,34 @@ func (b Balance) PlanReturn(possible []Transfer) []Transfer {
 		}
 	}
 	return b.choose(possible, room)
+}
+
+// PlanToExits is like Plan, for loads that are already even. It moves devices to the gateways at which their flows leave, so that
+// their traffic no longer crosses a trunk. It keeps all loads within the tolerance, so that no rebalancing moves the devices back; the
+// other gateways then make room by moving devices of their own.
+//
+// All gateways may plan at the same time, so each uses only its part of a target's room. The gateways take turns at the remainder:
+// turn must be the same at all of them, and must increase from time to time.
+func (b Balance) PlanToExits(possible []Transfer, turn int) []Transfer {
+	loads := b.active()
+	fair := shares(loads, b.Policy)
+	self := slices.IndexFunc(loads, func(l Load) bool { return l.Node == b.Self })
+	if self < 0 || !isTolerable(loads, fair) {
+		return nil
+	}
+	const epsilon = 1e-6 // floating-point error in a share
+	room, others := map[gateway.ID]int{}, len(loads)-1
+	for i, to := range loads {
+		if i != self {
+			most := min(int(fair[i]+intolerable(fair[i])-epsilon), to.Capacity)
+			rank := (self - i + others) % len(loads) // among the gateways other than the target
+			room[to.Node] = (max(most-to.Sessions, 0) + (rank+turn)%others) / others
+		}
+	}
+	possible = slices.DeleteFunc(possible, func(t Transfer) bool { return t.Route != Direct || t.FlowsThere == 0 || t.FlowsHere > 0 })
+	moves := b.choose(possible, room)
+	least := int(math.Floor(fair[self]-intolerable(fair[self])+epsilon)) + 1
+	return moves[:min(len(moves), max(loads[self].Sessions-least, 0))]
 }
 
 // choose returns the most useful moves, up to a batch. The quota limits the moves to each target, and is used up. Among equally

@@ -185,3 +185,47 @@ func TestRebalancingConverges(t *testing.T) {
 		}
 	})
 }
+
+// All gateways plan at the same time, round after round. Each device has an exit, and each gateway is the exit of its share.
+func TestPlanToExitsSettles(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		n, share := rapid.IntRange(2, 6).Draw(t, "gateways"), rapid.IntRange(1, 40).Draw(t, "share")
+		exits := make([]int, n*share)
+		for i := range exits {
+			exits[i] = i % n
+		}
+		owners := rapid.Permutation(exits).Draw(t, "owners")
+		for turn := 0; !slices.Equal(owners, exits); turn++ {
+			sessions, possible := make([]int, n), make([][]Transfer, n)
+			for i, at := range owners {
+				if sessions[at]++; at != exits[i] {
+					possible[at] = append(possible[at], Transfer{Device: testKey(i), To: testNode(exits[i]), FlowsThere: 1})
+				}
+			}
+			moved := map[cluster.Key]bool{}
+			for self := range n {
+				b := Balance{Self: testNode(self), Loads: loadsOf(sessions...)}
+				if len(b.Owed()) > 0 || turn > 20*share {
+					t.Fatalf("turn %d has the loads %v, and the owners %v", turn, sessions, owners)
+				}
+				for _, move := range b.PlanToExits(possible[self], turn) {
+					moved[move.Device] = true
+				}
+			}
+			for i := range owners {
+				if moved[testKey(i)] {
+					owners[i] = exits[i]
+				}
+			}
+		}
+	})
+}
+
+func TestPlanToExitsMovesOnlyForGain(t *testing.T) {
+	b := Balance{Self: testNode(0), Loads: loadsOf(100, 100)}
+	for _, move := range []Transfer{{}, {FlowsThere: 9, FlowsHere: 1}, {FlowsThere: 1, Route: Untried}, {FlowsThere: 1, Route: Proxied}} {
+		if move.To = testNode(1); len(b.PlanToExits([]Transfer{move}, 0)) > 0 {
+			t.Errorf("%+v is planned", move)
+		}
+	}
+}

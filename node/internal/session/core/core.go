@@ -46,7 +46,7 @@ type Readers struct {
 	Backlog  func() bool // see vpn.Gateway.AnyBacklog
 
 	// Only rebalancing needs the following two.
-	Flows       func(cluster.Key) map[vpn.PartnerID]int // number of a device's open connections, by exit
+	Flows       func(cluster.Key) map[vpn.PartnerID]int // see vpn.Gateway.ExitsInUse
 	DirectTrunk func(gateway.ID) bool                   // whether the trunk to a gateway works without a fallback
 }
 

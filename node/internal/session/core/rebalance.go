@@ -11,7 +11,8 @@ import (
 
 // Steering places a device only when the device connects, and a device with a keepalive never reconnects. A gateway that joins
 // or returns would therefore stay idle. So each gateway compares the loads, and transfers its surplus as in a drain. A moved
-// device's open flows keep their exit, and reach the exit over a trunk.
+// device keeps its exits, and reaches them over a trunk. So idle devices move first, and once the loads are even, devices move
+// towards their exits.
 
 // rebalanceTarget is a gateway to which rebalancing may transfer devices.
 type rebalanceTarget struct {
@@ -33,12 +34,14 @@ func (c *Core) rebalance() {
 	}
 	targets, awaited := c.rebalanceTargets(linked)
 	plan := map[*device]Successor{}
-	for _, move := range c.planRebalancing(targets, awaited, exact) {
+	moves, evening := c.planRebalancing(targets, awaited, exact)
+	for _, move := range moves {
 		d := c.device(move.Device)
 		plan[d] = linked[slices.IndexFunc(linked, func(s Successor) bool { return s.Node == move.To })]
 		m.unsettled.add(d)
 	}
-	if m.rebalanced, m.unbalanced = c.now, len(plan) > 0; m.unbalanced {
+	m.rebalanced, m.unbalanced = c.now, evening && len(plan) > 0
+	if len(plan) > 0 {
 		c.moveRound(plan)
 	}
 }
@@ -76,14 +79,15 @@ func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
 }
 
 // planRebalancing returns the moves of one round. Devices of other sites return to their sites first. Then the gateways of this
-// gateway's site, or all gateways if it has no site, even out their loads.
-func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, exact bool) []placement.Transfer {
+// gateway's site, or all gateways if it has no site, even out their loads. If nothing is left to even out, the result
+// evening is false, and the moves lead to the devices' exits.
+func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, exact bool) (moves []placement.Transfer, evening bool) {
 	settings, own := c.world.Settings, &c.world.Own
 	if !settings.Rebalance || len(targets) == 0 || own.Evacuating || own.Silenced || !c.ready() {
-		return nil
+		return nil, false
 	}
 	if c.partition.inMinority { // the other side may serve these devices by now, and a transfer would take them away
-		return nil
+		return nil, false
 	}
 	b := placement.Balance{Self: c.self, Loads: c.Loads(), Policy: settings.Policy, Exact: exact}
 	for i, l := range b.Loads {
@@ -98,19 +102,43 @@ func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, 
 	})
 	returns = slices.DeleteFunc(returns, func(t placement.Transfer) bool { return t.Route == placement.Proxied })
 	if moves := b.PlanReturn(returns); len(moves) > 0 {
-		return moves
+		return moves, true
 	}
 	if in := settings.siteOf(c.self); in != nil {
 		b.Loads = within(in, b.Loads)
 	}
-	if len(b.Owed()) == 0 { // the usual case, which needs no look at the devices
-		return nil
-	}
-	possible := c.possibleMoves(targets, func(row placement.Session, to gateway.ID) bool {
+	permitted := func(row placement.Session, to gateway.ID) bool {
 		preferred := c.preferred(row.Device)
 		return preferred == nil || preferred(to)
-	})
-	return b.Plan(possible, func(n gateway.ID) bool { return slices.Contains(awaited, n) })
+	}
+	switch {
+	case len(b.Owed()) > 0:
+		return b.Plan(c.possibleMoves(targets, permitted), func(n gateway.ID) bool { return slices.Contains(awaited, n) }), true
+	case exact || len(awaited) > 0: // other gateways may still be evening out
+		return nil, false
+	}
+	turn := int(c.world.Wall.Unix() / int64(rebalanceReview/time.Second) % (1 << 30))
+	return b.PlanToExits(c.movesToExits(targets, permitted), turn), false
+}
+
+// movesToExits is like possibleMoves, for the moves that lead a device to one of its exits.
+func (c *Core) movesToExits(targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (moves []placement.Transfer) {
+	for d := range c.sending() {
+		flows := c.read.Flows(d.key)
+		if len(flows) == 0 || flows[c.self] > 0 { // the usual case
+			continue
+		}
+		for _, to := range targets {
+			if flows[to.Node] == 0 {
+				continue
+			}
+			if move, ok := c.possibleMove(d, to, wanted); ok {
+				move.FlowsThere = flows[to.Node]
+				moves = append(moves, move)
+			}
+		}
+	}
+	return moves
 }
 
 // possibleMoves returns the harmless moves of this gateway's devices to the targets, as far as the function "wanted" accepts them.
@@ -119,26 +147,31 @@ func (c *Core) possibleMoves(targets []rebalanceTarget, wanted func(placement.Se
 		return nil
 	}
 	for d := range c.sending() {
-		row := c.own(d)
 		var flows map[vpn.PartnerID]int
 		for _, to := range targets {
-			if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) || !row.Since.Before(to.settled) || !wanted(row, to.Node) {
-				continue
-			}
-			route, ok := c.reachOf(d, row, to).route()
-			a := c.read.Activity(d.key)
-			if !ok || !a.Confirmed {
+			move, ok := c.possibleMove(d, to, wanted)
+			if !ok {
 				continue
 			}
 			if flows == nil {
 				flows = c.read.Flows(d.key)
 			}
-			moves = append(moves, placement.Transfer{
-				Device: d.key, To: to.Node, Route: route, FlowsThere: flows[to.Node], FlowsHere: flows[c.self], Traffic: a.RxBytes + a.TxBytes,
-			})
+			move.FlowsThere, move.FlowsHere = flows[to.Node], flows[c.self]
+			moves = append(moves, move)
 		}
 	}
 	return moves
+}
+
+// possibleMove returns the move of a device to a target, without its flows. ok is false unless the move is wanted and harmless.
+func (c *Core) possibleMove(d *device, to rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (move placement.Transfer, ok bool) {
+	row := c.own(d)
+	if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) || !row.Since.Before(to.settled) || !wanted(row, to.Node) {
+		return move, false
+	}
+	route, ok := c.reachOf(d, row, to).route()
+	a := c.read.Activity(d.key)
+	return placement.Transfer{Device: d.key, To: to.Node, Route: route, Traffic: a.RxBytes + a.TxBytes}, ok && a.Confirmed
 }
 
 // targetReach is what a device's owner knows about how a target could reach the device.
