@@ -134,6 +134,16 @@ func (s *Store) Networks() ([]Network, error) {
 	return all, nil
 }
 
+// ProbedNAT returns the NAT address that has the IP version of the network's probe, or the zero Addr.
+func (n Network) ProbedNAT() netip.Addr {
+	for _, a := range n.NAT {
+		if n.Probe.IsValid() && a.Is4() == n.Probe.Addr().Is4() {
+			return a
+		}
+	}
+	return netip.Addr{}
+}
+
 // NetworksWithoutRoutes is like Networks, but does not compute Routes, of which a default route can have thousands.
 func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
 	all, _, err := s.networksAfter(s.config.Load(), NetworkEdits{})

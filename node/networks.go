@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/netmon"
@@ -40,7 +41,10 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve,
 		Routable: owners.SetRoutable, IsCopy: peers.IsCopy,
 	})
-	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.paths.Run, n.host.Run, n.host.Announce, n.natSync.Run}
+	return []func(context.Context) error{
+		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.sources.Run, n.paths.Run, n.host.Run,
+		n.host.Announce, n.natSync.Run,
+	}
 }
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
@@ -160,12 +164,51 @@ func (n *Node) newProbers() {
 		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log,
 		OnUplink: func() { n.uplink.OnProbe() }, OnNetwork: func() { n.exits.Update() },
 	})
+	n.sources = network.NewSourceProber(network.SourceProberConfig{
+		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Holders: n.holdersOf, Log: n.log,
+		HasHook: len(n.cfg.VirtualHook) > 0, Probe: n.probeSource, OnChange: func() { n.exits.Update() },
+		OnNetworks: func(all []cluster.Network) { n.poolProber.Follow(all) },
+	})
 	n.exits = network.NewExits(network.ExitsConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Log: n.log, Holders: n.holdersOf,
+		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log, Holders: n.holdersOf,
 	})
 	n.uplink = network.NewUplink(network.UplinkConfig{
 		Self: n.self, Peers: n.peers, Prober: n.prober, Evacuation: n.evacuation, Publish: n.events.Publish, Log: n.log,
 	})
+}
+
+// newPoolProber creates the prober of routed networks. Neither the mesh nor the engine must be running yet.
+func (n *Node) newPoolProber(peers *mesh.Mesh, engine *vpn.Gateway) *network.PoolProber {
+	p := network.NewPoolProber(network.PoolProberConfig{Self: n.self, Mesh: peers, Write: engine.WriteHost})
+	network.KindProbeAnswered.Handle(peers, p.OnAnswered)
+	return p
+}
+
+// probeSource implements [network.SourceProberConfig.Probe].
+func (n *Node) probeSource(ctx context.Context, nat netip.Addr, to netip.AddrPort) error {
+	k := n.workingKernel()
+	if k == nil {
+		return network.ErrNoSource
+	}
+	if err := n.cfg.outbound().CheckProbe(to); err != nil {
+		return err
+	}
+	if nat.IsValid() {
+		return network.ProbeFrom(ctx, nat, to)
+	}
+	from := k.ProbeSource(to.Addr(), network.TakenIn(n.store))
+	if !from.IsValid() {
+		return network.ErrNoSource
+	}
+	return n.poolProber.Probe(ctx, from, to)
+}
+
+// workingKernel returns nil if the data plane is in userspace or known to be broken.
+func (n *Node) workingKernel() *kernel.Dataplane {
+	if n.sessions.Has(session.DataplaneDown | session.HostBroken) {
+		return nil
+	}
+	return n.plane.kernel.Load()
 }
 
 // newPaths creates the prober for the paths that device traffic takes.
@@ -174,7 +217,7 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
 		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit, Evacuation: n.evacuation,
 		Kernel: func() (network.PathKernel, kernel.Status) {
-			if k := plane.kernel.Load(); k != nil && !n.sessions.Has(session.DataplaneDown|session.HostBroken) {
+			if k := n.workingKernel(); k != nil {
 				return k, k.Status()
 			}
 			return nil, kernel.Status{}

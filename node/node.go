@@ -98,6 +98,8 @@ type Node struct {
 	trunks     *network.Trunks
 	rules      *network.Rules
 	prober     *network.Prober
+	sources    *network.SourceProber
+	poolProber *network.PoolProber
 	evacuation *network.Evacuation
 	uplink     *network.Uplink
 	paths      *network.Paths
@@ -355,8 +357,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
 		Answered: n.onAnswered, Replied: n.onReplied, Track: n.newInbound(peers, plane).Track,
-		Now: n.store.Now,
-		Log: n.log.With("component", "vpn"),
+		Undelivered: func(b []byte) bool { return n.poolProber.Take(b) },
+		Now:         n.store.Now,
+		Log:         n.log.With("component", "vpn"),
 
 		InitiationTime: n.store.DurableNow,
 	}
@@ -377,6 +380,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.alarms.Attach(engine, peers)
 	n.stats.Attach(engine, peers)
 	n.natSync = n.newNATSync(peers)
+	n.poolProber = n.newPoolProber(peers, engine)
 	if err := n.exits.Attach(engine.SetExits, n.natSync.Set); err != nil {
 		return err
 	}

@@ -54,6 +54,9 @@ type Config struct {
 	// Track prepares an exit, which may be this gateway, for flows that began at another exit; see [TrackFunc]. nil: exits need no
 	// preparation.
 	Track TrackFunc
+	// Undelivered is called with a packet from the TUN for an address without a session. It returns true if it has used
+	// the packet, which then causes no ICMP error. It must neither block nor retain the packet; nil: none.
+	Undelivered func(packet []byte) bool
 	// Answered is called when another gateway answers a probe; see [Gateway.Probe]. It must not block; nil: none.
 	Answered func(PartnerID)
 	// Replied is called with each reply to [Gateway.AskLiveness], and the age of the request. It must not block; nil: none.

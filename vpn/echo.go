@@ -65,7 +65,7 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
 		mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
-			_, _ = g.tun().Write([][]byte{packet.EchoRequest(from, to, id, size, headerSize)}, headerSize) // a failure shows as a missing reply
+			g.WriteHost(packet.EchoRequest(from, to, id, size, 0))
 		})
 		if !responded || mtu == 0 || mtu >= size {
 			return responded && mtu == 0
@@ -73,6 +73,17 @@ func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) b
 		size = mtu
 	}
 	return false
+}
+
+// WriteHost writes a copy of an IP packet to the TUN, past the filter. A failure shows only as a missing reply.
+func (g *Gateway) WriteHost(pkt []byte) {
+	_, _ = g.tun().Write([][]byte{withRoom(pkt)[:headerSize+len(pkt)]}, headerSize)
+}
+
+// takeUndelivered reports whether a packet that the hop drops is the response to an echo, or of use to
+// Config.Undelivered.
+func (g *Gateway) takeUndelivered(h hop, pkt []byte) bool {
+	return g.takeEcho(pkt) || (h.kind == unreachable && g.cfg.Undelivered != nil && g.cfg.Undelivered(pkt))
 }
 
 // takeEcho reports whether a packet is a response to EchoHost or EchoDevice, and delivers it if so.

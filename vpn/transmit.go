@@ -114,7 +114,7 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 		t.sendTrunk(h.trunk, buffers, sizes, now)
 	default:
 		for i, b := range buffers {
-			if n := sizes[i]; n > 0 && !t.g.takeEcho(b[headerSize:headerSize+n]) {
+			if n := sizes[i]; n > 0 && !t.g.takeUndelivered(h, b[headerSize:headerSize+n]) {
 				t.g.countDropped(h)
 				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.g.wanted(packet) {
 					t.add(packet, now)

@@ -45,7 +45,8 @@ const (
 	ExitMasquerades = "masquerades" // no new flows: the network is routed or has a NAT address, but a userspace gateway uses its own address
 	ExitUnsure      = "unsure"      // no new flows: its probe result has just changed
 	ExitProbeFails  = "probe fails"
-	ExitUnavailable = "unavailable" // it runs, but carries no packets
+	ExitDropped     = "packets dropped" // the network answers the gateway's own address, but not the address that devices have there
+	ExitUnavailable = "unavailable"     // it runs, but carries no packets
 	ExitDown        = "down"
 )
 

@@ -48,6 +48,9 @@ func (*Dataplane) Status() Status { return Status{} }
 // Paths returns ErrUnsupported.
 func (*Dataplane) Paths(PathQuery) ([]Path, error) { return nil, ErrUnsupported }
 
+// ProbeSource returns the zero Addr.
+func (*Dataplane) ProbeSource(netip.Addr, func(netip.Addr) bool) netip.Addr { return netip.Addr{} }
+
 // Explain returns "".
 func (*Dataplane) Explain(Path) string { return "" }
 

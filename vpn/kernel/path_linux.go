@@ -57,6 +57,21 @@ func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
 	return l.all, nil
 }
 
+// ProbeSource returns a pool address from which to probe a destination, or the zero Addr if it finds none. taken reports
+// whether a device has an address. ProbeSource must be called in the same network namespace as Open.
+func (t *Dataplane) ProbeSource(to netip.Addr, taken func(netip.Addr) bool) netip.Addr {
+	c, _ := t.applied()
+	for _, own := range c.Addresses {
+		if own.Addr().Is4() != to.Is4() {
+			continue
+		}
+		if from := freeSource(own, c.Outside, taken); from.IsValid() {
+			return from
+		}
+	}
+	return netip.Addr{}
+}
+
 type pathList struct {
 	config  Config
 	subnets []subnet

@@ -32,6 +32,23 @@ func SYN(src, dst netip.AddrPort, seq uint32) []byte {
 	return emptySegment(src, dst, seq, syn, 1024)
 }
 
+// Answer parses the answer to an [EchoRequest] or a [SYN], and returns its source and the id or seq of the request. The
+// port is 0 for an echo reply. For any other input, including a refusal, ok is false.
+func Answer(packet []byte) (from netip.AddrPort, id uint32, ok bool) {
+	const syn = 0x02
+	packet, src, _, ok := ParseIP(packet)
+	if !ok {
+		return from, 0, false
+	}
+	switch protocol, b := upperLayer(packet); {
+	case protocol == ICMPOf(src) && len(b) >= ICMPHeader && b[0] == EchoReplyOf(src):
+		return netip.AddrPortFrom(src, 0), be.Uint32(b[4:]), true
+	case protocol == ProtocolTCP && len(b) >= tcpHeader && b[13]&(syn|tcpACK|tcpRST) == syn|tcpACK && be.Uint16(b) != 0:
+		return netip.AddrPortFrom(src, be.Uint16(b)), be.Uint32(b[8:]) - 1, true
+	}
+	return from, 0, false
+}
+
 // Datagram builds an IP packet with a UDP datagram. src and dst must be of the same family, and the packet must fit 65,535 bytes.
 func Datagram(src, dst netip.AddrPort, payload []byte) []byte {
 	const header = 8

@@ -32,6 +32,24 @@ func TestReset(t *testing.T) {
 	}
 }
 
+func FuzzAnswer(f *testing.F) {
+	from, to := netip.MustParseAddrPort("10.0.0.2:1"), netip.MustParseAddrPort("192.0.2.9:2")
+	for flags, want := range map[byte]bool{0x12: true, 0x02: false, 0x10: false, 0x14: false, 0x16: false} {
+		b := SYN(from, to, 3)
+		b[IPv4Header+11], b[IPv4Header+13] = 8, flags
+		if source, id, ok := Answer(b); ok != want || (ok && (source != from || id != 7)) {
+			f.Errorf("flags %#x: %v, %d, %t", flags, source, id, ok)
+		}
+		f.Add(b)
+	}
+	f.Add(EchoRequest(netip.MustParseAddr("fd00::2"), netip.MustParseAddr("fd00::9"), 3, 64, 0))
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		if source, _, ok := Answer(packet); ok && source.Port() != 0 && Reset(packet) == nil {
+			t.Errorf("the connection of %x cannot be reset", packet)
+		}
+	})
+}
+
 func FuzzReset(f *testing.F) {
 	f.Add(Tickle(netip.MustParseAddrPort("10.0.0.2:1"), netip.MustParseAddrPort("192.0.2.9:2"), 3))
 	f.Add(Tickle(netip.MustParseAddrPort("[fd00::2]:1"), netip.MustParseAddrPort("[fd00::9]:2"), 3))

@@ -23,11 +23,12 @@ import (
 
 // ExitsConfig configures Exits. All fields are required.
 type ExitsConfig struct {
-	Self   gateway.ID
-	Store  *cluster.Store
-	Peers  *peers.Tracker
-	Prober *Prober
-	Log    *slog.Logger
+	Self    gateway.ID
+	Store   *cluster.Store
+	Peers   *peers.Tracker
+	Prober  *Prober
+	Sources *SourceProber
+	Log     *slog.Logger
 
 	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the address, in
 	// the order of takeover. It must not block.
@@ -247,12 +248,22 @@ func (x *Exits) heirOf(g cluster.Gateway) gateway.ID {
 func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 	all := map[uint32]peers.Probe{}
 	for _, n := range x.networks {
-		state := x.cfg.Prober.ofNetwork(n).history.state
-		if state != peers.NoProbe && state != peers.ProbeAnswered && len(all) < cluster.MaxNamedNetworks { // a merge can exceed the limit
-			all[nameHash(n.Name)] = peers.Probe{State: state}
+		p := peers.Probe{
+			State:  unlessAnswered(x.cfg.Prober.ofNetwork(n).history.state),
+			Source: unlessAnswered(x.cfg.Sources.ofNetwork(n).state),
+		}
+		if p != (peers.Probe{}) && len(all) < cluster.MaxNamedNetworks { // a merge can exceed the limit
+			all[nameHash(n.Name)] = p
 		}
 	}
 	return all
+}
+
+func unlessAnswered(s peers.ProbeState) peers.ProbeState {
+	if s == peers.ProbeAnswered {
+		return peers.NoProbe
+	}
+	return s
 }
 
 // ownNATAddresses returns the NAT addresses that this gateway can hold and translate to. The caller holds x.mu.
@@ -286,6 +297,7 @@ func (x *Exits) holders(n cluster.Network) map[netip.Addr][]gateway.ID {
 
 // NATRole reports whether an address is the NAT address of a network, and whether another gateway should hold the address. That
 // is so if this gateway is no longer among the network's exits, as after a failed probe, or if it cannot translate to the address.
+// See also shouldLeave.
 func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -295,7 +307,7 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 			isNAT, unsuited = true, unsuited || !slices.ContainsFunc(orderExits(x.candidates(n)), suited)
 		}
 	}
-	return isNAT, unsuited
+	return isNAT, unsuited || shouldLeave(x.natTrials(a))
 }
 
 // candidates returns the gateways of a network, in the order of Via. The caller holds x.mu.
@@ -311,6 +323,7 @@ func (x *Exits) candidates(n cluster.Network) []candidate {
 		all[i] = candidate{
 			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness, reachability: reachabilityOf(peer.Report.Probes, n.Name),
 			distance: distance, rtt: peer.SteadyRTT, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
+			source: sourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
 		}
 	}
 	return all
@@ -323,7 +336,7 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 	all := x.candidates(n)
 	exits, out := orderExits(all), make([]api.Exit, len(all))
 	if len(n.NAT) > 0 {
-		exits = inOrderOf(x.holders(n)[n.NAT[0]], exits)
+		exits = inOrderOf(x.holders(n)[cmp.Or(n.ProbedNAT(), n.NAT[0])], exits)
 	}
 	for i, c := range all {
 		out[i] = api.Exit{
@@ -331,6 +344,9 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
 		if err := x.cfg.Prober.ofNetwork(n).err; err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
+			out[i].Problem = err.Error()
+		}
+		if err := x.cfg.Sources.ofNetwork(n).err; err != nil && c.node == x.cfg.Self && out[i].Health == api.ExitDropped {
 			out[i].Problem = err.Error()
 		}
 	}
@@ -350,6 +366,8 @@ type candidate struct {
 	alive        bool
 	fitness      peers.Fitness
 	reachability peers.ProbeState // see reachabilityOf
+	source       peers.ProbeState // see sourceOf
+	routed       bool             // the network is routed
 	distance     int              // 0: this gateway, 1: at its site, 2: elsewhere
 	rtt          time.Duration
 	mesh         []netip.AddrPort
@@ -365,6 +383,7 @@ func orderExits(all []candidate) []candidate {
 	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == peers.ProbeAnswered }) {
 		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == peers.ProbeFailing })
 	}
+	exits = withoutDropped(exits)
 	slices.SortFunc(exits, func(a, b candidate) int {
 		return cmp.Or(
 			cmp.Compare(a.reachability, b.reachability), -cmp.Compare(a.willing(), b.willing()),
@@ -391,6 +410,8 @@ func (c candidate) health() string {
 		return api.ExitProbeFails
 	case c.reachability == peers.ProbeDoubtful:
 		return api.ExitUnsure
+	case c.source == peers.ProbeFailing:
+		return api.ExitDropped
 	case c.masquerades:
 		return api.ExitMasquerades
 	case c.fitness != peers.Fit:

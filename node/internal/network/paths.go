@@ -268,7 +268,7 @@ func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, w
 	if own := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])
 	}
-	query, names := kernel.PathQuery{Taken: p.isTaken}, map[netip.Addr]string{}
+	query, names := kernel.PathQuery{Taken: TakenIn(p.cfg.Store)}, map[netip.Addr]string{}
 	for _, g := range gateways {
 		if g.Node == p.cfg.Self && g.Probe.IsValid() {
 			query.Hosts = append(query.Hosts, g.Probe.Addr())
@@ -306,9 +306,12 @@ func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, w
 	return inherit(paths, was), subnets, err
 }
 
-func (p *Paths) isTaken(a netip.Addr) bool {
-	_, err := p.cfg.Store.DeviceIn(netip.PrefixFrom(a, a.BitLen()))
-	return err == nil
+// TakenIn returns a function that reports whether a device has an address.
+func TakenIn(store *cluster.Store) func(netip.Addr) bool {
+	return func(a netip.Addr) bool {
+		_, err := store.DeviceIn(netip.PrefixFrom(a, a.BitLen()))
+		return err == nil
+	}
 }
 
 // apply stores the results of a round and acts on them. The caller holds p.turn.

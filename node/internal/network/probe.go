@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/net/icmp"
@@ -258,19 +259,29 @@ func (h probeHistory) report(now time.Time) peers.Probe {
 }
 
 // Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
-func Probe(ctx context.Context, to netip.AddrPort) error {
+func Probe(ctx context.Context, to netip.AddrPort) error { return ProbeFrom(ctx, netip.Addr{}, to) }
+
+// ProbeFrom is like [Probe], from one of the host's addresses. If from is zero, the system chooses the address.
+func ProbeFrom(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
 	if to.Port() == 0 {
-		return ping(ctx, to.Addr())
+		return ping(ctx, from, to.Addr())
 	}
-	c, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
+	var d net.Dialer
+	if from.IsValid() {
+		d.LocalAddr = &net.TCPAddr{IP: from.AsSlice()}
+	}
+	c, err := d.DialContext(ctx, "tcp", to.String())
 	if err != nil {
 		return err
 	}
 	return c.Close()
 }
 
-func ping(ctx context.Context, to netip.Addr) error {
-	c, addr, err := listenICMP(to)
+func ping(ctx context.Context, from, to netip.Addr) error {
+	c, addr, err := listenICMP(from, to)
+	if errors.Is(err, syscall.EADDRNOTAVAIL) {
+		return err
+	}
 	if err != nil {
 		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
 	}
@@ -300,10 +311,13 @@ func ping(ctx context.Context, to netip.Addr) error {
 
 // listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also returns the
 // destination as the address type that the socket expects.
-func listenICMP(to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
+func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
 	if to.Is6() {
 		datagram, raw, local = "udp6", "ip6:ipv6-icmp", "::"
+	}
+	if from.IsValid() {
+		local = from.String()
 	}
 	if c, err := icmp.ListenPacket(datagram, local); err == nil {
 		return c, &net.UDPAddr{IP: to.AsSlice()}, nil

@@ -81,6 +81,10 @@ type Probe struct {
 	// Milliseconds since the start of the first and of the last probe in the current run of answers; 0 if Missed.
 	First uint16 `cbor:"4,keyasint,omitempty"`
 	Last  uint16 `cbor:"5,keyasint,omitempty"`
+
+	// Source is the state of a network's second probe, which has the source address of devices. It is NoProbe if that
+	// probe is answered or not needed.
+	Source ProbeState `cbor:"6,keyasint,omitempty"`
 }
 
 // ProbeState is what a gateway concludes from the recent probes of a target.
@@ -123,7 +127,7 @@ func DecodeReport(b []byte) (r Report, err error) {
 func (p Probes) valid() bool {
 	worst := max(p.Uplink.State, p.Forwarding.State)
 	for _, probe := range p.Networks {
-		worst = max(worst, probe.State)
+		worst = max(worst, probe.State, probe.Source)
 	}
 	unusable := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	return worst <= ProbeFailing && p.Fitness <= Fit && len(p.Networks) <= cluster.MaxNamedNetworks &&

@@ -214,7 +214,7 @@ func largestReport() Report {
 		Virtual: slices.Repeat([]vip.Claim{{Addr: addr, Holds: true, Term: 1 << 31}}, vip.MaxAddresses),
 	}
 	for i := range uint32(cluster.MaxNamedNetworks) {
-		r.Networks[1<<31+i] = Probe{State: ProbeFailing}
+		r.Networks[1<<31+i] = Probe{State: ProbeFailing, Source: ProbeFailing}
 	}
 	return r
 }

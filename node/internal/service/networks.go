@@ -162,6 +162,7 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 			d.Exits[j].Gateway = d.Via[j]
 		}
 		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
+		d.Problems = append(d.Problems, sourceProblems(n, d.Exits)...)
 		all[i] = d
 	}
 	return all, err
@@ -238,6 +239,43 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
 		}
 	}
+	return all
+}
+
+// sourceProblems reports the gateways at which a network answers the gateway's own address, but not the address that
+// devices have there.
+func sourceProblems(n cluster.Network, exits []api.Exit) (all []api.Check) {
+	var used, avoided []string
+	for _, e := range exits {
+		switch {
+		case e.Health != api.ExitDropped:
+		case e.Rank == 1 || (n.Routed && e.Rank > 0):
+			used = append(used, e.Gateway)
+		default:
+			avoided = append(avoided, e.Gateway)
+		}
+	}
+	add := func(gateways []string, consequence, hint string) {
+		source := "the addresses of devices"
+		if !n.Routed {
+			source = "its NAT address " + n.ProbedNAT().String()
+		}
+		if len(gateways) > 0 {
+			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q answers the probe of %s, but not from %s; %s",
+				n.Name, api.Listed(gateways), source, consequence), hint))
+		}
+	}
+	if !n.Routed {
+		const hint = "in a cloud, give each gateway a --virtual-address-hook that assigns the address to its machine; " +
+			"elsewhere check that the switch and the probed host accept the address"
+		add(used, "devices may be cut off", hint)
+		add(avoided, "another gateway holds the address", hint)
+		return all
+	}
+	add(used, "devices may be cut off", "check the network's route back to the pool, and that the probed host answers the whole pool; "+
+		"in a cloud, turn off the gateways' check of source addresses, and move the route with --virtual-address-hook")
+	add(avoided, "devices use other exits",
+		"in a cloud, turn off the check of source addresses there; elsewhere check the host's firewall and the switch")
 	return all
 }
 

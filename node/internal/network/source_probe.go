@@ -1,0 +1,274 @@
+package network
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/peers"
+)
+
+// A network's probe leaves with the host's own address. Devices use another source address if the network is routed or
+// has a NAT address, and a cloud or a firewall may drop only that source. So the same target gets a second probe, the
+// source probe:
+//
+//	network       sent by     from                     while it fails
+//	routed        each exit   an unused pool address   the exit is not used, if another exit's source probe is answered
+//	NAT address   the holder  the NAT address          see sourceHistory.givesUp
+//
+// A source probe is sent only while the first probe is answered, so its failure is not that of the target.
+
+// sourceRules outlast the failover of the next hop of a return route, during which no exit gets an answer.
+var sourceRules = probeRules{interval: time.Second, missesToDoubt: 2, missesToFail: 8, answersToTrust: 3}
+
+// natPenalty is how long a NAT address must work at another holder before a gateway forgets that it failed here.
+const natPenalty = 10 * time.Minute
+
+// ErrNoSource means that this gateway cannot send a source probe now, which says nothing about the network.
+var ErrNoSource = errors.New("no source address for a probe")
+
+// SourceProberConfig configures a SourceProber. All fields are required.
+type SourceProberConfig struct {
+	Self    gateway.ID
+	Store   *cluster.Store
+	Peers   *peers.Tracker
+	Prober  *Prober
+	Holders func(netip.Addr) (holder gateway.ID, next []gateway.ID) // see [ExitsConfig.Holders]
+	HasHook bool                                                    // a hook moves this gateway's virtual addresses
+	Log     *slog.Logger
+
+	// Probe returns nil if the target answers a probe from a NAT address, or from the pool if nat is zero. It may
+	// return ErrNoSource.
+	Probe func(ctx context.Context, nat netip.Addr, to netip.AddrPort) error
+
+	OnNetworks func([]cluster.Network) // called with all networks before each round; see [PoolProber.Follow]
+	OnChange   func()                  // called when the state of a source probe has changed
+}
+
+// SourceProber sends the source probes of the networks that this gateway offers. [Exits] acts on the results.
+type SourceProber struct {
+	cfg     SourceProberConfig
+	changed chan struct{} // capacity 1: the store has changed
+
+	mu      sync.Mutex // guards the field below
+	results map[sourceTarget]sourceHistory
+}
+
+// sourceTarget is what a source probe tests.
+type sourceTarget struct {
+	target
+	nat netip.Addr // zero for a routed network
+}
+
+// sourceTargetOf returns false if a gateway sends no source probe to a network.
+func sourceTargetOf(n cluster.Network, self gateway.ID) (t sourceTarget, ok bool) {
+	if !n.Probe.IsValid() || !slices.Contains(n.Via, self) {
+		return t, false
+	}
+	t = sourceTarget{target: target{n.Name, n.Probe}, nat: n.ProbedNAT()}
+	return t, n.Routed || t.nat.IsValid()
+}
+
+// sourceHistory is the outcome of the source probes of one target. The zero value means that none has been sent.
+type sourceHistory struct {
+	probeHistory
+	err    error     // of the last failed probe
+	proven bool      // a probe has been answered since this gateway took the NAT address
+	relief time.Time // since when the NAT address has worked at another holder; zero if it does not
+
+	// givesUp says that another gateway should try the NAT address. A holder keeps an address that has worked here,
+	// because the address may work nowhere else. It also keeps an address that a hook moves, which can take minutes.
+	givesUp bool
+}
+
+// afterProbe returns the history with the result of a probe. mayGiveUp is true for a NAT address without a hook.
+func (h sourceHistory) afterProbe(err error, began time.Time, mayGiveUp bool) sourceHistory {
+	h.state = max(h.state, peers.ProbeUnknown)
+	h.probeHistory = h.after(sourceRules, err == nil, began)
+	h.err, h.proven, h.relief = cmp.Or(err, h.err), h.proven || err == nil, time.Time{}
+	h.givesUp = mayGiveUp && !h.proven && h.state == peers.ProbeFailing
+	return h
+}
+
+// whileNotHolder returns the history of a gateway that does not hold the NAT address, and so cannot probe. A gateway
+// that has given the address up remembers that, or an address that works nowhere would keep moving.
+func (h sourceHistory) whileNotHolder(worksElsewhere bool, now time.Time) sourceHistory {
+	switch {
+	case !h.givesUp:
+		return sourceHistory{}
+	case !worksElsewhere:
+		h.relief = time.Time{}
+	case h.relief.IsZero():
+		h.relief = now
+	case now.Sub(h.relief) >= natPenalty:
+		return sourceHistory{}
+	}
+	return h
+}
+
+// NewSourceProber returns a SourceProber, which is idle until Run is called.
+func NewSourceProber(cfg SourceProberConfig) *SourceProber {
+	p := &SourceProber{cfg: cfg, changed: make(chan struct{}, 1)}
+	loop.Follow(cfg.Store.Subscribe, changesNetworks, p.changed)
+	return p
+}
+
+// Run probes the networks in the store until ctx ends.
+func (p *SourceProber) Run(ctx context.Context) error {
+	for {
+		networks, err := p.cfg.Store.NetworksWithoutRoutes()
+		if err != nil && ctx.Err() == nil {
+			p.cfg.Log.Error("read the targets of source probes", "err", err)
+		}
+		p.cfg.OnNetworks(networks)
+		next := time.After(sourceRules.interval)
+		if probed := p.round(ctx, networks); probed == 0 && !loop.Wait(ctx, p.changed, nil) {
+			return nil
+		}
+		if !loop.Wait(ctx, nil, next) {
+			return nil
+		}
+	}
+}
+
+// round sends the source probes of all networks at once, and returns the number of targets.
+func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) int {
+	targets, histories := make([]sourceTarget, len(networks)), make([]sourceHistory, len(networks))
+	var probes sync.WaitGroup
+	for i, n := range networks {
+		if t, ok := sourceTargetOf(n, p.cfg.Self); ok {
+			targets[i] = t
+			probes.Go(func() { histories[i] = p.probe(ctx, n, t) })
+		}
+	}
+	probes.Wait()
+	if ctx.Err() != nil {
+		return 0
+	}
+	results := map[sourceTarget]sourceHistory{}
+	for i, t := range targets {
+		if t.to.IsValid() {
+			results[t] = histories[i]
+		}
+	}
+	p.record(results)
+	return len(results)
+}
+
+// probe returns the next history of a target.
+func (p *SourceProber) probe(ctx context.Context, n cluster.Network, t sourceTarget) sourceHistory {
+	h, began := p.ofNetwork(n), time.Now()
+	if t.nat.IsValid() {
+		if holder, _ := p.cfg.Holders(t.nat); holder != p.cfg.Self {
+			g := p.cfg.Peers.Of(holder)
+			return h.whileNotHolder(g.HasReport() && sourceOf(g.Report.Probes, n.Name) == peers.ProbeAnswered, began)
+		}
+	}
+	h.state = max(h.state, peers.ProbeUnknown)
+	if p.cfg.Prober.ofNetwork(n).history.state != peers.ProbeAnswered {
+		return h
+	}
+	ctx, cancel := context.WithTimeout(ctx, sourceRules.interval)
+	defer cancel()
+	err := p.cfg.Probe(ctx, t.nat, t.to)
+	if errors.Is(err, ErrNoSource) {
+		return h
+	}
+	return h.afterProbe(err, began, t.nat.IsValid() && !p.cfg.HasHook)
+}
+
+// record replaces the results, and reports their changes.
+func (p *SourceProber) record(results map[sourceTarget]sourceHistory) {
+	p.mu.Lock()
+	before := p.results
+	p.results = results
+	p.mu.Unlock()
+	changed := false
+	for t, is := range results {
+		was := before[t]
+		changed = changed || is.state != was.state
+		if is.state == peers.ProbeFailing && was.state != peers.ProbeFailing {
+			p.cfg.Log.Warn("network does not answer the source address of devices", "network", t.network, "err", is.err)
+		} else if was.state == peers.ProbeFailing && is.answers > 0 {
+			p.cfg.Log.Info("network answers the source address of devices again", "network", t.network)
+		}
+	}
+	if changed {
+		p.cfg.OnChange()
+	}
+}
+
+// ofNetwork returns the result for a network. The state of a routed network is unknown until it has been probed.
+func (p *SourceProber) ofNetwork(n cluster.Network) sourceHistory {
+	t, ok := sourceTargetOf(n, p.cfg.Self)
+	if !ok {
+		return sourceHistory{}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	h := p.results[t]
+	if n.Routed {
+		h.state = max(h.state, peers.ProbeUnknown)
+	}
+	return h
+}
+
+// sourceOf returns the state of a gateway's source probe of a network. A gateway that needs none counts as answered.
+func sourceOf(r peers.Probes, network string) peers.ProbeState {
+	return cmp.Or(r.Networks[nameHash(network)].Source, peers.ProbeAnswered)
+}
+
+// withoutDropped removes the exits of a routed network whose source probe fails, if both probes of another exit are
+// answered. Otherwise the fault is common to all exits, or the target ignores only the probe's address.
+func withoutDropped(exits []candidate) []candidate {
+	works := func(c candidate) bool {
+		return c.reachability == peers.ProbeAnswered && c.source == peers.ProbeAnswered && !c.masquerades
+	}
+	if !slices.ContainsFunc(exits, works) {
+		return exits
+	}
+	return slices.DeleteFunc(exits, func(c candidate) bool { return c.routed && c.source == peers.ProbeFailing })
+}
+
+// natTrial is what this gateway knows about a NAT address in one network.
+type natTrial struct {
+	own    sourceHistory
+	others []candidate // the other gateways that hold the address or can hold it
+}
+
+// shouldLeave reports whether another gateway should hold a NAT address, because of the source probes of the networks
+// that use the address.
+func shouldLeave(trials []natTrial) bool {
+	if slices.ContainsFunc(trials, func(t natTrial) bool { return t.own.proven }) {
+		return false
+	}
+	mayWork := func(c candidate) bool {
+		return c.reachability == peers.ProbeAnswered && c.source != peers.ProbeFailing && !c.masquerades
+	}
+	return slices.ContainsFunc(trials, func(t natTrial) bool {
+		return t.own.givesUp && slices.ContainsFunc(t.others, mayWork)
+	})
+}
+
+// natTrials returns the argument of shouldLeave. A network's address of the IP version that is not probed moves with
+// the probed address. The caller holds x.mu.
+func (x *Exits) natTrials(a netip.Addr) (all []natTrial) {
+	for _, n := range x.networks {
+		if slices.Contains(n.NAT, a) {
+			holders := x.holders(n)[a]
+			others := slices.DeleteFunc(x.candidates(n), func(c candidate) bool {
+				return c.node == x.cfg.Self || !slices.Contains(holders, c.node)
+			})
+			all = append(all, natTrial{x.cfg.Sources.ofNetwork(n), others})
+		}
+	}
+	return all
+}
