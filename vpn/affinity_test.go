@@ -219,7 +219,42 @@ func TestNoAffinityWithoutNAT(t *testing.T) {
 		}
 		r.beginAt(firstExit, r.newFlows()...)
 		r.want("the server sees the device's address", thisExit, r.newFlows()...)
+		syn := parse(r.newFlows()[0])
+		if n := testing.AllocsPerRun(10, func() { r.g.fromDevice(r.device, syn, r.now) }); n > 0 {
+			r.Errorf("%v allocations for a new flow, which suggests a search of the device's connections", n)
+		}
 	}, Masqueraded)
+}
+
+func TestAffinityEndsWhereItWouldHarm(t *testing.T) {
+	private := func(port byte) []byte { return udpPacket(rigDevice, "192.168.0.9", port, 7, 0) }
+	eachNetwork(t, func(r *exitRig) {
+		r.beginAt(firstExit, append(r.newFlows(), private(1))...)
+		r.want("a private address", firstExit, private(2))
+		r.set(firstExit, Exit{State: ExitUp, Distant: true})
+		r.want("a private address at another location", thisExit, private(3), pingOf(rigDevice, "192.168.0.9"))
+		r.want("other addresses, and old flows", firstExit, append(r.newFlows(), private(2))...)
+		r.g.trunkTo(firstExit).blocked.Store(true)
+		r.want("the trunk is blocked", thisExit, r.newFlows()...)
+	})
+}
+
+// The last fragment of a datagram may come first, and has no ports.
+func TestFragmentsTakeOneWay(t *testing.T) {
+	fragment := func(port byte, flagsAndOffset uint16) []byte {
+		b := udpPacket(rigDevice, rigServer, port, 7, 8)
+		be.PutUint16(b[6:], flagsAndOffset)
+		return b
+	}
+	const first, later = 0x2000, 2
+	eachNetwork(t, func(r *exitRig) {
+		r.beginAt(firstExit, fragment(1, first))
+		for _, port := range []byte{1, 2, 1} {
+			if last, first := r.exitOf(fragment(port, later)), r.exitOf(fragment(port, first)); last != first {
+				r.Errorf("the fragments from port %d take the exits %d and %d", port, last[0], first[0])
+			}
+		}
+	}, Masqueraded, Routed, SharedNAT)
 }
 
 func TestClosingExitCountsAllProtocols(t *testing.T) {

@@ -32,8 +32,8 @@ import (
 type Exits struct {
 	Self PartnerID
 
-	// Networks are the address ranges that only certain gateways reach. All other addresses count as one more network, which any
-	// gateway reaches, and whose first exit is this gateway.
+	// Networks are the address ranges that only certain gateways reach. The other addresses count as two more networks, whose first
+	// exit is this gateway: the private addresses, which a distant gateway may not reach, and the rest.
 	Networks []Network
 
 	// Gateways describes each gateway, including this one. A missing gateway is lost.
@@ -44,7 +44,9 @@ type Exits struct {
 type Exit struct {
 	State ExitState
 	NoNAT []netip.Prefix // the device addresses that the gateway does not masquerade
-	Heir  PartnerID      // another gateway that now holds a virtual address of this gateway; zero: none
+	Heir  PartnerID      // another gateway that holds a virtual address of the gateway, or is about to; zero: none
+
+	Distant bool // the gateway is at another location than this gateway
 }
 
 // ExitState says which flows a gateway carries.
@@ -90,7 +92,8 @@ func (g *Gateway) SetExits(e Exits) {
 // exitTable is the packet path's form of Exits. It is immutable.
 type exitTable struct {
 	networks  prefixmap.Map[*network]
-	elsewhere network // all addresses outside the networks
+	private   network // the private addresses outside the networks
+	elsewhere network // all other addresses
 	gateways  map[filter.Exit]exit
 	byID      map[filter.NetworkID]*network // a range of each network in which devices have affinities
 }
@@ -101,8 +104,11 @@ type network struct {
 	id    filter.NetworkID // 0: devices have no affinity
 }
 
-// elsewhereID is the ID of exitTable.elsewhere.
-const elsewhereID filter.NetworkID = 1
+// The IDs of exitTable.private and exitTable.elsewhere.
+const privateID, elsewhereID filter.NetworkID = 1, 2
+
+// isDeclared reports whether the network is among Exits.Networks.
+func (n *network) isDeclared() bool { return n.id != privateID && n.id != elsewhereID }
 
 // networkID returns the value for network.id.
 func networkID(n Network) filter.NetworkID {
@@ -120,6 +126,8 @@ type exit struct {
 	trunk *trunk // nil: this gateway
 	noNAT []netip.Prefix
 	heir  filter.Exit // 0: none
+
+	distant bool
 }
 
 // keepsSource reports whether the exit forwards a device's packets without masquerading them.
@@ -137,7 +145,7 @@ func (e exit) hop() hop {
 func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	exitOf := func(id PartnerID) exit {
 		g := e.Gateways[id]
-		x := exit{id: id, name: filter.ExitOf(id), state: g.State, noNAT: slices.Clone(g.NoNAT)}
+		x := exit{id: id, name: filter.ExitOf(id), state: g.State, noNAT: slices.Clone(g.NoNAT), distant: g.Distant}
 		if id != e.Self {
 			x.trunk = trunkTo(id)
 		}
@@ -155,8 +163,12 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 		}
 		return exits
 	}
-	t := &exitTable{elsewhere: network{exits: offered(e.Self), id: elsewhereID}, gateways: map[filter.Exit]exit{}}
-	t.byID = map[filter.NetworkID]*network{elsewhereID: &t.elsewhere}
+	t := &exitTable{
+		private:   network{exits: offered(e.Self), id: privateID},
+		elsewhere: network{exits: offered(e.Self), id: elsewhereID},
+		gateways:  map[filter.Exit]exit{},
+	}
+	t.byID = map[filter.NetworkID]*network{privateID: &t.private, elsewhereID: &t.elsewhere}
 	for id := range e.Gateways {
 		x := exitOf(id)
 		other := t.gateways[x.name] // if two gateways have the same name, the choice must not change from one table to the next
@@ -178,6 +190,9 @@ func (t *exitTable) networkOf(a netip.Addr) *network {
 	if n, ok := t.networks.Lookup(a); ok {
 		return n
 	}
+	if a.IsPrivate() {
+		return &t.private
+	}
 	return &t.elsewhere
 }
 
@@ -190,7 +205,7 @@ func (t *exitTable) pinned(n *network, name filter.Exit) exit {
 		}
 	}
 	e := t.gateways[name]
-	if e.state.carries() && n != &t.elsewhere && n.mode != SharedNAT {
+	if e.state.carries() && n.isDeclared() && n.mode != SharedNAT {
 		e.state = ExitLost
 	}
 	return e
@@ -202,18 +217,24 @@ func (t *exitTable) exitOfFlow(n *network, pin filter.Pin, protocol uint8) exit 
 		n = &t.elsewhere // the network's route may lead to any gateway
 	}
 	e := t.pinned(n, pin.Exit)
-	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound && n.hasOpenExit() {
+	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound && len(n.exits) > 0 && n.exits[0].state == ExitUp {
 		e.state = ExitLost
 	}
 	return e
 }
 
-// hasOpenExit reports whether the network has an exit to which flows can move from a closing exit.
-func (n *network) hasOpenExit() bool { return len(n.exits) > 0 && n.exits[0].state == ExitUp }
+// isOpen reports whether the exit is up, and reached without the slow fallback of its trunk.
+func (e *exit) isOpen() bool { return e.state == ExitUp && (e.trunk == nil || !e.trunk.blocked.Load()) }
 
-// accepts reports whether new flows to the network may take an exit.
-func (n *network) accepts(e exit) bool {
-	return e.state == ExitUp || (e.state.carries() && !n.hasOpenExit())
+// mayKeep reports whether a device may have an affinity for an exit of the network.
+func (n *network) mayKeep(e exit) bool {
+	switch {
+	case e.state == ExitLost, e.distant && n.id == privateID:
+		return false
+	case e.state.carries() && !e.isOpen():
+		return len(n.exits) == 0 || !n.exits[0].isOpen() // there is no better exit
+	}
+	return true
 }
 
 // needs reports whether a flow from a device's address to the network works only at the exit e to which it is pinned. That is so
@@ -236,13 +257,14 @@ func (g *Gateway) exitHop(f *policy, from *peer, p *filter.Packet, now time.Dura
 	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
 	if pin.Exit != 0 && !p.Starts() {
 		switch e := t.exitOfFlow(n, pin, p.Protocol); {
+		case p.IsFragment() && !pin.Inbound && !n.needs(e, p.Src): // later fragments may come first, and must take the same way
 		case e.state.carries():
 			if renewed {
 				n.renewAffinity(flows, pin, now)
 			}
 			return e.hop()
 		case p.Protocol == filter.ICMP || !n.needs(e, p.Src):
-		case pin.Inbound && g.moveToHeir(f, from, p, e):
+		case pin.Inbound && e.state != ExitRestarting && g.moveToHeir(f, n, from, p, e):
 			return hop{kind: exitAway}
 		case e.state != ExitLost:
 			return hop{kind: exitAway}
@@ -281,7 +303,7 @@ func (t *exitTable) exitForQuery(f *policy, n *network, flows *filter.Flows, p *
 	if name == 0 || name == n.exits[0].name {
 		return n.exits[0]
 	}
-	if e := t.pinned(n, name); n.accepts(e) && n.needs(e, p.Src) && !f.IsInner(p.Dst) {
+	if e := t.pinned(n, name); e.state.carries() && n.mayKeep(e) && n.needs(e, p.Src) && !f.IsInner(p.Dst) {
 		return e
 	}
 	return n.exits[0]
@@ -291,22 +313,18 @@ func (t *exitTable) exitForQuery(f *policy, n *network, flows *filter.Flows, p *
 // an ID. If the result is in the state ExitRestarting, the flow must wait.
 func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Addr, now time.Duration) exit {
 	e := t.pinned(n, flows.Affinity(n.id, now))
-	if !n.mayKeep(e) {
-		e = t.busiestExit(n, flows, now)
-	}
-	if !n.needs(e, source) {
+	switch keeps := n.mayKeep(e); {
+	case keeps && n.needs(e, source):
+	case n.exits[0].keepsSource(source):
 		return n.exits[0]
+	default:
+		e = t.busiestExit(n, flows, now)
 	}
 	flows.SetAffinity(n.id, e.name, now)
 	if e.state == ExitAway {
 		return n.exits[0]
 	}
 	return e
-}
-
-// mayKeep reports whether a device may have an affinity for an exit of the network.
-func (n *network) mayKeep(e exit) bool {
-	return n.accepts(e) || e.state == ExitAway || e.state == ExitRestarting
 }
 
 // busiestExit returns the exit for a new affinity: the exit of most of the device's open connections to the network, or else the
@@ -344,7 +362,7 @@ func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Du
 // A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the packet on.
 func (t *exitTable) pinToSender(flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
 	n, name := t.networkOf(p.Src), filter.ExitOf(from)
-	if n != &t.elsewhere && (!p.SYN || n.mode != Masqueraded) {
+	if n.isDeclared() && (!p.SYN || n.mode != Masqueraded) {
 		return
 	}
 	pin := filter.Pin{Exit: name}
@@ -402,11 +420,9 @@ func (g *Gateway) eachTie(p *peer, visit func(exit)) {
 // Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
 // After the grace period of a closing exit, those other flows count only if the network has no other exit.
 func (g *Gateway) ConnectionsAt(id PartnerID) (n int) {
-	f := g.routes.policy.Load()
 	g.eachConnection(g.allPeers(), func(_ *peer, c filter.Connection, e exit) {
 		switch {
 		case e.id != id || e.state == ExitLost:
-		case c.Inbound && passesToHeir(f, c, e):
 		case c.Inbound && e.state == ExitClosed && c.Protocol != filter.TCP: // only a route in the network can move the flow
 		default:
 			n++

@@ -67,16 +67,14 @@ func (g *Gateway) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Dur
 	to.flows.Pin(p, filter.ToDevice, pin, now)
 }
 
-// passesToHeir reports whether an inbound flow moves to the heir of its exit e if that exit fails. A flow of the gateway's own host,
-// from the inner address, does not.
-func passesToHeir(f *policy, c filter.Connection, e exit) bool {
-	return e.heir != 0 && (c.Protocol == filter.TCP || c.Protocol == filter.UDP) && !f.IsInner(c.Remote.Addr())
-}
-
-// moveToHeir requests the move of a device's inbound flow from its exit e, which has failed. It reports whether the flow can move.
-func (g *Gateway) moveToHeir(f *policy, from *peer, p *filter.Packet, e exit) bool {
+// moveToHeir requests the move of a device's inbound flow from its exit e, which has failed, and reports whether the flow can move.
+// The heir must reach the network n. A flow of the exit's own host, from the inner address, cannot move.
+func (g *Gateway) moveToHeir(f *policy, n *network, from *peer, p *filter.Packet, e exit) bool {
 	c, ok := filter.ConnectionOf(p, filter.FromDevice)
-	if !ok || !passesToHeir(f, c, e) {
+	if !ok || e.heir == 0 || (c.Protocol != filter.TCP && c.Protocol != filter.UDP) || f.IsInner(p.Dst) {
+		return false
+	}
+	if n.isDeclared() && !slices.ContainsFunc(n.exits, func(x exit) bool { return x.name == e.heir }) {
 		return false
 	}
 	g.moves.request(from, c, e.heir)

@@ -93,16 +93,16 @@ func TestInboundFlowFollowsItsPackets(t *testing.T) {
 }
 
 func TestInboundFlowPassesToTheHeir(t *testing.T) {
-	for _, state := range []ExitState{ExitRestarting, ExitAway, ExitLost} {
+	for _, state := range []ExitState{ExitAway, ExitLost} {
 		eachNetwork(t, func(r *exitRig) {
 			r.openInbound(firstExit)
-			if got := r.g.ConnectionsAt(firstExit); got != 2 {
-				r.Errorf("a reboot would break %d connections, want 2", got)
-			}
 			r.set(firstExit, Exit{State: ExitClosing, Heir: secondExit})
-			if got := r.g.ConnectionsAt(firstExit); got != 0 {
-				r.Errorf("with an heir, a reboot would break %d connections", got)
+			if got := r.g.ConnectionsAt(firstExit); got != 2 { // the route may lead to the gateway's own address
+				r.Errorf("a reboot may break %d connections, want 2", got)
 			}
+			r.set(firstExit, Exit{State: ExitRestarting, Heir: secondExit})
+			r.want("the exit restarts", waits, replySegment, replyDatagram)
+			r.move(secondExit, 0, nil)
 			r.set(firstExit, Exit{State: state, Heir: secondExit})
 			r.want("the heir is not prepared", waits, replySegment, replyDatagram)
 			r.move(secondExit, 2, nil)
@@ -116,6 +116,12 @@ func TestInboundFlowEndsIfItCannotMove(t *testing.T) {
 		r.openInbound(firstExit)
 		r.set(firstExit, Exit{State: ExitAway})
 		r.want("without an heir", waits, replySegment)
+		if noExit := (PartnerID{4}); r.network != nil {
+			r.set(noExit, Exit{State: ExitUp})
+			r.set(firstExit, Exit{State: ExitAway, Heir: noExit})
+			r.want("the heir does not reach the network", waits, replySegment)
+			r.move(noExit, 0, nil)
+		}
 		for _, step := range []struct {
 			state ExitState
 			want  PartnerID

@@ -33,6 +33,7 @@ type trunk struct {
 	awaited     atomic.Int64 // when the oldest unanswered packet was sent; 0: none
 	nextAttempt atomic.Int64 // earliest time for the next handshake
 	mtu         atomic.Int32 // see SetLinkMTU
+	blocked     atomic.Bool  // the last blockedAfter handshakes have failed
 
 	lastAttempt  time.Duration // time of the last handshake attempt; guarded by the peer's lock
 	requestWaits atomic.Bool   // a liveness request waits for the handshake
@@ -148,6 +149,7 @@ func (g *Gateway) setMember(t *trunk, m Trunk) {
 	}
 	if restarted || !slices.Equal(m.Addrs, old.Addrs) {
 		p.attempts = 0
+		t.blocked.Store(false)
 		t.nextAttempt.Store(0)
 	}
 	t.member.Store(&trunkMember{m, p})
@@ -204,6 +206,8 @@ const (
 	trunkKeepalive = 250 * time.Millisecond // keepalive delay after a received packet; KeepaliveTimeout would detect a failure too late
 	trunkSilence   = time.Second            // a sent packet must be answered within this time
 	trunkIdle      = 20 * time.Second       // after this idle time, a NAT mapping may have expired
+
+	blockedAfter = 5 // failed handshakes, which take more than ten seconds
 )
 
 // carries reports whether packets are currently sent as WireGuard datagrams. p is the trunk's peer.

@@ -46,6 +46,7 @@ func (g *Gateway) initiateTrunk(p *peer) {
 		targets = targets[:min(len(targets), 1)]
 	}
 	p.trunk.nextAttempt.Store(int64(now + loop.Backoff{Min: trunkRetry, Max: RekeyTimeout}.Doubled(int(p.attempts))))
+	p.trunk.blocked.Store(p.attempts >= blockedAfter)
 	p.attempts, p.trunk.lastAttempt = p.attempts+1, now
 	p.mu.Unlock()
 	if len(targets) == 0 {
@@ -190,6 +191,7 @@ func (g *Gateway) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Durati
 		p.alternates = slices.Delete(p.alternates, 0, 1)
 	}
 	p.attempts = 0
+	p.trunk.blocked.Store(false)
 	g.heardTrunk(p, false, now)
 	g.schedule.at(p, kp.created+RejectAfterTime)
 }

@@ -187,7 +187,8 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 		to, low := f.In(nft.Destination, n.To), conntrack.PortRange{First: 1, Last: conntrack.ReservedPorts.Last}
 		reserved, ordinary := f.SNAT(n.Address, conntrack.ReservedPorts), f.SNAT(n.Address, conntrack.OrdinaryPorts)
 		translate("nat_address", "reserved port", to, nft.TCPSource.In(low), reserved)
-		translate("nat_address", "reserved port", to, nft.UDPSource.In(low), reserved)
+		// Below 512 are the fixed ports of NTP and NetBIOS, which many devices use at once. No server checks them.
+		translate("nat_address", "reserved port", to, nft.UDPSource.In(conntrack.PortRange{First: 512, Last: low.Last}), reserved)
 		translate("nat_address", "NAT address", to, nft.IsTCP, ordinary)
 		translate("nat_address", "NAT address", to, nft.IsUDP, ordinary)
 	}

@@ -219,7 +219,7 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 	}
 	for id, g := range x.gateways {
 		d := x.deadlines(id)
-		e := vpn.Exit{State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g)}
+		e := vpn.Exit{State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g), Distant: isDistant(x.gateways[x.cfg.Self], g)}
 		if g.CanRoute() {
 			e.NoNAT = g.NoNAT
 		}
@@ -234,14 +234,30 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 	return all, nextLoss
 }
 
-// heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. The caller holds x.mu.
+// heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. While g has failed and
+// the address has not moved yet, the heir is the next holder. The caller holds x.mu.
 func (x *Exits) heirOf(g cluster.Gateway) gateway.ID {
 	for _, a := range g.Virtual {
-		if holder, _ := x.cfg.Holders(a); !holder.IsZero() && holder != g.Node && x.gateways[holder].CanRoute() {
+		holder, next := x.cfg.Holders(a)
+		if (holder == g.Node || holder.IsZero()) && len(next) > 0 && !carries(x.gateway(g.Node)) {
+			holder = next[0]
+		}
+		if !holder.IsZero() && holder != g.Node && x.gateways[holder].CanRoute() {
 			return holder
 		}
 	}
 	return gateway.ID{}
+}
+
+// isDistant reports whether the private addresses outside the networks may mean other hosts at gateway g than at this gateway. Sites
+// decide that if there are any, and otherwise the private IPv4 subnets of the two hosts.
+func isDistant(self, g cluster.Gateway) bool {
+	if self.Site != "" || g.Site != "" {
+		return self.Site != g.Site
+	}
+	return slices.ContainsFunc(self.Links, func(p netip.Prefix) bool {
+		return p.Addr().Is4() && p.Addr().IsPrivate() && !slices.Contains(g.Links, p)
+	})
 }
 
 // unansweredProbes returns the value for [peers.Probes.Networks]. The caller holds x.mu.

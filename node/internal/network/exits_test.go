@@ -175,6 +175,29 @@ func TestExitStates(t *testing.T) {
 	}
 }
 
+func TestIsDistant(t *testing.T) {
+	at := func(site string, links ...string) cluster.Gateway {
+		g := cluster.Gateway{Site: site}
+		for _, l := range links {
+			g.Links = append(g.Links, netip.MustParsePrefix(l))
+		}
+		return g
+	}
+	for name, c := range map[string]struct {
+		self, other cluster.Gateway
+		want        bool
+	}{
+		"one LAN":               {at("", "10.1.0.0/24", "192.0.2.0/24"), at("", "10.1.0.0/24", "10.2.0.0/24"), false},
+		"two LANs":              {at("", "10.1.0.0/24"), at("", "10.2.0.0/24"), true},
+		"two LANs of one site":  {at("a", "10.1.0.0/24"), at("a", "10.2.0.0/24"), false},
+		"equal LANs, two sites": {at("a", "10.1.0.0/24"), at("b", "10.1.0.0/24"), true},
+	} {
+		if got := isDistant(c.self, c.other); got != c.want {
+			t.Errorf("%s: %t", name, got)
+		}
+	}
+}
+
 // A busy host may refuse connections only after its gateway has been found silent. That must still change how long flows wait.
 func TestExitFollowsLateRefusal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -300,9 +300,9 @@ func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.In
 
 func (c *firewallComparison) describeNetworks() {
 	for _, n := range c.networks {
-		c.add("", "The server's NAT rules did not cover %[1]s, so the import adds the routed network %[2]s: hosts there still see the "+
-			"clients' addresses, need a route back, and may connect to clients. If the host's firewall applied NAT there, run "+
-			"`gatemesh network remove %[2]s`.", prefixArgument(n.Prefixes), n.Name)
+		c.add(api.ForwardRules, "The server's NAT rules did not cover %[1]s, so the import adds the routed network %[2]s: hosts there still see the "+
+			"clients' addresses, need a route back, and may connect to clients. A closed firewall must accept `ct state untracked` "+
+			"for that network. If the host's firewall applied NAT there, run `gatemesh network remove %[2]s`.", prefixArgument(n.Prefixes), n.Name)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
+	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/vpntest"
@@ -130,6 +131,24 @@ func TestAddressIgnoresRoundTrips(t *testing.T) {
 	})
 }
 
+func TestBlockedTrunkChangesTheExit(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the decision has a test in package vpn")
+	t.Parallel()
+	withExitLog(t, "after a drain", func(l *exitLog) {
+		l.Devices = nodetest.Connected(l.T, l.World, 1, l.Gateways[0])
+		exit := l.Devices[0].At(l.T, l.Gateways...)
+		l.work(l.Devices, time.Second, time.Second)
+		nodetest.Must(exit.Drain(l.T.Context(), api.Drain{}))
+		l.CutTrunks(exit, true)
+		l.work(l.Devices, 8*time.Second, time.Second)
+		l.wantNoChange("while the trunk may return")
+		l.work(l.Devices, 20*time.Second, time.Second)
+		if l.onTrunks(l.Devices) > 0 {
+			l.T.Error("new flows still take the fallback of the trunk")
+		}
+	})
+}
+
 func TestAddressSurvivesAnUpdate(t *testing.T) {
 	t.Parallel()
 	withExitLog(t, "busy devices", func(l *exitLog) {
@@ -172,7 +191,9 @@ func TestTrafficReturnsFromTrunks(t *testing.T) {
 			l.wantNoChange("after the update")
 			takeovers := l.Logged("took over")
 			l.work(busy, 2*time.Minute, 30*time.Second)
-			if n, moves := l.onTrunks(busy), l.Logged("took over")-takeovers; n > 0 || moves > 0 {
+			// Idle devices make no room, so a few busy devices may be left if their exit has more than its share.
+			n, moves := l.onTrunks(busy), l.Logged("took over")-takeovers
+			if l.T.Logf("at the end, %d of %d busy devices use a trunk", n, len(busy)); n > idle/3 || moves > 0 {
 				l.T.Errorf("after %v, %d of %d busy devices use a trunk, and there were %d more moves", *afterUpdate, n, len(busy), moves)
 			}
 		})
