@@ -37,7 +37,7 @@ var mayImport = map[string][]string{
 		"+mesh/meshtest", "+node/internal/monitor/alarm", "+vpn/vpntest",
 	},
 	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
-	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel"},
+	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/packet"},
 	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/kernel", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
