@@ -13,7 +13,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/vpn/filter"
+	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -70,7 +70,7 @@ func (l *exitLog) work(devices []*nodetest.Device, during, interval time.Duratio
 	for end := time.Now().Add(during); time.Now().Before(end); time.Sleep(interval) {
 		l.port++
 		for _, d := range devices {
-			d.TUN.Inject(vpntest.Packet(d.Inner, officeServer, filter.UDP, append(binary.BigEndian.AppendUint16(nil, l.port), 0, 7, 0, 8, 0, 0)))
+			d.TUN.Inject(vpntest.Packet(d.Inner, officeServer, conntrack.UDP, append(binary.BigEndian.AppendUint16(nil, l.port), 0, 7, 0, 8, 0, 0)))
 		}
 	}
 }
