@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
 	"golang.org/x/sync/errgroup"
@@ -46,7 +47,9 @@ func TestLabTutorialFleet(t *testing.T) {
 	branch.Plug(pc.Node, 20)
 	pc.Run("ip", "route", "add", "default", "via", router.String())
 
-	server := r.Host("server")
+	r.boot(r.Node("desk", labtest.LAN, 210))
+	r.greetLikeVNC(r.machines["till1"].Node)
+	server := r.boot(r.Node("shop", labtest.LAN, 200))
 	listener, err := server.Listen(netip.AddrPortFrom(server.LAN, 80))
 	if err != nil {
 		t.Fatal(err)
@@ -59,6 +62,25 @@ func TestLabTutorialFleet(t *testing.T) {
 	r.follow("thin-clients-and-branches.md", map[string]func(){
 		"start the other 297":  func() { r.startTills(4, 300) },
 		"cut the power of gw2": func() { r.machines["gw2"].powerOff() },
+	})
+}
+
+// greetLikeVNC stands in for a VNC server on the node. It sends the server's first message, and hangs up.
+func (r *reader) greetLikeVNC(n *labtest.Node) {
+	listener, err := n.Listen(netip.AddrPortFrom(netip.IPv4Unspecified(), 5900))
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+			fmt.Fprintln(conn, "RFB 003.008")
+			conn.Close()
+		}
+	})
+	r.t.Cleanup(func() {
+		listener.Close()
+		serving.Wait()
 	})
 }
 

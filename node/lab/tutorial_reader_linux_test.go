@@ -36,8 +36,8 @@ sleep infinity & wait`
 
 var (
 	// A query changes nothing, so the reader repeats it until the cluster has reached the state that the page shows.
-	tutorialQuery = regexp.MustCompile(`^(ping|curl) |^sudo gatemesh (\S+ )?(status|list|show|test|history|doctor)\b`)
-	// An abbreviation, such as "gmk1-…", stands for a word that an earlier command has printed.
+	tutorialQuery = regexp.MustCompile(`^(ping|curl|nc) |^sudo gatemesh (\S+ )?(status|list|show|test|history|doctor)\b`)
+	// An abbreviation, such as "gmk1-…", stands for the last such word that gatemesh has printed.
 	abbreviation = regexp.MustCompile(`\S+…`)
 	escapeCode   = regexp.MustCompile(`\x1b\[[0-9;]*m`)
 )
@@ -48,7 +48,7 @@ type reader struct {
 	t        *testing.T
 	dir      string // has bin, hosts, and a home directory for each machine
 	machines map[string]*computer
-	printed  string // the output of all commands so far
+	printed  string // the output of all commands of gatemesh so far
 }
 
 // A computer is a machine of a tutorial: a node with its own processes, host name and files.
@@ -178,7 +178,13 @@ func (r *reader) follow(page string, actions map[string]func()) {
 // runStep runs a command on each machine that its prompt matches.
 func (r *reader) runStep(position string, step tutorialStep) {
 	command := abbreviation.ReplaceAllStringFunc(step.command, func(short string) string {
-		return regexp.MustCompile(regexp.QuoteMeta(strings.TrimSuffix(short, "…")) + `\S+`).FindString(r.printed)
+		for _, word := range slices.Backward(strings.Fields(r.printed)) {
+			if strings.HasPrefix(word, strings.TrimSuffix(short, "…")) {
+				return strings.TrimSuffix(word, ",")
+			}
+		}
+		r.t.Fatalf("%s: no command has printed %s", position, short)
+		return ""
 	})
 	foreground, fails := strings.HasSuffix(command, "# keeps running"), strings.HasSuffix(command, "# fails")
 	results := map[string]func() (string, error){}
@@ -206,7 +212,9 @@ func (r *reader) runStep(position string, step tutorialStep) {
 			r.Observe(250 * time.Millisecond)
 			return false
 		})
-		r.printed += out
+		if strings.Contains(command, "gatemesh") {
+			r.printed += out
+		}
 		r.t.Logf("%s$ %s\n%s", name, step.command, out)
 		if !expected() {
 			r.t.Fatalf("%s: on %s: error %v, missing line %q", position, name, err, missing)
