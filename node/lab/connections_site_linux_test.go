@@ -54,11 +54,11 @@ type siteServer struct {
 	addrs []netip.Addr
 }
 
-// newServerSite starts a site without devices. Its settings are the defaults, unless nat is set.
-func newServerSite(t *testing.T, gateways int, nat bool) *serverSite {
+// newServerLAN makes a site with its servers, and without gateways.
+func newServerLAN(t *testing.T) *serverSite {
 	lab := newLab(t)
 	s := &serverSite{
-		t: t, lab: lab, lan: lab.Segment("servers", serverPrefixes...), nat: nat,
+		t: t, lab: lab, lan: lab.Segment("servers", serverPrefixes...),
 		flags: map[*labtest.Gateway][]string{}, sources: map[*labtest.Gateway][]netip.Addr{},
 	}
 	for i, name := range []string{"server", "guarded"} {
@@ -66,11 +66,18 @@ func newServerSite(t *testing.T, gateways int, nat bool) *serverSite {
 		s.servers = append(s.servers, siteServer{addrs: s.lan.Plug(host, 100+i), ConnectionServer: host.ServeConnections()})
 	}
 	s.servers[1].Run("nft", dropUnknown)
+	return s
+}
+
+// newServerSite starts a site without devices. Its settings are the defaults, unless nat is set.
+func newServerSite(t *testing.T, gateways int, nat bool) *serverSite {
+	s := newServerLAN(t)
+	s.nat = nat
 	var names []string
 	for range gateways {
 		names = append(names, s.addGateway().Name)
 	}
-	waitOneCluster(lab, s.gws)
+	waitOneCluster(s.lab, s.gws)
 	if nat {
 		s.gws[0].CLI("network", "add", "servers", serverNetworks, "--via", strings.Join(names, ","),
 			"--nat-address", natAddresses[0].Addr().String(), "--nat-address", natAddresses[1].Addr().String())

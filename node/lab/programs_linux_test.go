@@ -101,9 +101,9 @@ var serverScripts = map[uint16]string{
 		exec xrdp --nodaemon --config xrdp.ini`,
 }
 
-// contained returns a command for a shell script that runs in the directory $0, with its own /run. All its processes end with it.
-func (w *workplace) contained(script string) []string {
-	return []string{"unshare", "--mount", "--ipc", "--pid", "--kill-child", "sh", "-ec", `mount -t tmpfs none /run; cd "$0"; ` + script, w.dir}
+// contained returns a command for a shell script that runs in dir, which is its $0, with its own /run. All its processes end with it.
+func contained(dir, script string) []string {
+	return []string{"unshare", "--mount", "--ipc", "--pid", "--kill-child", "sh", "-ec", `mount -t tmpfs none /run; cd "$0"; ` + script, dir}
 }
 
 func newWorkplace(s *serverSite) *workplace {
@@ -116,7 +116,7 @@ func newWorkplace(s *serverSite) *workplace {
 	w := &workplace{serverSite: s, client: s.clients[0], host: server.Node, addr: server.addrs[0], dir: dir}
 	s.must(os.WriteFile(filepath.Join(dir, "share", marker), nil, 0o644))
 	for port, script := range serverScripts {
-		w.host.Start(fmt.Sprint("server-", port), nil, w.contained(script)...)
+		w.host.Start(fmt.Sprint("server-", port), nil, contained(w.dir, script)...)
 	}
 	s.must(w.host.AddAddress("servers", netip.PrefixFrom(w.addr.Next(), 24))) // for the second desktop
 	w.serveHTTP()
@@ -235,7 +235,7 @@ func (w *workplace) desktop(name string, display int, repeats bool) *program {
 // program is a client program that holds one connection. It is busy unless it has wake, or a request that it does not repeat.
 type program struct {
 	name    string
-	script  string // see workplace.contained
+	script  string // see contained
 	first   string // input at the start
 	request string // input that makes the server answer; written at the start, and when the program is probed
 	repeats bool   // the request is written again whenever the last one has been answered
@@ -256,7 +256,7 @@ type program struct {
 
 func (p *program) start(w *workplace) {
 	ctx, cancel := context.WithCancel(w.t.Context())
-	cmd := w.client.Command(ctx, w.contained(p.script)...)
+	cmd := w.client.Command(ctx, contained(w.dir, p.script)...)
 	input, err := cmd.StdinPipe()
 	w.must(err)
 	output, err := cmd.StdoutPipe()

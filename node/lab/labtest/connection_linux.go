@@ -22,18 +22,20 @@ type Pattern string
 const (
 	Busy     Pattern = "busy"     // the client sends all the time, and the server echoes
 	Download Pattern = "download" // only the server sends
+	Trickle  Pattern = "trickle"  // like Download, but so slowly that a lab can have many
 	Idle     Pattern = "idle"     // silent until it is checked; then the client sends first
 	Push     Pattern = "push"     // silent until it is checked; then the server sends first
 	Call     Pattern = "call"     // UDP in both directions; the server accepts only the address from which the call began
 )
 
-// Patterns lists all patterns.
+// Patterns lists all patterns but Trickle.
 var Patterns = []Pattern{Busy, Download, Idle, Push, Call}
 
 const (
 	connectionPort = 7000
 	sendInterval   = 50 * time.Millisecond
-	busyChunk      = 1000 // bytes per sendInterval
+	slowInterval   = 250 * time.Millisecond // of a Trickle, which sends busyChunk
+	busyChunk      = 1000                   // bytes per sendInterval
 	downloadChunk  = 4000
 	probeBatch     = 100 // connections per sendInterval; thousands at once would overflow the queues on the way
 )
@@ -136,9 +138,11 @@ func (s *ConnectionServer) openTCP(c *Connection, from *Node, to netip.Addr, dea
 	c.begin(c.server.RemoteAddr().(*net.TCPAddr).AddrPort())
 	switch c.Pattern {
 	case Busy:
-		c.wg.Go(func() { c.repeat(func() { c.send(c.client, busyChunk) }) })
+		c.wg.Go(func() { c.repeat(sendInterval, func() { c.send(c.client, busyChunk) }) })
 	case Download:
-		c.wg.Go(func() { c.repeat(func() { c.send(c.server, downloadChunk) }) })
+		c.wg.Go(func() { c.repeat(sendInterval, func() { c.send(c.server, downloadChunk) }) })
+	case Trickle:
+		c.wg.Go(func() { c.repeat(slowInterval, func() { c.send(c.server, busyChunk) }) })
 	default:
 	}
 	c.wg.Go(func() { c.noteEnd(c.read(c.client, c.Pattern == Push)) })
@@ -158,7 +162,7 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 	}
 	c.server = callee
 	talk := func(conn *net.UDPConn, peer netip.AddrPort) {
-		c.wg.Go(func() { c.repeat(func() { _, _ = conn.WriteToUDPAddrPort(make([]byte, 160), peer) }) }) // a loss shows as a stall
+		c.wg.Go(func() { c.repeat(sendInterval, func() { _, _ = conn.WriteToUDPAddrPort(make([]byte, 160), peer) }) }) // a loss shows as a stall
 	}
 	listen := func(conn *net.UDPConn, peer netip.AddrPort, side int) {
 		c.wg.Go(func() {
@@ -190,9 +194,9 @@ func (c *Connection) begin(source netip.AddrPort) {
 	c.heard = [2]time.Time{c.Opened, c.Opened}
 }
 
-// repeat calls f now and then every sendInterval, until the connection is closed.
-func (c *Connection) repeat(f func()) {
-	for tick := time.Tick(sendInterval); ; {
+// repeat calls f now and then at each interval, until the connection is closed.
+func (c *Connection) repeat(interval time.Duration, f func()) {
+	for tick := time.Tick(interval); ; {
 		f()
 		select {
 		case <-tick:
@@ -214,7 +218,7 @@ func (c *Connection) send(end net.Conn, size int) {
 // read echoes or counts what arrives at one end, and returns the error that ends it.
 func (c *Connection) read(end net.Conn, echo bool) error {
 	buf := make([]byte, 1)
-	if c.Pattern == Busy || c.Pattern == Download {
+	if c.Pattern != Idle && c.Pattern != Push {
 		buf = make([]byte, 4*downloadChunk)
 	}
 	for {

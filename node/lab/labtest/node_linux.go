@@ -274,9 +274,14 @@ func (n *Node) Dial(addr netip.AddrPort, limit time.Duration) (net.Conn, error) 
 }
 
 // DialFrom is Dial from one of the node's addresses; the zero value leaves the choice to the kernel.
-func (n *Node) DialFrom(from netip.Addr, addr netip.AddrPort, limit time.Duration) (conn net.Conn, err error) {
+func (n *Node) DialFrom(from netip.Addr, addr netip.AddrPort, limit time.Duration) (net.Conn, error) {
+	return n.DialWith(&net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}, "tcp", addr)
+}
+
+// DialWith calls a dialer on the node; network is "tcp" or "udp". It may be called from any goroutine.
+func (n *Node) DialWith(dialer *net.Dialer, network string, addr netip.AddrPort) (conn net.Conn, err error) {
 	err = n.inside(func() error {
-		conn, err = (&net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}).Dial("tcp", addr.String())
+		conn, err = dialer.Dial(network, addr.String())
 		return err
 	})
 	return conn, err

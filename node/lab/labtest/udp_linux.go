@@ -50,11 +50,17 @@ func (l *Lab) serveUDP(conn *net.UDPConn, handle func(datagram []byte, from neti
 func (h *Host) EchoUDP() netip.AddrPort {
 	h.lab.tb.Helper()
 	addr := netip.AddrPortFrom(h.LAN, EchoPort)
-	conn := h.ListenUDP(addr)
-	h.lab.serveUDP(conn, func(datagram []byte, from netip.AddrPort) {
-		_, _ = conn.WriteToUDPAddrPort(datagram, from) // the sender counts it as lost
-	})
+	h.ServeUDP(addr, func(datagram []byte, _ netip.AddrPort) []byte { return datagram })
 	return addr
+}
+
+// ServeUDP answers the datagrams to an address of the node with what the function reply returns, until the test ends.
+func (n *Node) ServeUDP(addr netip.AddrPort, reply func(datagram []byte, from netip.AddrPort) []byte) {
+	n.lab.tb.Helper()
+	conn := n.ListenUDP(addr)
+	n.lab.serveUDP(conn, func(datagram []byte, from netip.AddrPort) {
+		_, _ = conn.WriteToUDPAddrPort(reply(datagram, from), from) // the sender counts it as lost
+	})
 }
 
 // PingUDP sends a datagram to an echo now and every interval. It works with clients that carry no ICMP, too.
