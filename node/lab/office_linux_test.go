@@ -35,17 +35,25 @@ var officeSetups = []struct {
 	}},
 }
 
+// What a cell of the table may say.
+const (
+	alwaysWorks = "yes"
+	neverWorks  = "**no**"
+	endsAtMove  = "**until it moves**" // sessions may break when the virtual address moves
+)
+
 // An officeWork is a row of the table in docs/setups.md.
 type officeWork struct {
 	name  string
 	paths func(*officeSite) []officePath
 	tasks []officeTask
-	limit bool // the table may say "no" for a cluster, although the work is possible through one server
+	limit string // what the table may say of a cluster besides alwaysWorks; "": nothing
 }
 
 var officeWorkload = []officeWork{
 	{name: "passive FTP", paths: toServer(0), tasks: []officeTask{passiveFTP}},
-	{name: "active FTP", paths: toServer(0), tasks: []officeTask{activeFTP}, limit: true},
+	{name: "active FTP", paths: toServer(0), tasks: []officeTask{activeFTP}, limit: neverWorks},
+	{name: "active FTP with a rule", paths: toServer(1), tasks: []officeTask{activeFTP}, limit: endsAtMove},
 	{name: "TFTP", paths: toServer(0), tasks: []officeTask{fetchByTFTP}},
 	{name: "NFS", paths: toServer(0), tasks: []officeTask{listByNFS, holdNFS}},
 	{name: "calls", paths: toServer(0), tasks: []officeTask{callWithAudio}},
@@ -58,21 +66,21 @@ var officeWorkload = []officeWork{
 
 // officeMoments are the events between the two uses of each session, in their order.
 var officeMoments = []struct {
-	name   string
-	happen func(officeVPN)
+	name         string
+	happen       func(officeVPN)
+	movesAddress bool
 }{
-	{"at rest", func(officeVPN) {}},
-	{"rebalancing", officeVPN.rebalance},
-	{"rolling update", officeVPN.update},
+	{"at rest", func(officeVPN) {}, false},
+	{"rebalancing", officeVPN.rebalance, false},
+	{"rolling update", officeVPN.update, true},
 }
 
 // TestLabOffice compares the cluster with one plain WireGuard server. It reads the table "Compared with one server" in
 // docs/setups.md, and checks each cell by IPv4 and IPv6: at rest, through a rebalancing and through a rolling update.
-// "yes" means that the work always succeeds, and "no" that it never does.
 func TestLabOffice(t *testing.T) {
 	labtest.SkipUnlessLong(t, "a lab runs in real time")
 	testenv.NeedPrograms(t, "vsftpd", "in.tftpd", "ganesha.nfsd", "nfs-ls", "curl")
-	works := readOfficeTable(t)
+	cells := readOfficeTable(t)
 	for column, setup := range officeSetups {
 		t.Run(setup.name, func(t *testing.T) {
 			patient(t)
@@ -80,15 +88,17 @@ func TestLabOffice(t *testing.T) {
 			for _, moment := range officeMoments {
 				sessions := o.workThrough(moment.happen)
 				for row, work := range officeWorkload {
-					o.judge(moment.name+": "+work.name, sessions[row], works[row][column])
+					if cell := cells[row][column]; cell != endsAtMove || !moment.movesAddress {
+						o.judge(moment.name+": "+work.name, sessions[row], cell != neverWorks)
+					}
 				}
 			}
 		})
 	}
 }
 
-// readOfficeTable returns, by row and column, whether docs/setups.md says that a work is possible in a set-up.
-func readOfficeTable(t *testing.T) (works [][]bool) {
+// readOfficeTable returns the cells of the table in docs/setups.md, by row and column.
+func readOfficeTable(t *testing.T) (rows [][]string) {
 	page, err := os.ReadFile("../../docs/setups.md")
 	if err != nil {
 		t.Fatal(err)
@@ -108,16 +118,14 @@ func readOfficeTable(t *testing.T) (works [][]bool) {
 		if cells[0] != work.name || len(cells) != 1+len(officeSetups) {
 			t.Fatalf("want the row %q with %d cells: %s", work.name, len(officeSetups), lines[i])
 		}
-		var row []bool
 		for column, cell := range cells[1:] {
-			if cell != "yes" && (cell != "**no**" || !work.limit || column == 0) {
+			if cell != alwaysWorks && (cell != work.limit || work.limit == "" || column == 0) {
 				t.Fatalf("%s, %s: %q is neither yes nor a known limit", work.name, officeSetups[column].name, cell)
 			}
-			row = append(row, cell == "yes")
 		}
-		works = append(works, row)
+		rows = append(rows, cells[1:])
 	}
-	return works
+	return rows
 }
 
 // An officeSession is one task on one path.

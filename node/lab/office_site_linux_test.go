@@ -32,9 +32,9 @@ const (
 
 // fileServers start the servers in the directory $0. All checks of a client's address and port are switched on.
 var fileServers = map[uint16]string{
-	ftpPort: `mkdir empty; printf '%s\n' listen_ipv6=YES anonymous_enable=YES no_anon_password=YES ftp_username=daemon \
-		connect_from_port_20=YES "anon_root=$0/files" "secure_chroot_dir=$0/empty" seccomp_sandbox=NO >vsftpd.conf
-		vsftpd "$0/vsftpd.conf" & wait $!`, // vsftpd cannot be process 1
+	ftpPort: `mkdir /run/empty; printf '%s\n' listen_ipv6=YES anonymous_enable=YES no_anon_password=YES ftp_username=daemon \
+		connect_from_port_20=YES "anon_root=$0/files" secure_chroot_dir=/run/empty seccomp_sandbox=NO >/run/vsftpd.conf
+		vsftpd /run/vsftpd.conf & wait $!`, // vsftpd cannot be process 1
 	tftpPort: `exec in.tftpd --foreground --secure "$0/files"`,
 	nfsPort: `mkdir recovery; cat >nfs.conf <<-END
 		NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }
@@ -105,7 +105,7 @@ func newOfficeSite(t *testing.T, start func(*officeSite) officeVPN) *officeSite 
 	return o
 }
 
-// startServers starts the file servers on the first server, and a responder on both servers.
+// startServers starts the file servers on the first server, FTP on the second, and a responder on both.
 func (o *officeSite) startServers() {
 	dir, err := os.MkdirTemp("", "office") // unlike t.TempDir, the servers' users can reach it
 	o.must(err)
@@ -113,18 +113,16 @@ func (o *officeSite) startServers() {
 	o.must(os.Chmod(dir, 0o755))
 	o.must(os.Mkdir(filepath.Join(dir, "files"), 0o755))
 	o.must(os.WriteFile(filepath.Join(dir, "files", "file"), []byte(servedFile), 0o644))
-	host := o.servers[0]
-	for port, script := range fileServers {
-		host.Start(fmt.Sprint("server-", port), nil, contained(dir, script)...)
-	}
-	for port := range fileServers {
-		o.lab.Eventually(recoverLimit, fmt.Sprint("a server listens at port ", port), func() bool {
-			o.lab.Observe(100 * time.Millisecond)
-			return host.Run("ss", "-Hlntu", fmt.Sprint("sport = ", port)) != ""
-		})
-	}
-	for _, server := range o.servers {
-		startResponder(server.Node, server.addrs)
+	for i, ports := range [][]uint16{{ftpPort, tftpPort, nfsPort}, {ftpPort}} {
+		host := o.servers[i]
+		for _, port := range ports {
+			host.Start(fmt.Sprint("server-", port), nil, contained(dir, fileServers[port])...)
+			o.lab.Eventually(recoverLimit, fmt.Sprint(host.Name, " listens at port ", port), func() bool {
+				o.lab.Observe(100 * time.Millisecond)
+				return host.Run("ss", "-Hlntu", fmt.Sprint("sport = ", port)) != ""
+			})
+		}
+		startResponder(host.Node, host.addrs)
 	}
 }
 
@@ -229,8 +227,9 @@ type officeCluster struct {
 	first *labtest.Gateway // serves all devices until the rebalancing
 }
 
-// startOfficeCluster starts a cluster with one rule: the desks may connect to devices. The devices will be at a gateway
-// that does not hold the virtual address. So one desk routes by the owner, one by the holder, and one by neither.
+// startOfficeCluster starts a cluster whose rules admit the desks to devices, and the second server for active FTP.
+// The devices will be at a gateway that does not hold the virtual address. So one desk routes by the owner, one by the
+// holder, and one by neither.
 func startOfficeCluster(o *officeSite) *officeCluster {
 	c := &officeCluster{serverSite: o.serverSite}
 	for range 3 {
@@ -247,6 +246,9 @@ func startOfficeCluster(o *officeSite) *officeCluster {
 		for _, a := range desk.addrs {
 			c.gws[0].CLI("rule", "allow", "--from", a.String(), "--to", "devices")
 		}
+	}
+	for _, a := range o.servers[1].addrs {
+		c.gws[0].CLI("rule", "allow", "--from", a.String(), "--to", "devices:tcp/1024-65535")
 	}
 	return c
 }
