@@ -134,7 +134,10 @@ func (s *Server) openSockets(ctx context.Context, a netip.Addr) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var g errgroup.Group
 	g.Go(func() error { s.serveNetworkUDP(ctx, sockets.UDP); return nil })
-	g.Go(func() error { serveTCP(ctx, sockets.TCP, netip.Addr.Unmap, noBranch, packed(s.answerNetwork)); return nil })
+	g.Go(func() error {
+		serveTCP(ctx, sockets.TCP, netip.Addr.Unmap, noBranch, packed(s.answerNetwork))
+		return nil
+	})
 	s.networks.open[a] = func() {
 		cancel()
 		_ = g.Wait() // the servers return no error
