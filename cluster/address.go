@@ -228,7 +228,7 @@ type addressConflicts map[string]time.Time
 
 func (c addressConflicts) load(txn snapshot) {
 	for _, at := range []byte{atAddressConflict, atMissingAddress} {
-		it := txn.NewIterator(crdt.KeysOnly([]byte{at}))
+		it := txn.NewIterator(crdt.Prefixed([]byte{at}))
 		for it.Rewind(); it.Valid(); it.Next() {
 			c.note(string(it.Item().Key()), true)
 		}
@@ -387,7 +387,7 @@ type AddressClaim struct {
 // seconds after a partition heals.
 func (s *Store) AddressConflicts() (all []AddressClaim, err error) {
 	err = s.View(func(txn snapshot) error {
-		it := txn.NewIterator(crdt.KeysOnly([]byte{atAddressConflict}))
+		it := txn.NewIterator(crdt.Prefixed([]byte{atAddressConflict}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			a, ok := netip.AddrFromSlice(it.Item().KeyCopy(nil)[1:])

@@ -236,14 +236,11 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 				return err
 			}
 			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion, crdt.MetaEpochs, crdt.MetaEpochSummary}
-			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {
 				continue // like a missing counter
-			}
-			if k[0] == crdt.AtDot {
-				v = []byte{} // only the writer marks a dot
 			}
 			all[string(k)] = v
 		}

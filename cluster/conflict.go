@@ -159,7 +159,7 @@ func derivedID(reason Reason, what string) string {
 
 // sameNames finds names that several devices have.
 func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
-	it := txn.NewIterator(crdt.KeysOnly(nameKey(prefix)))
+	it := txn.NewIterator(crdt.Prefixed(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if it.Item().ValueSize() <= int64(len(Key{})) {

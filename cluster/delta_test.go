@@ -15,28 +15,20 @@ import (
 // journal collects all cells that a replica writes.
 func journal(s *Store, written map[crdt.ReplicaID]map[uint64][]crdt.PlacedCell) error {
 	return s.View(func(txn snapshot) error {
-		it := txn.NewIterator(crdt.KeysOnly([]byte{crdt.AtDot}))
-		defer it.Close()
-		for it.Rewind(); it.Valid(); it.Next() {
-			a, seq, r, field, _ := crdt.CutDot(it.Item().Key())
-			if a != s.Replica() {
-				continue
-			}
-			e, err := crdt.ReadEntity(txn, r)
-			if err != nil {
-				return err
-			}
+		a := s.Replica()
+		return crdt.EachDot(txn, a[:], nil, func(r ref, _ *entity, c *cell) bool {
+			seq := c.Seq
 			if written[a] == nil {
 				written[a] = map[uint64][]crdt.PlacedCell{}
 			}
-			rec := crdt.PlacedCell{Ref: r, Cell: *e.Get(field)}
+			rec := crdt.PlacedCell{Ref: r, Cell: *c}
 			if !slices.ContainsFunc(written[a][seq], func(o crdt.PlacedCell) bool {
 				return o.Ref == rec.Ref && bytes.Equal(o.Cell.Raw, rec.Cell.Raw)
 			}) {
 				written[a][seq] = append(written[a][seq], rec)
 			}
-		}
-		return nil
+			return true
+		})
 	})
 }
 

@@ -251,7 +251,7 @@ func (t *tx) checkKeyUnshared(key Key) error {
 
 // sharedKeys returns a conflict for each key that several devices have.
 func sharedKeys(txn snapshot) (all []Conflict, err error) {
-	it := txn.NewIterator(crdt.KeysOnly([]byte{atSharedKey}))
+	it := txn.NewIterator(crdt.Prefixed([]byte{atSharedKey}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		var key Key
@@ -314,7 +314,7 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 		if err != nil || len(head) == 0 || len(head) > len(Key{}) {
 			return nil // not the beginning of a key
 		}
-		it := txn.NewIterator(crdt.KeysOnly(crdt.KeyAt(atKey, head)))
+		it := txn.NewIterator(crdt.Prefixed(crdt.KeyAt(atKey, head)))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
 			if k := it.Item().Key()[1:]; len(k) == len(Key{}) && strings.HasPrefix(KeyString(Key(k)), text) {

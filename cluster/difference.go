@@ -59,13 +59,16 @@ func (s *Store) Differences(digest []byte) (all []Difference, err error) {
 	}
 	err = s.View(func(txn snapshot) error {
 		missing, cells := map[ref][]string{}, 0
-		crdt.EachDot(txn, nil, theirs, func(r ref, field string) bool {
-			if isObject(r, field) {
-				missing[r] = append(missing[r], field)
+		err := crdt.EachDot(txn, nil, theirs, func(r ref, _ *entity, c *cell) bool {
+			if isObject(r, c.Field) {
+				missing[r] = append(missing[r], c.Field)
 				cells++
 			}
 			return cells < crdt.MaxMissing
 		})
+		if err != nil {
+			return err
+		}
 		for _, r := range sortedKeys(missing) {
 			d, err := differenceOf(txn, r, missing[r])
 			if err != nil {

@@ -160,7 +160,7 @@ func (s *Store) poolInUse(c *configSnapshot) (Pool, error) {
 func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
 	err = s.View(func(txn snapshot) error {
 		first := addressKey(prefix.Masked().Addr())
-		it := txn.NewIterator(crdt.KeysOnly(first[:1+prefix.Bits()/8]))
+		it := txn.NewIterator(crdt.Prefixed(first[:1+prefix.Bits()/8]))
 		defer it.Close()
 		for it.Seek(first); it.Valid(); it.Next() {
 			a, _ := netip.AddrFromSlice(it.Item().Key()[1:])

@@ -76,20 +76,8 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 // writesBy lists the entities with cells of gateway n that the vector does not cover, and that a function selects.
 func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell) bool) (all []WrittenEntity, err error) {
 	found := map[ref]*WrittenEntity{}
-	var last ref
-	var e *entity // the entity that was read last; a transaction's cells of one entity are adjacent
-	crdt.EachDot(txn, n[:], after, func(r ref, field string) bool {
-		if (string(r.ID()) == string(n[:]) && kindOf(r).automatic) || hasFlag(r, field, unreviewed) {
-			return true
-		}
-		if r != last {
-			if e, err = crdt.ReadEntity(txn, r); err != nil {
-				return false
-			}
-			last = r
-		}
-		c := e.Get(field)
-		if c == nil || !selects(c) {
+	err = crdt.EachDot(txn, n[:], after, func(r ref, e *entity, c *cell) bool {
+		if (string(r.ID()) == string(n[:]) && kindOf(r).automatic) || hasFlag(r, c.Field, unreviewed) || !selects(c) {
 			return true
 		}
 		w := found[r]
@@ -97,7 +85,7 @@ func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell)
 			w = &WrittenEntity{Ref: currentRef(r, e), Name: titleOf(r, e), By: n}
 			found[r] = w
 		}
-		if w.Fields = append(w.Fields, labelOf(r, field)); c.Stamp.WallTime().After(w.At) {
+		if w.Fields = append(w.Fields, labelOf(r, c.Field)); c.Stamp.WallTime().After(w.At) {
 			w.At = c.Stamp.WallTime()
 		}
 		return true

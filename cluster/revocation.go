@@ -18,24 +18,18 @@ func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int
 		return 0, err
 	}
 	found := map[ref]struct{}{}
-	err := s.View(func(txn snapshot) (err error) {
+	err := s.View(func(txn snapshot) error {
 		cells := 0
-		crdt.EachDot(txn, nil, theirs, func(r ref, field string) bool {
-			if !hasFlag(r, field, revokes) {
+		return crdt.EachDot(txn, nil, theirs, func(r ref, e *entity, c *cell) bool {
+			if !hasFlag(r, c.Field, revokes) {
 				return true
 			}
-			var e *entity
-			if e, err = crdt.ReadEntity(txn, r); err != nil {
-				return false
-			}
-			c := e.Get(field)
-			if c != nil && c.Stamp.Replica.Node() != gateway && c.Seq <= limit[c.Stamp.Replica] && isRevocation(r, e, c) {
+			if c.Stamp.Replica.Node() != gateway && c.Seq <= limit[c.Stamp.Replica] && isRevocation(r, e, c) {
 				found[r] = struct{}{}
 			}
 			cells++
 			return cells < crdt.MaxMissing
 		})
-		return err
 	})
 	return len(found), err
 }

@@ -114,19 +114,34 @@ func (w *world) examine(g *testGateway) {
 	}
 }
 
-// known checks that every cell on a disk was written by its replica and that no dot was used twice, and records new
-// cells.
-func (w *world) known(g *testGateway) {
-	own := map[crdt.ReplicaID]uint64{} // heads before
+// indexedCells returns the cells that the dots on a disk lead to, and checks that each dot leads to a cell.
+func (w *world) indexedCells(g *testGateway) (cells []crdt.PlacedCell) {
 	for k := range g.disk {
 		if k[0] != crdt.AtDot {
 			continue
 		}
-		a, seq, r, field, _ := crdt.CutDot([]byte(k))
-		c := g.entity(r).Get(field)
-		if c == nil || c.Stamp.Replica != a || c.Seq != seq {
+		a, seq, r, _ := crdt.CutDot([]byte(k))
+		before := len(cells)
+		for _, c := range g.entity(r).Cells {
+			if c.Stamp.Replica == a && c.Seq == seq {
+				cells = append(cells, crdt.PlacedCell{Ref: r, Cell: c})
+			}
+		}
+		if len(cells) == before {
 			w.fail("gateway %d: the dot %q is of no cell", g.i, k)
 		}
+	}
+	return cells
+}
+
+// known checks that every cell on a disk was written by its replica and that no dot was used twice, and records new
+// cells.
+func (w *world) known(g *testGateway) {
+	own := map[crdt.ReplicaID]uint64{} // heads before
+	for _, p := range w.indexedCells(g) {
+		r, c := p.Ref, &p.Cell
+		a, seq, field := c.Stamp.Replica, c.Seq, c.Field
+		k := string(crdt.DotKey(r, c)) + field
 		by := w.journal.of(a)
 		if d := by.dots[k]; d != nil {
 			if !bytes.Equal(d.raw, c.Raw) {

@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 3
+const protoMax = 4

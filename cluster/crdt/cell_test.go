@@ -1,7 +1,6 @@
 package crdt
 
 import (
-	"bytes"
 	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
@@ -87,34 +86,6 @@ func TestMergeAccounts(t *testing.T) {
 			}
 		}
 	})
-}
-
-func TestCellRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		for _, c := range someCells(t) {
-			got, err := decodeCell(c.Raw)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if got.Compare(&c) != 0 || got.Field != c.Field || got.Seq != c.Seq || !bytes.Equal(got.Value, c.Value) {
-				t.Fatalf("got %+v, want %+v", got, c)
-			}
-		}
-	})
-}
-
-// TestUnknownKeysStay: a cell of a newer version keeps its unknown fields.
-func TestUnknownKeysStay(t *testing.T) {
-	a := NewReplicaID(testNode(0), 1)
-	raw, err := Encoder.Marshal(map[int]any{1: "name", 2: 1, 4: 5, 5: a[:], 6: 1, 8: []byte("x"), 77: "future"})
-	check(t, err)
-	c, err := decodeCell(raw)
-	check(t, err)
-	e, err := DecodeEntity(merged(c).Encode())
-	check(t, err)
-	if !bytes.Equal(e.Cells[0].Raw, raw) {
-		t.Error("the cell was changed")
-	}
 }
 
 // TestEditsSurviveABadClock: sixteen writers edit fifty fields, one of them with a clock that is an hour fast. An

@@ -5,8 +5,6 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
-
-	"github.com/fxamacker/cbor/v2"
 )
 
 // A conflict records a write that was overwritten by a concurrent write. The replica that merges both writes stores the conflict in
@@ -30,7 +28,7 @@ type wireLostWrite struct {
 	_       struct{} `cbor:",toarray"`
 	Kind    string
 	ID      []byte
-	Cell    cbor.RawMessage
+	Cell    []byte
 	Omitted bool // the cell's value was too large
 }
 

@@ -170,9 +170,6 @@ func contents(t testing.TB, s *Store, first ...byte) map[string]string {
 		for it.Rewind(); it.Valid(); it.Next() {
 			if k := it.Item().Key(); slices.Contains(first, k[0]) {
 				all[string(k)] = string(must(it.Item().ValueCopy(nil)))
-				if k[0] == AtDot {
-					all[string(k)] = "" // only the writer marks a dot
-				}
 			}
 		}
 		return nil

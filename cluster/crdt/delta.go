@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-
-	"github.com/fxamacker/cbor/v2"
 )
 
 const (
@@ -26,22 +24,66 @@ const (
 //
 // If more than MaxReplicas entries advance, the parts before the last carry some of them.
 type wirePart struct {
-	Delta  uint64           `cbor:"1,keyasint"` // random, the same in all parts
-	Index  uint64           `cbor:"2,keyasint"`
-	Last   bool             `cbor:"3,keyasint,omitempty"`
-	Cells  []wirePlacedCell `cbor:"4,keyasint,omitempty"`
-	From   *wireSummary     `cbor:"5,keyasint,omitempty"`
-	To     *wireVector      `cbor:"6,keyasint,omitempty"`
-	Proof  []byte           `cbor:"7,keyasint,omitempty"` // see epochs.go
-	Epochs *wireEpochs      `cbor:"8,keyasint,omitempty"`
+	Delta  uint64       `cbor:"1,keyasint"` // random, the same in all parts
+	Index  uint64       `cbor:"2,keyasint"`
+	Last   bool         `cbor:"3,keyasint,omitempty"`
+	Cells  []wireCells  `cbor:"4,keyasint,omitempty"`
+	From   *wireSummary `cbor:"5,keyasint,omitempty"`
+	To     *wireVector  `cbor:"6,keyasint,omitempty"`
+	Proof  []byte       `cbor:"7,keyasint,omitempty"` // see epochs.go
+	Epochs *wireEpochs  `cbor:"8,keyasint,omitempty"`
 }
 
-// wirePlacedCell is a cell with its entity.
-type wirePlacedCell struct {
-	_    struct{} `cbor:",toarray"`
-	Kind string
-	ID   []byte
-	Cell cbor.RawMessage
+// wireCells holds some cells of one entity.
+type wireCells struct {
+	_     struct{} `cbor:",toarray"`
+	Kind  string
+	ID    []byte
+	Cells []byte // a list of cells, see encoding.go
+}
+
+// encodePlaced encodes the cells of a part. Adjacent cells of one entity share an element of the result.
+func encodePlaced(cells []PlacedCell) (all []wireCells) {
+	var previous []byte
+	for i := range cells {
+		c := &cells[i]
+		if i == 0 || c.Ref != cells[i-1].Ref {
+			all = append(all, wireCells{Kind: c.Ref.Kind(), ID: c.Ref.ID()})
+			previous = nil
+		}
+		w := &all[len(all)-1]
+		w.Cells = appendCell(w.Cells, previous, c.Cell.Raw)
+		previous = c.Cell.Raw
+	}
+	return all
+}
+
+// decodePlaced decodes the cells of a part: at most maxPartCells, whose encodings have at most MaxPart bytes in all. An error wraps
+// ErrInvalidPart.
+func decodePlaced(all []wireCells) ([]PlacedCell, error) {
+	count, size := 0, 0
+	for _, w := range all {
+		n, bytes, err := measureCells(w.Cells, MaxPart-size)
+		if err != nil {
+			return nil, err
+		}
+		count, size = count+n, size+bytes
+		if n == 0 || count > maxPartCells || len(w.Kind) == 0 || len(w.Kind) > maxKind || len(w.ID) == 0 || len(w.ID) > MaxID {
+			return nil, fmt.Errorf("%w: cells out of bounds", ErrInvalidPart)
+		}
+	}
+	placed := make([]PlacedCell, 0, count)
+	for _, w := range all {
+		cells, err := decodeCells(w.Cells, MaxPart)
+		if err != nil {
+			return nil, err
+		}
+		r := RefOf(w.Kind, w.ID)
+		for i := range cells {
+			placed = append(placed, PlacedCell{r, cells[i]})
+		}
+	}
+	return placed, nil
 }
 
 // Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells are read
@@ -120,66 +162,39 @@ type packer struct {
 	id    [8]byte
 	index uint64
 
-	part, transaction         []wirePlacedCell // cells of finished transactions, and of the current one
+	part, transaction         []PlacedCell // cells of finished transactions, and of the current one
 	partSize, transactionSize int
-
-	entityRef Ref // last entity read
-	entity    *Entity
 }
 
 // addMissing adds the cells that the given version vector does not cover, replica by replica.
 func (p *packer) addMissing(txn Snapshot, from Vector) error {
-	it := txn.NewIterator(KeysOnly([]byte{AtDot}))
-	defer it.Close()
-	var at ReplicaID
-	var seq uint64
-	for it.Rewind(); it.Valid(); {
-		a, n, r, field, ok := CutDot(it.Item().Key())
-		if !ok {
-			it.Next()
-			continue
-		}
-		if known := from[a]; n <= known {
-			it.Seek(dotsAbove(a, known))
-			continue
-		}
-		if a != at || n != seq {
-			if err := p.pack(); err != nil {
-				return err
-			}
-			at, seq = a, n
-		}
-		if err := p.add(txn, r, field); err != nil {
-			return err
-		}
-		it.Next()
+	var packErr error
+	err := EachDot(txn, nil, from, func(r Ref, _ *Entity, c *Cell) bool {
+		packErr = p.add(r, c)
+		return packErr == nil
+	})
+	if err != nil {
+		return err
+	}
+	if packErr != nil {
+		return packErr
 	}
 	return p.pack()
 }
 
-func (p *packer) add(r Reader, at Ref, field string) error {
-	if p.entity == nil || p.entityRef != at {
-		e, err := ReadEntity(r, at)
-		if err != nil {
+// add adds a cell to the current transaction, or begins the next transaction with it.
+func (p *packer) add(r Ref, c *Cell) error {
+	if len(p.transaction) > 0 && p.transaction[0].Cell.dot() != c.dot() {
+		if err := p.pack(); err != nil {
 			return err
 		}
-		p.entityRef, p.entity = at, e
 	}
-	c := p.entity.Get(field)
-	if c == nil {
-		return fmt.Errorf("index lists a missing cell of %s", at.Kind())
-	}
-	if full := p.addCell(wirePlacedCell{Kind: at.Kind(), ID: at.ID(), Cell: c.Raw}); full {
+	p.transaction = append(p.transaction, PlacedCell{r, *c})
+	p.transactionSize += len(r) + len(c.Raw) + cellOverhead
+	if p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2 {
 		return p.pack() // oversized transaction, written by a program version with other limits
 	}
 	return nil
-}
-
-// addCell adds a cell to the current transaction.
-func (p *packer) addCell(c wirePlacedCell) (full bool) {
-	p.transaction = append(p.transaction, c)
-	p.transactionSize += 2 + len(c.Kind) + len(c.ID) + len(c.Cell) + cellOverhead // a ref has two length bytes
-	return p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2
 }
 
 // pack adds the current transaction to the part, or starts a new part with it.
@@ -193,7 +208,7 @@ func (p *packer) pack() error {
 		}
 	}
 	p.part, p.partSize = append(p.part, p.transaction...), p.partSize+p.transactionSize
-	p.transaction, p.transactionSize = nil, 0
+	p.transaction, p.transactionSize = p.transaction[:0], 0
 	return nil
 }
 
@@ -215,13 +230,13 @@ func (p *packer) last(from vectorSummary, to Vector) error {
 }
 
 func (p *packer) send(w wirePart) error {
-	w.Delta, w.Index, w.Cells, w.Proof = binary.BigEndian.Uint64(p.id[:]), p.index, p.part, p.proof
+	w.Delta, w.Index, w.Cells, w.Proof = binary.BigEndian.Uint64(p.id[:]), p.index, encodePlaced(p.part), p.proof
 	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return fmt.Errorf("encode delta: %w", err)
 	}
 	p.index++
-	p.part, p.partSize = nil, 0
+	p.part, p.partSize = p.part[:0], 0
 	if !p.yield(b, nil) {
 		return errStopped
 	}

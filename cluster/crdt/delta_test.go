@@ -214,7 +214,7 @@ func wirePartOf(t *testing.T, w wirePart, fields map[string]int) []byte {
 		c := Cell{
 			Field: f, Stamp: Stamp{1, NewReplicaID(testNode(50), 1)}, Seq: seq, Value: make([]byte, fields[f]),
 		}.Encoded()
-		w.Cells = append(w.Cells, wirePlacedCell{Kind: "setting", ID: []byte("large"), Cell: c.Raw})
+		w.Cells = append(w.Cells, encodePlaced([]PlacedCell{{settingRef("large"), c}})...)
 	}
 	b, err := Encoder.Marshal(w)
 	check(t, err)
@@ -377,8 +377,8 @@ func FuzzPart(f *testing.F) {
 				if back.Cells[i].Compare(&e.Cells[i]) != 0 {
 					t.Fatalf("cell %d of %q came back otherwise", i, r)
 				}
-				a, seq, at, field, ok := CutDot(DotKey(r, &e.Cells[i]))
-				if !ok || a != e.Cells[i].Stamp.Replica || seq != e.Cells[i].Seq || at != r || field != e.Cells[i].Field {
+				a, seq, at, ok := CutDot(DotKey(r, &e.Cells[i]))
+				if !ok || a != e.Cells[i].Stamp.Replica || seq != e.Cells[i].Seq || at != r {
 					t.Fatalf("dot of cell %d of %q came back otherwise", i, r)
 				}
 			}

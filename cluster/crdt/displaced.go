@@ -8,8 +8,29 @@ import (
 
 // A replica remembers which cells it has written itself, even after another replica has displaced them. base.go says why.
 
-// The dot of a cell has the value markReceived if the cell names this gateway as its writer, but came from another replica.
-var markReceived = []byte{1}
+// receivedKey returns the key that marks a cell which names this gateway as its writer, but came from another replica. The mark is
+// for one cell and not for its whole write, because a thief can forge further cells of a genuine write.
+func receivedKey(r Ref, c *Cell) []byte { return append(c.dot().key(AtReceived, r), c.Field...) }
+
+// markReceived marks a cell that is being stored, if the cell needs the mark.
+func (t *Tx) markReceived(r Ref, c *Cell) {
+	if t.receiving && c.Stamp.Replica.Node() == t.Replica.Node() {
+		t.SetKey(receivedKey(r, c), []byte{1})
+	}
+}
+
+// unmarkReceived deletes the mark of a cell that is being removed, if the cell has a mark.
+func (t *Tx) unmarkReceived(r Ref, c *Cell) error {
+	if c.Stamp.Replica.Node() != t.Replica.Node() {
+		return nil
+	}
+	key := receivedKey(r, c)
+	mark, err := t.Get(key)
+	if mark != nil {
+		t.DeleteKey(key)
+	}
+	return err
+}
 
 // applyReceived merges a cell of another replica, and sets aside the cells of this gateway that it displaces.
 func (t *Tx) applyReceived(r Ref, c Cell) error {
@@ -23,8 +44,8 @@ func (t *Tx) wrote(r Ref, c *Cell) (bool, error) {
 	if c.Stamp.Replica.Node() != t.Replica.Node() {
 		return false, nil
 	}
-	mark, err := t.Get(DotKey(r, c))
-	return len(mark) == 0, err
+	mark, err := t.Get(receivedKey(r, c))
+	return mark == nil, err
 }
 
 // displacedCell is a write of this gateway that another replica has overwritten, or that was purged.

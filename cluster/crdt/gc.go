@@ -166,7 +166,7 @@ func (t *Tx) reindexTombstone(r Ref) error {
 // eachTombstone calls fn for each committed tombstone until it returns false.
 func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 	return s.read(func(txn Snapshot) error {
-		it := txn.NewIterator(KeysOnly([]byte{atTombstone}))
+		it := txn.NewIterator(Prefixed([]byte{atTombstone}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])

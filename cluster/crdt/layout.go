@@ -15,16 +15,18 @@ import (
 // and other names.
 //
 //	e ref                      an entity: its cells
-//	d replica seq ref field    the dot of a stored cell: its writer, and the number of the write
+//	d replica seq ref          the entity has cells of that write, see dot.go
 //	h replica                  the head of a replica: seq (8), number of its stored cells (8)
 //	g ref                      a tombstone, see gc.go
 //	W ref field                a cell of this gateway that another replica has displaced, see displaced.go
+//	R replica seq ref field    a cell that names this gateway as its writer, but came from another replica
 //	m name                     a number or text about the store itself
 const (
 	AtEntity    = 'e'
 	AtDot       = 'd'
 	AtHead      = 'h'
 	AtDisplaced = 'W'
+	AtReceived  = 'R'
 	atTombstone = 'g'
 )
 
@@ -45,32 +47,6 @@ func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 }
 
 func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
-
-func dotKeySize(r Ref, c *Cell) int { return 1 + len(c.Stamp.Replica) + 8 + len(r) + len(c.Field) }
-
-func DotKey(r Ref, c *Cell) []byte {
-	b := make([]byte, 0, dotKeySize(r, c))
-	b = append(append(b, AtDot), c.Stamp.Replica[:]...)
-	b = binary.BigEndian.AppendUint64(b, c.Seq)
-	b = append(b, r...)
-	return append(b, c.Field...)
-}
-
-// dotsAbove returns the seek key for the dots of replica a above seq.
-func dotsAbove(a ReplicaID, seq uint64) []byte {
-	return binary.BigEndian.AppendUint64(append([]byte{AtDot}, a[:]...), seq+1)
-}
-
-// CutDot splits a key made by DotKey.
-func CutDot(b []byte) (a ReplicaID, seq uint64, r Ref, field string, ok bool) {
-	if len(b) < 1+len(a)+8 {
-		return a, 0, "", "", false
-	}
-	a, b = ReplicaID(b[1:1+len(a)]), b[1+len(a):]
-	seq, b = binary.BigEndian.Uint64(b), b[8:]
-	r, b, ok = CutRef(b)
-	return a, seq, r, string(b), ok
-}
 
 func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
 
@@ -205,7 +181,7 @@ func EachIn(s Source, kind string, fn func(id []byte, e *Entity) error) error {
 func (s Snapshot) Entity(r Ref) (*Entity, error) { return ReadEntity(s, r) }
 
 func (s Snapshot) ListRefs(kind string, found map[Ref]struct{}) {
-	it := s.NewIterator(KeysOnly([]byte(string(AtEntity) + KindPrefix(kind))))
+	it := s.NewIterator(Prefixed([]byte(string(AtEntity) + KindPrefix(kind))))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:]); ok {
@@ -262,13 +238,13 @@ func EachEntity(txn Snapshot, prefix []byte, fn func(r Ref, e *Entity) error) er
 		if !ok {
 			continue
 		}
-		b, err := it.Item().ValueCopy(nil)
+		var e *Entity
+		err := it.Item().Value(func(b []byte) (err error) {
+			e, err = DecodeEntity(b)
+			return err
+		})
 		if err != nil {
 			return fmt.Errorf("read %s: %w", r.Kind(), err)
-		}
-		e, err := DecodeEntity(b)
-		if err != nil {
-			return err
 		}
 		if err := fn(r, e); err != nil {
 			return err
@@ -290,15 +266,7 @@ func (l layered) Get(key []byte) ([]byte, error) {
 	return l.below.Get(key)
 }
 
-// Prefixed iterates over the keys with a prefix, and their values.
-func Prefixed(prefix []byte) badger.IteratorOptions {
-	o := badger.DefaultIteratorOptions
-	o.Prefix, o.PrefetchSize = prefix, 32
-	return o
-}
-
-func KeysOnly(prefix []byte) badger.IteratorOptions {
-	return badger.IteratorOptions{Prefix: prefix}
-}
+// Prefixed iterates over the keys with a prefix. Values are read on demand: to prefetch them, Badger starts a goroutine for each.
+func Prefixed(prefix []byte) badger.IteratorOptions { return badger.IteratorOptions{Prefix: prefix} }
 
 func Number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }

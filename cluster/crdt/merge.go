@@ -37,7 +37,7 @@ type part struct {
 	purged    bool        // the missing cells have been dropped
 }
 
-// DecodePart decodes a part. The result retains b.
+// DecodePart decodes a part. An error wraps ErrInvalidPart.
 func DecodePart(b []byte) (part, error) {
 	if len(b) > MaxPart {
 		return part{}, fmt.Errorf("%w: part of %d bytes", ErrInvalidPart, len(b))
@@ -46,22 +46,15 @@ func DecodePart(b []byte) (part, error) {
 	if err := Decoder.Unmarshal(b, &w); err != nil {
 		return part{}, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
-	if len(w.Cells) > maxPartCells || w.Index >= MaxCount || (w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)) ||
+	if w.Index >= MaxCount || (w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)) ||
 		w.Last != (w.From != nil) || (w.Last && w.To == nil) {
 		return part{}, fmt.Errorf("%w: part out of bounds", ErrInvalidPart)
 	}
-	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]PlacedCell, len(w.Cells)), proof: w.Proof, epochs: w.Epochs}
-	for i, r := range w.Cells {
-		if len(r.Kind) == 0 || len(r.Kind) > maxKind || len(r.ID) == 0 || len(r.ID) > MaxID {
-			return part{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
-		}
-		c, err := decodeCell(r.Cell)
-		if err != nil {
-			return part{}, err
-		}
-		p.cells[i] = PlacedCell{RefOf(r.Kind, r.ID), c}
+	cells, err := decodePlaced(w.Cells)
+	if err != nil {
+		return part{}, err
 	}
-	var err error
+	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: cells, proof: w.Proof, epochs: w.Epochs}
 	if w.From != nil {
 		p.from, err = w.From.summary()
 	}
@@ -395,7 +388,7 @@ func (s *Store) RestorePart(data []byte) error {
 	return err
 }
 
-// DecodeCells returns the cells of a part, which point into b. An error wraps ErrInvalidPart.
+// DecodeCells returns the cells of a part. An error wraps ErrInvalidPart.
 func DecodeCells(b []byte) ([]PlacedCell, error) {
 	p, err := DecodePart(b)
 	return p.cells, err
@@ -412,11 +405,11 @@ func (s *Store) renewIncarnation() error {
 	s.newIncarnation()
 	s.log.Warn("another copy of this gateway has written to the cluster; using a new incarnation", "node", s.node)
 	for first := true; ; first = false {
-		dots, err := s.dotsOf(old, 256)
+		cells, err := s.writtenAs(old, 256)
 		if err != nil {
 			return err
 		}
-		if len(dots) == 0 && !first {
+		if len(cells) == 0 && !first {
 			return nil
 		}
 		err = s.SubmitNow(func(t *Tx) error {
@@ -426,7 +419,7 @@ func (s *Store) renewIncarnation() error {
 			}
 			h.Seq = 0
 			t.SetHead(old, h)
-			return t.rewrite(dots)
+			return t.rewrite(cells)
 		})
 		if err != nil {
 			return err
@@ -434,47 +427,39 @@ func (s *Store) renewIncarnation() error {
 	}
 }
 
-// dot identifies a stored cell.
-type dot struct {
-	ref   Ref
-	field string
-}
-
-// dotsOf returns up to limit cells that this store has written as the given replica.
-func (s *Store) dotsOf(a ReplicaID, limit int) (dots []dot, err error) {
+// writtenAs returns up to limit cells that this store has written as the given replica.
+func (s *Store) writtenAs(a ReplicaID, limit int) (cells []PlacedCell, err error) {
 	err = s.read(func(txn Snapshot) error {
-		it := txn.NewIterator(KeysOnly(KeyAt(AtDot, a[:])))
-		defer it.Close()
-		for it.Rewind(); it.Valid() && len(dots) < limit; it.Next() {
-			mark, err := it.Item().ValueCopy(nil)
-			if err != nil {
-				return err
+		t := s.NewTx(txn)
+		var markErr error
+		err := EachDot(txn, a[:], nil, func(r Ref, _ *Entity, c *Cell) bool {
+			var written bool
+			if written, markErr = t.wrote(r, c); written {
+				cells = append(cells, PlacedCell{r, *c})
 			}
-			if _, _, r, field, ok := CutDot(it.Item().Key()); ok && len(mark) == 0 {
-				dots = append(dots, dot{r, field})
-			}
-		}
-		return nil
+			return markErr == nil && len(cells) < limit
+		})
+		return errors.Join(err, markErr)
 	})
-	return dots, err
+	return cells, err
 }
 
 // rewrite writes the given cells again under the current incarnation. It writes as many as fit in a transaction, but at least
 // one.
-func (t *Tx) rewrite(dots []dot) error {
-	for _, d := range dots {
-		e, err := t.Entity(d.ref)
+func (t *Tx) rewrite(cells []PlacedCell) error {
+	for _, old := range cells {
+		e, err := t.Entity(old.Ref)
 		if err != nil {
 			return err
 		}
-		c := e.Get(d.field)
+		c := e.Get(old.Cell.Field)
 		if c == nil {
 			continue
 		}
 		if t.written > maxTransaction/2 {
 			return nil
 		}
-		if err := t.Write(d.ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value, Suspended: c.Suspended}); err != nil {
+		if err := t.Write(old.Ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value, Suspended: c.Suspended}); err != nil {
 			return err
 		}
 	}

@@ -61,7 +61,7 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 			return err
 		}
 		p.proof = st.Proof
-		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
+		it := txn.NewIterator(Prefixed([]byte{AtEntity}))
 		defer it.Close()
 		for it.Seek(append([]byte{AtEntity}, after...)); it.Valid(); it.Next() {
 			r, _, ok := CutRef(it.Item().Key()[1:])
@@ -81,7 +81,7 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 				return nil
 			}
 			for i := range e.Cells {
-				p.part = append(p.part, wirePlacedCell{Kind: r.Kind(), ID: r.ID(), Cell: e.Cells[i].Raw})
+				p.part = append(p.part, PlacedCell{r, e.Cells[i]})
 			}
 			p.partSize, upTo = p.partSize+size, []byte(r)
 			if full {
@@ -143,30 +143,12 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 				ahead += seq - mine
 			}
 		}
-		EachDot(txn, nil, theirs, func(Ref, string) bool { cells++; return cells < MaxMissing })
-		return nil
+		return EachDot(txn, nil, theirs, func(Ref, *Entity, *Cell) bool {
+			cells++
+			return cells < MaxMissing
+		})
 	})
 	return cells, ahead, err
-}
-
-// EachDot calls fn for each cell that the vector v does not cover, until fn returns false. It visits only the replicas whose IDs
-// have the prefix given in writer.
-func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string) bool) {
-	it := txn.NewIterator(KeysOnly(KeyAt(AtDot, writer)))
-	defer it.Close()
-	for it.Rewind(); it.Valid(); {
-		a, n, r, field, ok := CutDot(it.Item().Key())
-		switch {
-		case !ok:
-			it.Next()
-		case n <= v[a]:
-			it.Seek(dotsAbove(a, v[a]))
-		case !fn(r, field):
-			return
-		default:
-			it.Next()
-		}
-	}
 }
 
 // SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still differ.

@@ -23,8 +23,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 3 were never released.
-const Format = 4
+// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 4 were never released.
+const Format = 5
 
 var (
 	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
@@ -320,7 +320,7 @@ func (s *Store) Changed() <-chan struct{} { return s.changed }
 // IsEmpty reports whether the store has neither entities nor a chain.
 func (s *Store) IsEmpty() (blank bool, err error) {
 	err = s.View(func(txn Snapshot) error {
-		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
+		it := txn.NewIterator(Prefixed([]byte{AtEntity}))
 		defer it.Close()
 		it.Rewind()
 		st, err := readSummary(txn)

@@ -8,7 +8,7 @@ import (
 
 // Format 2 has no chain, so its evictions would be forgotten.
 func TestOtherFormat(t *testing.T) {
-	for _, format := range []uint64{2, Format + 1} {
+	for _, format := range []uint64{2, Format - 1, Format + 1} {
 		dir := t.TempDir()
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
 		check(t, s.flush(Overlay{string(MetaFormat): Number(format)}))
@@ -35,18 +35,20 @@ func TestStoredEntityMayHaveManyCells(t *testing.T) {
 	}
 }
 
-// Deleting an entity writes one small cell, but removes the dot of each of its cells.
+// Deleting an entity writes one small cell, but removes the dot of each write to the entity.
 func TestDryRunCountsDots(t *testing.T) {
-	const cells = 1000 // of each entity
+	const writes = 1000 // to each entity
 	s := openReplica(t, 0)
 	var refs []Ref
-	for i := range maxEntries / cells {
+	for i := range maxEntries / writes {
 		r := settingRef(strconv.Itoa(i))
 		refs = append(refs, r)
 		check(t, s.Submit(t.Context(), func(tx *Tx) error {
 			err := tx.Create(r)
-			for field := range cells {
-				err = errors.Join(err, tx.Put(r, strconv.Itoa(field), nil))
+			for seq := range uint64(writes) {
+				c := Cell{Field: strconv.FormatUint(seq, 10), Generation: tx.Stored(r).Generation(), Seq: seq + 1}
+				c.Stamp = Stamp{1, NewReplicaID(testNode(1), 1)}
+				err = errors.Join(err, tx.apply(r, c.Encoded()))
 			}
 			return err
 		}))

@@ -13,7 +13,7 @@ func (h TestHooks) Overwrite(o Overlay) error { return h.Store.flush(o) }
 // Reload reads the database again, as Open does. It must precede Run.
 func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now) }
 
-// SetPartSize sets the size in bytes at which Delta starts a new part. It must precede Run.
+// SetPartSize sets the size in bytes at which Delta starts a new part. It must not be called during a Delta.
 func (h TestHooks) SetPartSize(n int) { h.Store.part = n }
 
 // InterceptCommits replaces the function that writes each group and reports the result on done. It must precede Run.

@@ -32,9 +32,7 @@ type Tx struct {
 	rolledBack map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
 
 	receiving bool // the cell that is being applied comes from another replica
-
-	dry            bool // in a dry run, cells are not hashed, and dot keys are counted but not written
-	dots, dotBytes int  // number and size in bytes of the dot keys that a dry run did not write
+	dry       bool // in a dry run, cells are not hashed
 }
 
 // txHead is a head cached in a transaction.
@@ -53,8 +51,7 @@ func (s *Store) NewTx(read Source) *Tx {
 }
 
 // DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in the
-// given overlay. On success, its own writes are added to that overlay, except the dots and the state hash: later dry runs do not read
-// them.
+// given overlay. On success, its own writes are added to that overlay, except the state hash: later dry runs do not read it.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), s.clock.now()
 	t.group, t.Time, t.stampLimit = earlier, WallTime(now), stampLimit(now)
@@ -75,7 +72,7 @@ func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error
 
 // size returns the bytes that a finished transaction writes, and ErrTooLarge (wrapped) if they do not fit one commit.
 func (t *Tx) size() (int, error) {
-	entries, size := len(t.mine)+t.dots, t.mine.bytes()+t.dotBytes
+	entries, size := len(t.mine), t.mine.bytes()
 	if entries > maxEntries || size > maxBytes {
 		return size, fmt.Errorf("transaction of %d entries and %d bytes: %w", entries, size, ErrTooLarge)
 	}
@@ -183,7 +180,7 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	return t.account(r, &c, 1)
 }
 
-// account adds a cell to the cell count, the dots and the state hash (n = 1), or removes it (n = -1).
+// account adds a cell to the cell count, the state hash and the marks of received cells (n = 1), or removes it (n = -1).
 func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h, err := t.head(c.Stamp.Replica)
 	if err != nil {
@@ -191,24 +188,13 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	}
 	h.Cells += uint64(n)
 	t.SetHead(c.Stamp.Replica, h)
-	if t.dry {
-		// A dry run only counts the dot's key. Do not count it when removing a cell that this transaction wrote, because the key was
-		// counted when the cell was added. A field that is written twice is still counted twice, which only overestimates the size.
-		if n > 0 || c.Stamp.Replica != t.Replica || c.Seq != t.seq {
-			t.dots++
-			t.dotBytes += dotKeySize(r, c) + entryOverhead
-		}
-		return nil
+	if !t.dry {
+		t.hashes ^= c.Hash(r)
 	}
-	t.hashes ^= c.Hash(r)
-	switch {
-	case n < 0:
-		t.DeleteKey(DotKey(r, c))
-	case t.receiving && c.Stamp.Replica.Node() == t.Replica.Node():
-		t.SetKey(DotKey(r, c), markReceived)
-	default:
-		t.SetKey(DotKey(r, c), []byte{})
+	if n < 0 {
+		return t.unmarkReceived(r, c)
 	}
+	t.markReceived(r, c)
 	return nil
 }
 
@@ -397,7 +383,10 @@ func (t *Tx) takeSeq() error {
 // finish writes the entities and the indexes.
 func (t *Tx) finish() error {
 	for _, r := range t.Changed() {
-		t.store(r)
+		if err := t.store(r); err != nil {
+			return err
+		}
+		t.reindexDots(r)
 		if err := t.reindexTombstone(r); err != nil {
 			return err
 		}
@@ -412,12 +401,17 @@ func (t *Tx) finish() error {
 }
 
 // store writes an entity, or deletes it if it has no cells.
-func (t *Tx) store(r Ref) {
+func (t *Tx) store(r Ref) error {
+	e := t.entities[r]
+	if n := e.size(); n > maxMergedEntity {
+		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxMergedEntity)
+	}
 	var b []byte
-	if e := t.entities[r]; len(e.Cells) > 0 {
+	if len(e.Cells) > 0 {
 		b = e.Encode()
 	}
 	t.mine[string(AtEntity)+string(r)] = b
+	return nil
 }
 
 // sortedKeys returns the keys of a map in order, with one allocation at most.

@@ -141,12 +141,13 @@ func options(dir string, log *slog.Logger) badger.Options {
 	return o.
 		WithInMemory(dir == "").
 		WithSyncWrites(true).
-		WithMemTableSize(8 << 20).
+		WithMemTableSize(logSize).
 		WithNumMemtables(2).
 		WithValueLogFileSize(16 << 20).
 		WithCompression(badgeroptions.None).
 		WithBlockCacheSize(0).
-		WithNumCompactors(0). // see compactor
+		WithNumCompactors(0).       // see compactor
+		WithBaseLevelSize(1 << 40). // level 0 is merged straight into the last level, so a compaction writes each entry once
 		WithNumLevelZeroTables(maxNewTables).
 		WithNumLevelZeroTablesStall(stallTables).
 		WithDetectConflicts(false).

@@ -86,6 +86,36 @@ func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 	})
 }
 
+// TestCompactionIsInProportion checks that a few new tables do not make a larger store rewrite itself.
+func TestCompactionIsInProportion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, v, err := Open("", nil, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer v.Close(db, "")
+		const stored = 2 * (maxNewTables + 1) // logs
+		value := make([]byte, 64<<10)
+		for i := range (stored + 1) * logSize / len(value) {
+			if err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{'s', byte(i >> 8), byte(i)}, value) }); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for _, step := range []struct {
+			logs      int
+			compacted bool
+		}{{0, true}, {stored - 2, false}, {4, true}} {
+			write(t, db, v, step.logs)
+			synctest.Wait()
+			_ = v.Check()
+			time.Sleep(2 * burstPause)
+			if n := v.compactor.newTables(); (n == 0) != step.compacted {
+				t.Errorf("%d new tables after %d more logs", n, step.logs)
+			}
+		}
+	})
+}
+
 // crowd leaves a store with that many tables of level 0, of 1 MB each.
 func crowd(t *testing.T, dir string, tables int) {
 	t.Helper()

@@ -263,8 +263,9 @@ func MinFree(total uint64) uint64 {
 }
 
 const (
-	maxNewTables  = 2                // maximum number of level-0 tables (one per flushed log) before a compaction starts
-	manyNewTables = 10               // level-0 tables at which writes need room for a compaction
+	logSize       = 8 << 20          // bytes of a full log, which Badger then writes to one table of level 0
+	maxNewTables  = 2                // level-0 tables that are never worth a compaction
+	manyNewTables = 10               // level-0 tables at which a compaction is due in any store, and writes need room for it
 	burstTables   = 32               // level-0 tables at which a compaction starts even during a burst of writes
 	stallTables   = 2 * burstTables  // level-0 tables at which Badger stops writing
 	overdueTables = stallTables - 4  // level-0 tables at which Open could stall, because it adds a table for each log
@@ -291,9 +292,30 @@ func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compa
 
 // trigger schedules a compaction if one is due, without blocking. It must be called before each commit.
 func (c *compactor) trigger() {
-	if c.newTables() > maxNewTables {
+	if c.isDue() {
 		loop.Wake(c.due)
 	}
+}
+
+func (c *compactor) isDue() bool {
+	levels := c.db.Levels()
+	var compacted uint64
+	for _, l := range levels[1:] {
+		compacted += uint64(l.Size)
+	}
+	return compactionDue(levels[0].NumTables, compacted, c.spare())
+}
+
+// compactionDue reports whether to compact a store with that many tables of level 0, and that many bytes in its other tables. A
+// compaction rewrites all tables. So it waits until the logs of the new tables add up to the size of the other tables, which keeps
+// its cost in proportion to what was written. It does not wait if reads have to search many tables, or if the spare bytes of the
+// volume may get too few.
+func compactionDue(newTables int, compacted, spare uint64) bool {
+	if newTables <= maxNewTables {
+		return false
+	}
+	written := uint64(newTables) * logSize
+	return written >= compacted || newTables >= manyNewTables || spare/burstSpare < written+compacted
 }
 
 func (c *compactor) newTables() int { return c.db.Levels()[0].NumTables }
@@ -341,6 +363,9 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 		case <-again: // do not wait for trigger: the writer may be stalled by now
 		}
 		due, again = c.due, nil
+		if !c.isDue() { // a trigger during the last compaction
+			continue
+		}
 		if c.room() > c.spare() {
 			due, again = nil, time.After(compactRetry)
 		} else if err := c.db.Flatten(1); err != nil {

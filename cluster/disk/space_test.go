@@ -26,3 +26,25 @@ func TestModeLaw(t *testing.T) {
 		}
 	})
 }
+
+func TestCompactionDue(t *testing.T) {
+	const plenty = 1 << 40
+	for _, c := range []struct {
+		name             string
+		newTables        int
+		compacted, spare uint64
+		want             bool
+	}{
+		{"few tables", maxNewTables, 0, 0, false},
+		{"small store", maxNewTables + 1, 1 << 20, plenty, true},
+		{"less written than stored", 5, 6 * logSize, plenty, false},
+		{"as much written as stored", 6, 6 * logSize, plenty, true},
+		{"very large store", manyNewTables - 1, 100 * logSize, plenty, false},
+		{"many tables", manyNewTables, 100 * logSize, plenty, true},
+		{"little room", 5, 6 * logSize, 20 * logSize, true},
+	} {
+		if got := compactionDue(c.newTables, c.compacted, c.spare); got != c.want {
+			t.Errorf("%s: %v, want %v", c.name, got, c.want)
+		}
+	}
+}

@@ -116,7 +116,7 @@ var mutations = []mutation{
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
 		{"cluster/crdt/delta.go", "	if err := p.addMissing(txn, from); err != nil {", "	if err := p.addMissing(txn, from, heads); err != nil {"},
 		{"cluster/crdt/delta.go", "addMissing(txn Snapshot, from Vector) error {", "addMissing(txn Snapshot, from Vector, heads map[ReplicaID]Head) error {"},
-		{"cluster/crdt/delta.go", "		a, n, r, field, ok := CutDot(it.Item().Key())\n		if !ok {", "		a, n, r, field, ok := CutDot(it.Item().Key())\n		if !ok || n > heads[a].Seq {"},
+		{"cluster/crdt/delta.go", "		packErr = p.add(r, c)\n", "		if c.Seq <= heads[c.Stamp.Replica].Seq {\npackErr = p.add(r, c)\n}\n"},
 	}),
 	foundBySimulator("collection by time", []sourceEdit{
 		{"cluster/crdt/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},

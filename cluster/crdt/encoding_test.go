@@ -1,0 +1,222 @@
+package crdt
+
+import (
+	"bytes"
+	"errors"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+)
+
+// plainCell returns a valid cell, not yet encoded.
+func plainCell(field string) Cell {
+	return Cell{Field: field, Generation: 1 << 56, Stamp: Stamp{1 << 56, NewReplicaID(testNode(1), 1)}, Seq: 1}
+}
+
+func TestCellRoundTrip(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		cells := someCells(t)
+		for i, c := range cells {
+			c.Suspended = rapid.Bool().Draw(t, "suspended")
+			if len(c.Value) == 0 {
+				c.Value = nil
+			}
+			for _, o := range cells[:rapid.IntRange(0, i).Draw(t, "superseded")] {
+				c.Supersedes = append(c.Supersedes, o.Stamp)
+			}
+			cells[i] = c.Encoded()
+		}
+		list := (&Entity{cells}).Encode()
+		got, err := DecodeEntity(list)
+		clear(list) // the result must not retain the list
+		if err != nil || !reflect.DeepEqual(got.Cells, cells) {
+			t.Fatalf("got %+v, %v, want %+v", got, err, cells)
+		}
+	})
+}
+
+// A cell of a newer version keeps its unknown flags and items.
+func TestUnknownItemsStay(t *testing.T) {
+	known := plainCell("name")
+	known.Generation, known.Value = 1, []byte("x")
+	raw := append(known.Encoded().Raw, "future"...)
+	raw[stampSize+3] |= 1 << 5 // the flags
+	c, err := decodeCell(raw)
+	check(t, err)
+	e, err := DecodeEntity(merged(c).Encode())
+	check(t, err)
+	known.Raw = raw
+	if !reflect.DeepEqual(e.Cells, []Cell{known}) {
+		t.Errorf("got %+v, want %+v", e.Cells, known)
+	}
+}
+
+func TestCellBounds(t *testing.T) {
+	for name, spoil := range map[string]func(*Cell){
+		"no seq":                      func(c *Cell) { c.Seq = 0 },
+		"seq":                         func(c *Cell) { c.Seq = MaxCount },
+		"time":                        func(c *Cell) { c.Stamp.Time = MaxCount },
+		"generation":                  func(c *Cell) { c.Generation = MaxCount },
+		"rank":                        func(c *Cell) { c.Rank = MaxCount },
+		"field":                       func(c *Cell) { c.Field = strings.Repeat("f", maxField+1) },
+		"value":                       func(c *Cell) { c.Value = make([]byte, MaxValue+1) },
+		"supersedes":                  func(c *Cell) { c.Supersedes = make([]Stamp, 4*maxSupersedes+1) },
+		"creation without generation": func(c *Cell) { c.Field, c.Generation = "", 0 },
+	} {
+		c := plainCell("name")
+		spoil(&c)
+		if _, err := decodeCell(c.Encoded().Raw); !errors.Is(err, ErrInvalidPart) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	c := plainCell("name")
+	c.Value, c.Supersedes = []byte("value"), []Stamp{c.Stamp}
+	raw := c.Encoded().Raw
+	list := appendCell(nil, nil, raw)
+	for n := range raw {
+		if _, err := decodeCell(raw[:n]); !errors.Is(err, ErrInvalidPart) {
+			t.Errorf("cell cut at byte %d: %v", n, err)
+		}
+		if _, err := DecodeEntity(list[:n+1]); !errors.Is(err, ErrInvalidPart) {
+			t.Errorf("list cut at byte %d: %v", n+1, err)
+		}
+	}
+	if _, err := DecodeEntity(appendCell(nil, raw, raw)); !errors.Is(err, ErrInvalidPart) {
+		t.Errorf("first cell with a shared prefix: %v", err)
+	}
+}
+
+// The limits of a part count the cells after their shared prefixes were expanded, and over all entities.
+func TestPartBounds(t *testing.T) {
+	for _, x := range []struct {
+		cells, valueSize int
+		want             error
+	}{
+		{maxPartCells, 0, nil},
+		{maxPartCells + 1, 0, ErrInvalidPart},
+		{MaxPart/MaxValue - 1, MaxValue, nil},
+		{MaxPart / MaxValue, MaxValue, ErrInvalidPart},
+	} {
+		c := plainCell("name")
+		c.Value = make([]byte, x.valueSize)
+		cells := slices.Repeat([]PlacedCell{{settingRef("a"), c.Encoded()}}, x.cells)
+		cells[0].Ref = settingRef("b")
+		b := must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)}))
+		if len(b) > MaxPart {
+			t.Fatalf("the part has %d bytes", len(b))
+		}
+		if _, err := DecodePart(b); !errors.Is(err, x.want) {
+			t.Errorf("%d cells of %d bytes: %v, want %v", x.cells, x.valueSize, err, x.want)
+		}
+	}
+}
+
+// An entity whose stored form fits a commit may still be too large to be read again. It must not be stored.
+func TestMergedEntityStaysReadable(t *testing.T) {
+	s, r := openReplica(t, 0), settingRef("large")
+	var err error
+	for i := 0; err == nil && i < 2*maxMergedEntity/minCell; {
+		var cells []PlacedCell
+		for ; len(cells) < maxPartCells; i++ {
+			cells = append(cells, PlacedCell{r, plainCell(strconv.Itoa(1e6 + i)).Encoded()})
+		}
+		_, err = s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)})))
+	}
+	if !errors.Is(err, ErrTooLarge) {
+		t.Errorf("got %v, want ErrTooLarge", err)
+	}
+	sound(t, s)
+}
+
+func TestWriteIsStoredOnce(t *testing.T) {
+	s, r := openReplica(t, 0), settingRef("a")
+	put := func(fields ...string) {
+		t.Helper()
+		check(t, s.Submit(t.Context(), func(tx *Tx) error {
+			err := tx.Create(r)
+			for _, f := range fields {
+				err = errors.Join(err, tx.Put(r, f, []byte(f)))
+			}
+			return err
+		}))
+		sound(t, s)
+	}
+	put("a", "b", "c")
+	replica := s.Replica()
+	if n := strings.Count(contents(t, s, AtEntity)[string(EntityKey(r))], string(replica[:])); n != 1 {
+		t.Errorf("the stored entity names its writer %d times", n)
+	}
+	if n := bytes.Count(parts(t, s, nil)[0], replica[:]); n > 2 { // the vector may name the writer too
+		t.Errorf("the delta names the writer %d times", n)
+	}
+	for _, step := range []struct {
+		fields []string
+		dots   int
+	}{{nil, 1}, {[]string{"a", "c"}, 2}, {[]string{"a"}, 3}, {[]string{"c"}, 3}, {[]string{"a", "b", "c"}, 2}} {
+		put(step.fields...)
+		if n := len(contents(t, s, AtDot)); n != step.dots {
+			t.Errorf("%d dots after writing %v, want %d", n, step.fields, step.dots)
+		}
+	}
+}
+
+// A forged cell that claims to be part of a genuine write is not taken for this gateway's own, and the genuine cells still are.
+func TestReceivedMarkIsForOneCell(t *testing.T) {
+	s, r := openReplica(t, 0), settingRef("a")
+	check(t, s.SetSettings(t.Context(), map[string][]byte{"a": nil}))
+	own := func(want ...string) {
+		t.Helper()
+		var got []string
+		for _, c := range must(s.writtenAs(s.Replica(), 10)) {
+			got = append(got, c.Cell.Field)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("own fields are %q, want %q", got, want)
+		}
+	}
+	check(t, s.Submit(t.Context(), func(tx *Tx) error {
+		forged := *must(tx.Entity(r)).Get("value")
+		forged.Field = "forged"
+		return tx.applyReceived(r, forged.Encoded())
+	}))
+	own("value")
+	check(t, s.Submit(t.Context(), func(tx *Tx) error { return tx.Put(r, "forged", nil) }))
+	own("value", "forged")
+	if marks := contents(t, s, AtReceived); len(marks) > 0 {
+		t.Errorf("marks are left: %q", marks)
+	}
+}
+
+// FuzzCells decodes random lists: the result is within the limit, and every cell survives both encodings.
+func FuzzCells(f *testing.F) {
+	const limit = 4 << 10
+	edit := plainCell("name")
+	edit.Rank, edit.Value, edit.Suspended, edit.Supersedes = 3, []byte("value"), true, []Stamp{edit.Stamp}
+	f.Add(merged(plainCell("").Encoded(), plainCell("key").Encoded(), edit.Encoded()).Encode())
+	f.Fuzz(func(t *testing.T, list []byte) {
+		cells, err := decodeCells(list, limit)
+		if err != nil {
+			if !errors.Is(err, ErrInvalidPart) {
+				t.Fatal(err)
+			}
+			return
+		}
+		e := &Entity{cells}
+		if e.size() > limit {
+			t.Fatalf("%d bytes were decoded", e.size())
+		}
+		if back, err := DecodeEntity(e.Encode()); err != nil || !reflect.DeepEqual(back, e) {
+			t.Fatalf("got %+v, %v, want %+v", back, err, e)
+		}
+		for _, c := range cells {
+			c = c.Encoded()
+			if back, err := decodeCell(c.Raw); err != nil || !reflect.DeepEqual(back, c) {
+				t.Fatalf("got %+v, %v, want %+v", back, err, c)
+			}
+		}
+	})
+}
