@@ -31,7 +31,8 @@ type Config struct {
 	Table     string // name of the owner's nft table, in the family inet
 
 	// Shared is the prefix of the table names of all owners that share their changes of kernel settings. The last of these owners
-	// undoes the changes. If Shared is empty, the owner shares nothing.
+	// undoes the changes. If Shared is empty, the owner shares nothing. An owner that shares also reads what the remaining owners
+	// have changed, so that it does not take their changes for the host's own settings.
 	Shared string
 
 	// Rules lists every policy rule that a plan may have.
@@ -149,7 +150,8 @@ func (h *Host) claim() error {
 	}
 	left := h.leftovers()
 	for _, a := range s.Attached() {
-		if s.Sysctls[ForwardingKey(a.Family)] == "0" && !slices.Contains(left.Unrouted, a) {
+		key := ForwardingKey(a.Family)
+		if (s.Sysctls[key] == "0" || HasKey(s.foreign, key)) && !slices.Contains(left.Unrouted, a) {
 			left.Unrouted = append(left.Unrouted, a)
 		}
 	}
@@ -176,7 +178,7 @@ func (h *Host) start() error {
 		return err
 	}
 	for _, f := range nft.Families {
-		if key := ForwardingKey(f.Name); s.Sysctls[key] == "1" && !HasKey(s.changes, key) {
+		if key := ForwardingKey(f.Name); s.Sysctls[key] == "1" && !HasKey(s.changes, key) && !HasKey(s.foreign, key) {
 			h.forwarded = append(h.forwarded, key)
 		}
 	}
@@ -220,11 +222,28 @@ func (h *Host) readState() (State, error) {
 	if len(h.c.Rules) > 0 {
 		rules, _ = listRules() // setPolicy reports the error
 	}
+	// An owner lists a change before it makes the change, and until it has undone the change. So read the lists twice.
+	foreign := h.readForeign()
+	sysctls := ReadSysctls(ConntrackMax, LinkKey("ipv6", h.c.Interface, "disable_ipv6"))
 	return State{
-		Network: n, Rules: rules, Interface: h.c.Interface, Index: h.index,
-		Sysctls:   ReadSysctls(ConntrackMax, LinkKey("ipv6", h.c.Interface, "disable_ipv6")),
+		Network: n, Rules: rules, Interface: h.c.Interface, Index: h.index, Sysctls: sysctls,
 		Forwarded: h.forwarded, Unrouted: h.record.Unrouted, changes: h.record.Changes,
+		foreign: mergeChanges(foreign, h.readForeign()),
 	}, err
+}
+
+// readForeign returns the value of State.foreign.
+func (h *Host) readForeign() (changes []Change) {
+	if h.c.Shared == "" {
+		return nil
+	}
+	tables, _ := readSaved("") // readShared reports the error
+	for name, listed := range tables {
+		if !h.c.shares(name) {
+			changes = append(changes, listed...)
+		}
+	}
+	return slices.DeleteFunc(changes, func(c Change) bool { return c.Old != "0" }) // others are side effects
 }
 
 // readShared is like readState, but adopts the changes that other owners list, even owners that have crashed. It reads the tables

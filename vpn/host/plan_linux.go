@@ -142,6 +142,10 @@ type State struct {
 
 	changes []Change // what is to be undone
 	shared  []Change // what must stay even if the plan does not need it, such as what the tables of other owners list
+
+	// foreign is what owners that share nothing with this owner have enabled: for a gateway, what a client has enabled. Such an owner
+	// limits and undoes its changes itself, and this owner then makes its own.
+	foreign []Change
 }
 
 // HasIPv6 reports whether the interface may have IPv6 addresses.

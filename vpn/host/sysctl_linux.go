@@ -138,7 +138,7 @@ func (s State) planForwarding(family string) (set, undo []Change) {
 	undo = []Change{global}
 	for _, key := range slices.Sorted(maps.Keys(s.Sysctls)) {
 		f, link, name := SplitKey(key)
-		if f != family || link == s.Interface || link == lockName {
+		if f != family || link == s.Interface || link == lockName || (name == "forwarding" && HasKey(s.foreign, key)) {
 			continue
 		}
 		value, forwarding := s.Sysctls[key], LinkKey(f, link, "forwarding")

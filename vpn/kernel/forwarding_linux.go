@@ -13,11 +13,7 @@ import (
 // Transit traffic is traffic that the host forwards between two interfaces that are not gateway tunnels. The kernel cannot
 // enable forwarding for the tunnel alone, so a gateway that has enabled forwarding drops transit traffic in its nft table.
 
-// interfaceGroup is the link group of all gateway interfaces. A gateway's nft rules match this group to accept the packets of
-// other gateways on the same host.
-const interfaceGroup = 0x676d
-
-var betweenOtherLinks = nft.OutsideGroup(interfaceGroup)
+var betweenOtherLinks = nft.OutsideGroup(nft.GatewayGroup)
 
 // guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like accept
 // packets to these bridges even if the firewall is otherwise closed.
@@ -26,6 +22,7 @@ var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr
 // hostLinks describes the host's interfaces, as input for the nft rules.
 type hostLinks struct {
 	bridges   []string
+	clients   []string                  // tunnels of our client
 	guests    []host.Attachment         // bridges to containers or virtual machines
 	addresses map[string][]netip.Prefix // global unicast addresses by interface name
 }
@@ -36,6 +33,11 @@ func linksOf(s host.State) hostLinks {
 	h.guests = slices.DeleteFunc(s.Attached(), func(a host.Attachment) bool {
 		return !guestBridge.MatchString(a.Link) || slices.Contains(s.Unrouted, a)
 	})
+	for _, link := range s.Links {
+		if table := host.TableOf(link); table != "" && !strings.HasPrefix(table, nft.GatewayPrefix) {
+			h.clients = append(h.clients, link.Attrs().Name)
+		}
+	}
 	names := s.Names()
 	for index, addresses := range s.Global() {
 		h.addresses[names[index]] = addresses
@@ -82,6 +84,9 @@ func transitRules(mode Forwarding, changes []host.Change, h hostLinks) (l nft.Ru
 		l.Add("forward", "transit", f.Any(), betweenOtherLinks, nft.Jump("transit"))
 		if mode == ForwardAuto {
 			l.Add("transit", "routed before", f.Any(), nft.InLink.In(routers(f, changes)), nft.Accept)
+			// The client's own table limits this traffic to the networks of its branch.
+			l.Add("transit", "from a client", f.Any(), nft.InLink.In(h.clients), nft.Accept)
+			l.Add("transit", "to a client", f.Any(), nft.OutLink.In(h.clients), nft.Accept)
 		}
 		l.Add("transit", "from guests", f.Any(), nft.InLink.In(guests), nft.Accept)
 		l.Add("transit", "replies to guests", f.Any(), nft.OutLink.In(guests), nft.CtEstablished, nft.Accept)

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"gatemesh/vpn/host"
+	"gatemesh/vpn/host/nft"
 )
 
 // OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
@@ -155,7 +156,7 @@ func Interfaces() (all []Interface, err error) {
 	addresses, routes := n.Global(), routesByLink(n.Routes)
 	for _, l := range n.Links {
 		a := l.Attrs()
-		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Group == interfaceGroup || guestBridge.MatchString(a.Name) {
+		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
 			continue
 		}
 		all = append(all, Interface{

@@ -130,7 +130,7 @@ func hostSubnets(tunnel string) (all []subnet, err error) {
 	addresses := n.Global()
 	for _, l := range n.Links {
 		a := l.Attrs()
-		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Name == tunnel || a.Group == interfaceGroup || guestBridge.MatchString(a.Name) {
+		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Name == tunnel || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
 			continue
 		}
 		for _, p := range addresses[a.Index] {

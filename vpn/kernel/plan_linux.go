@@ -47,7 +47,7 @@ func (c Config) plan(s host.State) host.Plan {
 	c = c.effective(s)
 	links := linksOf(s)
 	p := host.Plan{
-		MTU: c.MTU, Group: interfaceGroup,
+		MTU: c.MTU, Group: nft.GatewayGroup,
 		NoLinkLocal: true, // no host would receive the solicitations sent from that address
 		Addresses:   c.Addresses,
 		Translated:  c.Networks.tunnelled(), // without Networks.Kept: a stateful firewall needs the conntrack entries of those hosts
@@ -197,9 +197,9 @@ func (c Config) planAnnouncement(p *host.Plan, s host.State) {
 //
 // A host without branches gets no rule, because any custom policy rule slows down all route lookups.
 const (
-	bypassPriority = 32765                // last before the main table, so that the host's own rules go first
-	bypassTables   = interfaceGroup << 16 // base table number; the UDP port, unique in the namespace, is added
-	bypassMetric   = 1024                 // IPv6 has no metric 0
+	bypassPriority = 32765                  // last before the main table, so that the host's own rules go first
+	bypassTables   = nft.GatewayGroup << 16 // base table number; the UDP port, unique in the namespace, is added
+	bypassMetric   = 1024                   // IPv6 has no metric 0
 )
 
 func bypassTable(port uint16) int { return bypassTables | int(port) }

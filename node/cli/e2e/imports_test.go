@@ -117,7 +117,7 @@ var mayImport = map[string][]string{
 	"vpn/packet/packettest":    {},
 	"vpn/netstack":             {"vpn/packet", "vpn/poll", "vpn/stacklink", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
 	"vpn/stacklink":            {"vpn/packet", "+vpn/packet/packettest"},
-	"vpn/kernel":               {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/tun/tuntest"},
+	"vpn/kernel":               {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/agent/host", "+vpn/tun/tuntest"},
 	"vpn/offload":              {"vpn", "vpn/conntrack", "vpn/packet", "vpn/poll", "vpn/tun", "vpn/udp"},
 	"vpn/host":                 {"vpn/host/nft"},
 	"vpn/host/nft":             {"vpn/conntrack"},

@@ -189,21 +189,23 @@ func tunnelRules(tunnel string, branch []branchLink) (l nft.Rules) {
 	return l
 }
 
-// transitRules drop the packets that the host forwards only because of the changes.
+// transitRules drop the packets that the host forwards only because of the changes. They leave the packets of a gateway on the same
+// host to the gateway's table.
 func transitRules(bridges []string, changes []host.Change) (l nft.Rules) {
+	noGateway := nft.OutsideGroup(nft.GatewayGroup)
 	for _, name := range bridges { // with br_netfilter, bridged frames pass the forward hook too
 		l.Add("forward", "bridged", fromLink(name), toLink(name), nft.Accept)
 	}
 	for _, c := range changes {
 		switch family, link, name := host.SplitKey(c.Key); {
 		case family == "ipv4" && name == "forwarding":
-			l.Add("forward", "not a router", nft.IPv4.Any(), fromLink(link), nft.Counter, nft.Drop)
+			l.Add("forward", "not a router", nft.IPv4.Any(), fromLink(link), noGateway, nft.Counter, nft.Drop)
 		case name == "force_forwarding":
 			l.Add("forward", "forwarded before", nft.IPv6.Any(), fromLink(link), nft.Accept)
 		}
 	}
 	if host.HasKey(changes, ipv6Forwarding) {
-		l.Add("forward", "not a router", nft.IPv6.Any(), nft.Counter, nft.Drop)
+		l.Add("forward", "not a router", nft.IPv6.Any(), noGateway, nft.Counter, nft.Drop)
 	}
 	return l
 }

@@ -16,6 +16,10 @@ import (
 // GatewayPrefix starts the names of the gateways' tables, which are no part of the host's firewall.
 const GatewayPrefix = "gatemesh"
 
+// GatewayGroup is the link group of all gateway interfaces. Rules match this group to leave the packets of other gateways on the same
+// host to those gateways' tables.
+const GatewayGroup = 0x676d
+
 // BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one of the pools
 // from the tunnel to all uplinks of that pool. routed asks about flows that conntrack does not track.
 func BlockingChains(tunnel Port, pools []netip.Prefix, uplinks func(pool netip.Prefix) []Port, routed bool) (chains []string, err error) {
