@@ -297,6 +297,10 @@ func (s *Store) reassign(key string, all bool) error {
 			s.log.Warn("no free address for a device", "for", indexText(at), "err", err)
 			return nil
 		}
+		if errors.Is(err, ErrForged) || errors.Is(err, ErrTooLarge) { // the gateway must keep running, so that it can evict the writer
+			s.log.Warn("cannot give a device a new address", "for", indexText(at), "err", err)
+			return nil
+		}
 		if err != nil {
 			return err
 		}

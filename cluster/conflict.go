@@ -273,7 +273,7 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	if err != nil {
 		return err
 	}
-	return t.Write(at, cell{Generation: 2})
+	return t.Delete(at)
 }
 
 // rewriteLost writes a lost value again. The transaction must have read its entity.

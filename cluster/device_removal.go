@@ -119,7 +119,7 @@ func (t *tx) discardDevice(r ref) error {
 }
 
 // isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
-func isWritable(record *entity) bool { return record.Generation() < crdt.MaxCount/2 }
+func isWritable(record *entity) bool { return record.NextGeneration(0) < crdt.MaxCount/2 }
 
 // removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have written. So a device
 // whose record cannot be written is discarded. So are devices that share a key, because each may lack a restriction of the other.
@@ -147,7 +147,7 @@ func (t *tx) removeDevice(key Key) error {
 		return t.discardHolders(key)
 	}
 	return cmp.Or(t.reindexKey(d.ID, key, Key{}), t.DeleteSuspending(r),
-		t.Write(at, cell{Generation: crdt.NextGeneration(record.Generation(), t.Time)}), t.Put(at, fieldValue, value))
+		t.Write(at, cell{Generation: record.NextGeneration(t.Time)}), t.Put(at, fieldValue, value))
 }
 
 // forgetRemoval deletes what was kept for a restore of a device.

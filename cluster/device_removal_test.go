@@ -201,7 +201,7 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 func TestForgedRecordPreventsNoRemoval(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	id := add(t, s, "phone", testKey(0)).ID
-	check(t, s.submit(t.Context(), func(t *tx) error { return t.Write(removalKind.ref(id[:]), cell{Generation: crdt.MaxCount - 1}) }))
+	plant(t, s, removalKind.ref(id[:]), existence, "", crdt.MaxCount/2-1)
 	removingRestorably(t, s)
 	if check(t, s.ForgetRemovedDevices(t.Context())); s.CountDevices() != 0 {
 		t.Error("the device is still there")

@@ -338,7 +338,7 @@ func readEntityOf(s *Store, r ref) (e *entity, err error) {
 func TestNewLife(t *testing.T) {
 	for _, old := range []uint64{0, 1, 2, 3, 1000, 1001} {
 		for _, now := range []uint64{0, 1, 4, 1000} {
-			if l := crdt.NextGeneration(old, now); l%2 != 1 || l <= old || l < now {
+			if l := (&entity{Cells: []cell{{Generation: old}}}).NextGeneration(now); l%2 != 1 || l <= old || l < now {
 				t.Errorf("after %d at %d: %d", old, now, l)
 			}
 		}

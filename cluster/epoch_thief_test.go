@@ -310,43 +310,6 @@ func TestPlantedMembership(t *testing.T) {
 	}
 }
 
-// A forged generation must not make the next generation a cell that no gateway can decode.
-func TestForgedGeneration(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
-	a, thief := c.all[0], c.all[1]
-	plant(t, thief, userRef("anna"), existence, "", crdt.MaxCount-1)
-	converge(t, a, thief)
-	if err := a.RemoveUser(ctx, "anna"); !errors.Is(err, crdt.ErrTooLarge) {
-		t.Errorf("removal: %v", err)
-	}
-	if _, err := a.Users(); err != nil {
-		t.Error(err)
-	}
-}
-
-// An element with a forged rank must not make its removal a cell that no gateway can decode.
-func TestForgedRankOfAnElement(t *testing.T) {
-	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
-	a, thief := c.all[0], c.all[1]
-	add(t, thief, "laptop", k)
-	check(t, thief.ChangeTags(ctx, []Key{k}, []string{"forged"}, nil))
-	check(t, thief.submit(ctx, func(t *tx) error {
-		r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
-		for _, c := range must(t.Entity(r)).Cells {
-			if c.IsAddition() && string(c.Value) == "forged" {
-				return t.Write(r, cell{Field: c.Field, Rank: crdt.MaxCount - 1, Value: c.Value})
-			}
-		}
-		return ErrNotFound
-	}))
-	converge(t, a, thief)
-	check(t, a.ChangeTags(ctx, []Key{k}, []string{"new"}, []string{"forged"}))
-	converge(t, a, thief)
-	if all := thief.Devices(); len(all) != 1 || string(all[0].Tags) != "new" {
-		t.Errorf("%+v", all)
-	}
-}
-
 // A stranger with an old key reports no split, and the evicted gateway hides none.
 func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
 	c, ctx := newCrew(t, 4), t.Context()

@@ -44,6 +44,7 @@ var (
 	ErrInvalidPart   = crdt.ErrInvalidPart
 	ErrNeedsFullSync = crdt.ErrNeedsFullSync
 	ErrTooLarge      = crdt.ErrTooLarge
+	ErrForged        = crdt.ErrForged
 )
 
 // Short names for what nearly every file uses.

@@ -100,7 +100,7 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups
 			return err
 		}
 		return cmp.Or(
-			t.createUser(r, nextUserGeneration(e, t.Time)),
+			t.createUser(r, e.NextGeneration(t.Time)),
 			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: password}),
 			t.changeGroups(r, GroupChange{Groups: groups}),
 			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),

@@ -30,7 +30,7 @@ func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := txn.Entity(userRef(name))
 		if err == nil {
-			generation := nextUserGeneration(e, crdt.WallTime(s.now()))
+			generation := e.NextGeneration(crdt.WallTime(s.now()))
 			edit = UserEdit{Name: name, ID: name + "/" + strconv.FormatUint(generation, 16), generation: generation}
 		}
 		return err

@@ -42,16 +42,6 @@ func (t *tx) putRole(r ref, role string) error {
 	return t.Add(r, fieldRoleLimits, role)
 }
 
-// nextUserGeneration returns the generation for a new user. It exceeds that of every stored cell, because a thief may have written
-// fields for a future generation. now is a hybrid time.
-func nextUserGeneration(e *entity, now uint64) uint64 {
-	var last uint64
-	for _, c := range e.Cells {
-		last = max(last, c.Generation)
-	}
-	return crdt.NextGeneration(last, now)
-}
-
 // createUser starts a generation of a user, and empties the sets that belong to no generation. The new user is another person, and
 // gets neither the restrictions that an earlier user has left behind, nor groups that a thief has prepared.
 func (t *tx) createUser(r ref, generation uint64) error {

@@ -3,6 +3,7 @@ package crdt
 import (
 	"bytes"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"slices"
 )
@@ -177,7 +178,7 @@ func (s *Store) trimConflicts() error {
 	for some := range slices.Chunk(old, 512) {
 		err := s.SubmitNow(func(t *Tx) error {
 			for _, r := range some {
-				if err := t.Write(r.Ref, Cell{Generation: 2}); err != nil {
+				if err := t.Delete(r.Ref); err != nil && !errors.Is(err, ErrForged) {
 					return err
 				}
 			}

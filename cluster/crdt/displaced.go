@@ -34,6 +34,9 @@ func (t *Tx) unmarkReceived(r Ref, c *Cell) error {
 
 // applyReceived merges a cell of another replica, and sets aside the cells of this gateway that it displaces.
 func (t *Tx) applyReceived(r Ref, c Cell) error {
+	if ok, err := t.withinLimit(&c); err != nil || !ok {
+		return err
+	}
 	t.receiving = true
 	defer func() { t.receiving = false }()
 	return t.apply(r, c)

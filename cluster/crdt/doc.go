@@ -37,6 +37,7 @@
 //	fullsync.go      a replica returns after tombstones were purged without it
 //	epochs.go        replicas exchange cells only within an epoch
 //	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that
+//	limit.go         a thief writes the greatest possible numbers
 //	repair.go        replicas with equal vectors have different cells
 //
 // docs/design/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.

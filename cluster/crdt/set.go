@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
-	"fmt"
 	"iter"
 	"slices"
 	"strings"
@@ -33,10 +32,6 @@ const (
 	removalStep  = 1<<10 + 1
 )
 
-// maxAddition bounds the rank of an addition, so that a removal can always outrank it. Only a forged cell reaches the bound, and counts
-// as a removal.
-const maxAddition = MaxCount / 2
-
 // BaseField returns the name of the set to which a field belongs, or else the field's own name.
 func BaseField(field string) string {
 	name, _, _ := strings.Cut(field, setMark)
@@ -47,7 +42,7 @@ func BaseField(field string) string {
 func (c *Cell) InSet() bool { return strings.Contains(c.Field, setMark) }
 
 // IsAddition reports whether the cell adds an element to a set.
-func (c *Cell) IsAddition() bool { return c.Rank%2 == 1 && c.Rank < maxAddition && c.InSet() }
+func (c *Cell) IsAddition() bool { return c.Rank%2 == 1 && c.InSet() }
 
 // IsRemoval reports whether the cell undoes an addition to a set.
 func (c *Cell) IsRemoval() bool { return c.InSet() && !c.IsAddition() }
@@ -56,9 +51,7 @@ func (c *Cell) IsRemoval() bool { return c.InSet() && !c.IsAddition() }
 func (c *Cell) IsLasting() bool { return c.Generation == 0 && c.InSet() }
 
 // IsSuspended reports whether the cell is a removal that [Tx.Resume] can undo.
-func (c *Cell) IsSuspended() bool {
-	return c.Suspended && c.IsLasting() && c.Rank%2 == 0 && c.Rank < maxAddition
-}
+func (c *Cell) IsSuspended() bool { return c.Suspended && c.IsLasting() && c.Rank%2 == 0 }
 
 // HasEffectOf reports whether two cells of one field have the same value, and in a set are both additions or both removals.
 func (c *Cell) HasEffectOf(o *Cell) bool {
@@ -137,9 +130,6 @@ func (t *Tx) add(r Ref, set, key, element string, replaces func(*Cell) bool) err
 	if old := t.entities[r].Get(field); old != nil {
 		rank = max(rank, old.Rank+1)
 	}
-	if rank >= maxAddition {
-		return fmt.Errorf("%s %s: rank %w: another gateway has forged an element", r.Kind(), set, ErrTooLarge)
-	}
 	return t.Write(r, Cell{Field: field, Rank: rank | 1, Value: []byte(element)})
 }
 
@@ -169,7 +159,7 @@ func (t *Tx) removeElements(r Ref, set string, match func(*Cell) bool) error {
 		return err
 	}
 	for _, c := range e.Cells { // Write replaces the cell in its place
-		if !c.IsRemoval() || c.Rank >= maxAddition || BaseField(c.Field) != set || !match(&c) || !e.Has(set, string(c.Value)) {
+		if !c.IsRemoval() || BaseField(c.Field) != set || !match(&c) || !e.Has(set, string(c.Value)) {
 			continue
 		}
 		own, err := t.wrote(r, &c)

@@ -78,6 +78,12 @@ func (h TestHooks) WantsFullSync() (requested, restored bool) {
 	return h.Store.fullSync.isRequested(), h.Store.fullSync.isRestored()
 }
 
+// Limit returns the exclusive upper bound of the numbers in a cell.
+func (TestHooks) Limit(r Reader) (uint64, error) {
+	e, err := ReadEpochs(r)
+	return e.limit(), err
+}
+
 // Forge stores an encoded cell of any writer, and raises the writer's entry in the vector to at least seq.
 func (TestHooks) Forge(t *Tx, r Ref, c Cell, seq uint64) error {
 	if err := t.apply(r, c); err != nil {

@@ -273,10 +273,16 @@ func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
 	return nil
 }
 
-// NextGeneration returns the generation for creating an entity whose previous generation is old. The result is odd, greater than old,
-// and at least the current hybrid time. Using the time makes the result exceed the generation of an earlier tombstone, even if this
-// replica has already purged that tombstone.
-func NextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
+// NextGeneration returns the generation for creating the entity again. The result is odd, and at least the hybrid time now. Using the
+// time makes the result exceed the generation of an earlier tombstone, even if this replica has already purged that tombstone. The
+// result also exceeds the generation of every stored cell, because a thief may have written fields for a future generation.
+func (e *Entity) NextGeneration(now uint64) uint64 {
+	next := max(now, 1)
+	for i := range e.Cells {
+		next = max(next, e.Cells[i].Generation+1)
+	}
+	return next | 1
+}
 
 // Create starts a new generation of an entity, without fields, unless the entity exists.
 func (t *Tx) Create(r Ref) error {
@@ -284,7 +290,7 @@ func (t *Tx) Create(r Ref) error {
 	if err != nil || e.Alive() {
 		return err
 	}
-	return t.Write(r, Cell{Generation: NextGeneration(e.Generation(), t.Time)})
+	return t.Write(r, Cell{Generation: e.NextGeneration(t.Time)})
 }
 
 // Delete deletes an entity if it exists.
@@ -335,8 +341,8 @@ func (t *Tx) Write(r Ref, c Cell) error {
 		}
 	}
 	if old := e.Get(c.Field); old != nil {
-		if c.Generation == 0 { // only a forged cell has a generation here, and would otherwise outrank every write
-			c.Generation = old.Generation
+		if c.Field != "" { // a cell of a generation that nobody has created would otherwise outrank every write
+			c.Generation = max(c.Generation, old.Generation)
 		}
 		c.Supersedes = newestPerNode(c.Supersedes, old.History())
 		switch far := old.Stamp.Time >= t.stampLimit && kind.NoFutureStamps; {
@@ -347,8 +353,10 @@ func (t *Tx) Write(r Ref, c Cell) error {
 			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // preserve the parity of the rank
 		}
 	}
-	if max(c.Generation, c.Rank) >= MaxCount { // no replica could decode the cell
-		return fmt.Errorf("%s %s: generation or rank %w", r.Kind(), c.Field, ErrTooLarge)
+	if ok, err := t.withinLimit(&c); err != nil {
+		return err
+	} else if !ok {
+		return fmt.Errorf("%s: %w", r.Kind(), ErrForged)
 	}
 	if err := t.takeSeq(); err != nil {
 		return err

@@ -283,6 +283,8 @@ func storeError(noun, ref string, err error) error {
 	case refused:
 		code, hint := refusal.Refusal()
 		return api.Errorf(api.Code(code), hint, "%v", err)
+	case errors.Is(err, cluster.ErrForged):
+		return api.Errorf(api.Invalid, "evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
 	}
