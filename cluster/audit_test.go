@@ -67,7 +67,7 @@ security bob disable: %[5]s; enabled "yes" "no"
 security anna change: %[5]s; psk "" "set"
 security anna change: setting key; value "" "set"
 security anna change: setting audit-level; value "" "all"
-security anna remove: %[5]s; created %[2]q ""; ip4 %[3]q ""; ip6 %[4]q ""; name "notebook" ""; psk "set" ""
+security anna remove: %[5]s; blocked "" "yes"; created %[2]q ""; ip4 %[3]q ""; ip6 %[4]q ""; name "notebook" ""; psk "set" ""
 security anna show: cluster key
 `, KeyString(testKey(0)), d[0].After, d[1].After, d[2].After, id)
 	if got := story(rs); got != want {

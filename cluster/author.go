@@ -15,7 +15,7 @@ type Author struct {
 	NameSource NameSource // recorded for each name that the author gives to a device
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
 	// only disabled, slowed down or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but
-	// must not block. If it is nil, everything is allowed.
+	// must not block. If it is nil, everything is allowed. It also decides whether a removal leaves a block; see Author.blocks.
 	MayWrite func(was, is Device) error
 }
 
@@ -75,12 +75,15 @@ func (a Author) runs(transaction step) step {
 		if err := transaction(t); err != nil {
 			return err
 		}
+		if err := t.blockRemoved(a); err != nil {
+			return err
+		}
 		devices := slices.DeleteFunc(t.Changed(), func(r ref) bool { return !isDevice(r) || !t.Stored(r).Alive() })
 		slices.SortStableFunc(devices, func(a, b ref) int { // so that a refusal names the first device of a listing
 			return bytes.Compare(t.Stored(a).Value(fieldName), t.Stored(b).Value(fieldName))
 		})
 		for _, r := range devices {
-			if err := a.check(r, t.Before(r), t.Stored(r)); err != nil {
+			if err := a.check(r, t.Before(r), t.Stored(r), t.restored[r]); err != nil {
 				return err
 			}
 			if err := t.recordNameSource(r, a.NameSource); err != nil {
@@ -92,7 +95,7 @@ func (a Author) runs(transaction step) step {
 }
 
 // check calls MayWrite for a device that exists after a transaction.
-func (a Author) check(r ref, was, is *entity) error {
+func (a Author) check(r ref, was, is *entity, restored bool) error {
 	switch {
 	case a.MayWrite == nil:
 		return nil
@@ -102,9 +105,10 @@ func (a Author) check(r ref, was, is *entity) error {
 		return nil
 	case onlyLowersLimits(was, is):
 		return nil
-	default:
-		return a.MayWrite(claimedDevice(r, was), claimedDevice(r, is))
 	}
+	before := claimedDevice(r, was)
+	before.Blocked = before.Blocked && !restored // a restore exchanges the block for the restrictions
+	return a.MayWrite(before, claimedDevice(r, is))
 }
 
 // onlyLowersLimits reports whether a transaction has written nothing but speed limits that are no higher than before.

@@ -51,6 +51,7 @@ type Device struct {
 	PresharedKey Key             // zero: none
 	Enabled      bool            // nothing refuses the device, except perhaps its expiry
 	Disabled     bool            // somebody has disabled the device itself; a device can be refused without that
+	Blocked      bool            // Disabled, because an earlier device with its identity or key was removed while restricted
 	Created      time.Time       // to the millisecond
 	RuleID       string          // identifies the device in rules; "" if no rule has ever named it
 	Enrolment    Enrolment
@@ -70,6 +71,7 @@ var _ = declare(kind{
 		{name: fieldKey, flags: public | conflicts | revokes, text: keyCellText},
 		{name: fieldReplacedKeys, flags: lasting | unaudited | unreviewed},
 		{name: fieldOff, flags: public | conflicts | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
+		{name: fieldBlocked, flags: public | restricts | lasting},
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
@@ -140,7 +142,8 @@ func claimedDevice(r ref, e *entity) Device {
 	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
-	d.NamedBy, d.Disabled = nameSourceOf(e), e.Has(fieldOff, offDisabled)
+	d.NamedBy, d.Blocked = nameSourceOf(e), isBlocked(e)
+	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
 	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d
@@ -167,7 +170,7 @@ func enabled(e *entity) bool {
 	for range e.Additions(fieldOff) {
 		return false
 	}
-	return !hasReplacedKey(e) && !isEnrolledTwice(e)
+	return !isBlocked(e) && !hasReplacedKey(e) && !isEnrolledTwice(e)
 }
 
 // ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,

@@ -71,10 +71,10 @@ func TestDesired(t *testing.T) {
 			i := slices.IndexFunc(want, func(d DesiredDevice) bool { return d.Name == taken.Device })
 			want[i].Addresses = nil
 		}
-		for _, d := range devices(t, s) { // a key that is replaced now is not used again, because no file can bring it back
+		for _, d := range devices(t, s) { // a key that is replaced or blocked now is not used again: no file brings it back enabled
 			hasKey, hasName := func(w DesiredDevice) bool { return w.Key == d.Key }, func(w DesiredDevice) bool { return w.Name == d.Name }
 			i := slices.IndexFunc(keys, func(k int) bool { return testKey(k) == d.Key })
-			if i >= 0 && !slices.ContainsFunc(want, hasKey) && slices.ContainsFunc(want, hasName) {
+			if i >= 0 && !slices.ContainsFunc(want, hasKey) && (d.Disabled || slices.ContainsFunc(want, hasName)) {
 				keys[i], unused = unused, unused+1
 			}
 		}

@@ -243,6 +243,7 @@ func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 	default:
 		sets[fieldEnrolKeys] = s.elements(fieldEnrolKeys)
 	}
+	sets[fieldBlocked] = append(s.elements(fieldBlocked), e.SuspendedElements(fieldBlocked)...) // not the block that the removal has left
 	sets[DetailTags] = append(tags, e.SuspendedElements(DetailTags)...)
 	for _, set := range restrictions {
 		sets[set] = slices.Concat(s.elements(set), e.SuspendedElements(set), e.Elements(set))
@@ -323,6 +324,12 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
 func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	r := d.ID.ref()
 	sets := d.state.setsAfterRestore(t.Stored(r))
+	if err := t.PutElements(r, fieldBlocked); err != nil {
+		return err
+	}
+	if err := t.setBlockOfKey(d.Key); err != nil {
+		return err
+	}
 	if t.Stored(r).Alive() {
 		err = t.restoreOnto(r, d.state)
 	} else {

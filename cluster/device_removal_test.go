@@ -48,9 +48,9 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 }
 
 func TestRemovalIsForgotten(t *testing.T) {
-	c := newCrew(t, 2)
+	c, expiry := newCrew(t, 2), map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}
 	a, b := c.all[0], c.all[1]
-	inTurn(adding("phone", 0), changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}}), removingRestorably)(t, a)
+	inTurn(adding("phone", 0), changing(DeviceChange{Details: expiry, Tag: []string{"a"}}), removingRestorably)(t, a)
 	converge(t, a, b)
 	removed := must(b.RemovedDevices())
 	c.clock.move(UndoTime + time.Second)
@@ -176,7 +176,7 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 	}{
 		{IdentityMachine, "till", "phone key1 [till] disabled"},
 		{IdentityTPM, "guest", "phone key1 [till] disabled"},
-		{IdentityMachine, "guest", "second key1 [guest]"},
+		{IdentityMachine, "guest", "second key1 [guest] disabled"},
 	} {
 		c := newCrew(t, 1)
 		s := c.all[0]

@@ -253,14 +253,14 @@ func TestDisabling(t *testing.T) {
 			t.Error("the second disabling is gone")
 		}
 	})
-	t.Run("a new life is enabled", func(t *testing.T) {
+	t.Run("a new life is disabled too", func(t *testing.T) {
 		a, b, k := setup()
 		check(t, a.EnableDevice(ctx, k, false))
 		check(t, a.RemoveDevice(ctx, k))
 		add(t, a, "phone", k)
 		converge(t, a, b)
-		if !on(a, k) || !on(b, k) {
-			t.Error("disabled")
+		if on(a, k) || on(b, k) {
+			t.Error("enabled")
 		}
 	})
 }

@@ -98,21 +98,33 @@ func (t *tx) putPresharedKey(r ref, psk *Key) error {
 }
 
 // createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
-// device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen.
+// device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen, and
+// the block.
 func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (Device, error) {
 	earlier, err := t.Entity(id.ref())
 	if err != nil {
 		return Device{}, err
 	}
+	wanted := id
 	if id == key && wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
 		id = sha256.Sum256(id[:])
 	}
 	d, err := t.createDevice(id, key, fields)
-	if err != nil || d.Tags == "" {
+	if err != nil {
+		return d, err
+	}
+	r := d.ID.ref()
+	if err := t.inheritBlock(wanted, d.ID); err != nil {
+		return d, err
+	}
+	if err := t.PutElements(r, DetailTags); err != nil {
 		return d, err
 	}
 	d.Tags = ""
-	return d, t.PutElements(d.ID.ref(), DetailTags)
+	if isBlocked(t.Stored(r)) {
+		d.Enabled, d.Disabled, d.Blocked = false, true, true
+	}
+	return d, nil
 }
 
 // createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
@@ -231,7 +243,7 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable undoes disable, and does not approve the device. Errors: errReplacedKey, errEnrolledTwice, and those of lift.
+// enable undoes disable and a block, and does not approve the device. Errors: errReplacedKey, errEnrolledTwice, and those of lift.
 func (t *tx) enable(r ref) error {
 	if hasReplacedKey(t.Stored(r)) {
 		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errReplacedKey)
@@ -239,7 +251,10 @@ func (t *tx) enable(r ref) error {
 	if isEnrolledTwice(t.Stored(r)) {
 		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errEnrolledTwice)
 	}
-	return t.lift(r, offDisabled, offOwner)
+	if err := t.lift(r, offDisabled, offOwner); err != nil {
+		return err
+	}
+	return t.PutElements(r, fieldBlocked)
 }
 
 // lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.

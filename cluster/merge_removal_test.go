@@ -79,7 +79,7 @@ func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string
 	return mergedState(t, a)
 }
 
-// A removal takes along the restrictions and tags that it has seen, and leaves nothing in the end.
+// A removal takes along the restrictions and tags that it has seen, and leaves nothing in the end unless the device is disabled.
 func TestRemovalEndsWhatItHasSeen(t *testing.T) {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
@@ -89,10 +89,10 @@ func TestRemovalEndsWhatItHasSeen(t *testing.T) {
 		t.Errorf("restored: got %q, want %q", got, want)
 	}
 	inTurn(removing, adding("phone", 0))(t, a)
-	if got, want := mergedState(t, a), "phone key0 []"; got != want {
+	if got, want := mergedState(t, a), "phone key0 [] disabled"; got != want {
 		t.Errorf("added again: got %q, want %q", got, want)
 	}
-	inTurn(restrict, removing)(t, a)
+	inTurn(restrict, changing(DeviceChange{Enabled: new(true)}), removing)(t, a)
 	converge(t, a, b)
 	c.clock.move(time.Hour)
 	acknowledgeAll(t, a, b)

@@ -278,7 +278,7 @@ type Enrolment struct {
 	// DefaultDNS is true if DNS names the gateways' resolver only because the file routes everything through the tunnel.
 	DefaultDNS bool `json:"default_dns,omitempty"`
 	// Notes are to be shown with the file: what its client needs, and why the device will not or may not fail over. Their names are
-	// NoteResolvconf, NoteNoDNS and NoteFailover. Result is OK for a mere remark, and otherwise Warn.
+	// the constants below. Result is OK for a mere remark, and otherwise Warn.
 	Notes []Check `json:"notes,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
@@ -289,6 +289,7 @@ const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
 	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver
 	NoteFailover   = "failover"   // the device will not or may not fail over
+	NoteBlocked    = "blocked"    // the device is disabled, because an earlier device with its key was removed while it was restricted
 )
 
 // KeyPlaceholder replaces the private key in a device's configuration file. No gateway ever sees that key.

@@ -171,6 +171,13 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	}
 	e := settings.enrolment(f, d.Networks)
 	e.Notes = s.fileNotes(settings, f, d.Networks, d.Name)
+	if d.Blocked {
+		e.Notes = append(e.Notes, api.Check{
+			Name: api.NoteBlocked, Result: api.Warn,
+			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted",
+			Hint: "an administrator can run `gatemesh device enable " + d.Name + "`",
+		})
+	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)

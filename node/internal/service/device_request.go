@@ -207,7 +207,8 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 		return asRefusal(err, "enrol key "+g.Name)
 	}
 	s.enrolledHere.Store(d.Key, g.ID)
-	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses, "pending", d.Enrolment.Pending)
+	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses,
+		"pending", d.Enrolment.Pending, "blocked", d.Blocked)
 	s.Spread(ctx)
 	return nil
 }

@@ -223,9 +223,9 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 		}
 	}
 	_, known := lastSeen[k]
-	// An ephemeral device that is disabled or has an expiry is never removed. Its client could otherwise enrol again, and so escape
-	// the restriction.
-	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
+	// An ephemeral device that is disabled, has an expiry or was changed is never removed. Its client could otherwise enrol again, and so
+	// escape a restriction.
+	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() || d.ChangedSinceEnrolment() {
 		delete(lastSeen, k)
 	} else if !known {
 		lastSeen[k] = time.Now()

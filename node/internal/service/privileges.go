@@ -110,6 +110,10 @@ func (p *privileges) mayWrite(was, is cluster.Device) error {
 	if err := p.mayHaveMade("change", was); err != nil {
 		return err
 	}
+	if was.Blocked && !is.Blocked {
+		return api.Errorf(api.Forbidden, "it needs the role admin",
+			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted", p.role, was.Name)
+	}
 	is.Name = was.Name // for the messages
 	return cmp.Or(p.mayHaveMade("change", is), p.mayKeepLogin(was, is))
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -141,6 +142,42 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 			if (err == nil) != (role == api.RoleAdmin) {
 				t.Errorf("invited by the role %s: %v", role, err)
 			}
+		}
+	})
+}
+
+// An operator cannot lift a block by way of a device without privileges, but can undo the removal of such a device.
+func TestOperatorLiftsNoBlock(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin, key := t.Context(), newPublicKey()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		enable, disable := api.DeviceChange{Enabled: new(true)}, api.DeviceChange{Enabled: new(false)}
+		remove := func() {
+			if err := s.RemoveDevice(operator, "till"); err != nil {
+				t.Fatal(err)
+			}
+		}
+		must(s.AddDevice(admin, api.NewDevice{Name: "till", PublicKey: key}))
+		must(s.ChangeDevice(admin, "till", disable))
+		remove()
+		must(s.RestoreDevice(operator, "till"))
+		must(s.ChangeDevice(operator, "till", enable))
+		must(s.ChangeDevice(admin, "till", disable))
+		remove()
+		added := must(s.AddDevice(operator, api.NewDevice{Name: "till", PublicKey: key}))
+		if added.Device.Enabled || !slices.ContainsFunc(added.Notes, func(c api.Check) bool { return c.Name == api.NoteBlocked }) {
+			t.Errorf("added again: enabled %v, notes %v", added.Device.Enabled, added.Notes)
+		}
+		for _, when := range []string{"added again", "restored"} {
+			_, err := s.ChangeDevice(operator, "till", enable)
+			if e, _ := errors.AsType[*api.Error](err); e == nil || e.Code != api.Forbidden {
+				t.Errorf("%s, and enabled: %v", when, err)
+			}
+			remove()
+			must(s.RestoreDevice(operator, "till"))
+		}
+		if !must(s.ChangeDevice(admin, "till", enable)).Enabled {
+			t.Error("an administrator cannot lift the block")
 		}
 	})
 }

@@ -1,0 +1,132 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+)
+
+// fleet enrols one machine again and again, with the tag "till".
+type fleet struct{ boots int }
+
+func (f *fleet) enrol(t *testing.T, s *Store) {
+	f.boots++
+	g := Grant{Kind: GrantEnrolKey, ID: GrantID{byte(f.boots)}, Name: "fleet", Expires: s.now().Add(time.Hour)}
+	g.Enrol = EnrolTerms{Uses: 1, Tags: "till", Stateless: true}
+	check(t, s.AddGrant(t.Context(), g))
+	must(s.EnrolDevice(t.Context(), g.ID, Applicant{
+		Key: testKey(f.boots), Client: Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, DeviceID{7}},
+	}))
+}
+
+func removingPhone(t *testing.T, s *Store) {
+	check(t, s.RemoveDevices(t.Context(), []Key{must(s.FindDevice("phone")).Key}))
+}
+
+// asOperator makes a change as an author who may write no device.
+func asOperator(change func(*testing.T, *Store)) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) {
+		s.SetAuthors(func(context.Context) Author {
+			return Author{MayWrite: func(_, _ Device) error { return errors.New("forbidden") }}
+		})
+		change(t, s)
+		s.authors.Store(nil)
+	}
+}
+
+func TestRemovalLeavesABlock(t *testing.T) {
+	detail := func(name, value string) func(*testing.T, *Store) {
+		return changing(DeviceChange{Details: map[string]string{name: value}})
+	}
+	disable, enable := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Enabled: new(true)})
+	expire, untag := detail(DetailExpires, "2090-01-01T00:00:00Z"), changing(DeviceChange{Untag: []string{"till"}})
+	discard := func(t *testing.T, s *Store) { check(t, s.DiscardDevice(t.Context(), s.Devices()[0].Key)) }
+	applyEmpty := func(t *testing.T, s *Store) {
+		check(t, s.Apply(t.Context(), Change{Devices: []DeviceEdit{{Old: &s.Devices()[0].Device}}}))
+	}
+	nothing, byOperator := inTurn(), asOperator(removingPhone)
+	for name, tt := range map[string]struct {
+		here, there func(*testing.T, *Store) // concurrent
+		blocked     bool
+	}{
+		"unrestricted":                  {byOperator, nothing, false},
+		"disabled":                      {inTurn(disable, removingPhone), nothing, true},
+		"disabled, and timed out":       {inTurn(disable, discard), nothing, true},
+		"disabled, and not in a file":   {inTurn(disable, applyEmpty), nothing, true},
+		"disabled during a split":       {byOperator, disable, true},
+		"enabled again":                 {inTurn(disable, enable, removingPhone), nothing, false},
+		"restored and enabled":          {inTurn(disable, removingPhone, restoringAll, enable, removingPhone), nothing, false},
+		"an expiry":                     {inTurn(expire, removingPhone), nothing, true},
+		"a note":                        {inTurn(detail(DetailNote, "x"), byOperator), nothing, false},
+		"untagged":                      {inTurn(untag, byOperator), nothing, true},
+		"slowed down":                   {inTurn(detail(DetailUploadLimit, "1mbit"), byOperator), nothing, true},
+		"reset by an administrator":     {inTurn(untag, removingPhone), nothing, false},
+		"an operator's removal, undone": {inTurn(untag, byOperator, restoringAll, removingPhone), nothing, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, f := newCrew(t, 2), &fleet{}
+			a, b := c.all[0], c.all[1]
+			f.enrol(t, a)
+			converge(t, a, b)
+			tt.here(t, a)
+			tt.there(t, b)
+			converge(t, a, b)
+			c.clock.move(2 * UndoTime)
+			check(t, a.ForgetRemovedDevices(t.Context()))
+			c.clock.move(time.Hour)
+			acknowledgeAll(t, a, b)
+			for range 2 { // a further removal changes nothing
+				f.enrol(t, b)
+				if d := b.Devices()[0]; d.Blocked != tt.blocked || d.Enabled == tt.blocked {
+					t.Fatalf("after enrolment %d: blocked %v, enabled %v", f.boots, d.Blocked, d.Enabled)
+				}
+				byOperator(t, b)
+			}
+			inTurn(f.enrol, enable, removingPhone, f.enrol)(t, b)
+			converge(t, a, b)
+			if !a.Devices()[0].Enabled {
+				t.Error("the block outlasts an enable")
+			}
+			sound(t, a)
+		})
+	}
+}
+
+// One side of a split disables and removes a machine. The other side removes it, and it enrols there.
+func TestBlockOutlastsAConcurrentEnrolment(t *testing.T) {
+	c, f := newCrew(t, 2), &fleet{}
+	a, b := c.all[0], c.all[1]
+	f.enrol(t, a)
+	converge(t, a, b)
+	inTurn(changing(DeviceChange{Enabled: new(false)}), removingPhone)(t, a)
+	inTurn(removingPhone, f.enrol)(t, b)
+	converge(t, a, b)
+	if all := a.Devices(); len(all) != 1 || all[0].Enabled {
+		t.Errorf("%+v", all)
+	}
+}
+
+func TestBlockOfAKey(t *testing.T) {
+	disable := changing(DeviceChange{Enabled: new(false)})
+	for name, tt := range map[string]struct {
+		before func(*testing.T, *Store)
+		key    int
+	}{
+		"the first key":       {inTurn(), 0},
+		"a later key":         {rekeying(0, 1), 1},
+		"the first key again": {inTurn(rekeying(0, 1), rekeying(1, 0)), 0},
+	} {
+		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+		inTurn(adding("phone", 0), tt.before, disable, removingPhone)(t, s)
+		check(t, s.AddDevices(t.Context(), []DesiredDevice{{Name: "phone", Key: testKey(tt.key), Enabled: true}}))
+		if s.Devices()[0].Enabled {
+			t.Errorf("%s: a file has brought the device back enabled", name)
+		}
+		inTurn(changing(DeviceChange{Enabled: new(true)}), removingPhone, adding("phone", tt.key))(t, s)
+		if !s.Devices()[0].Enabled {
+			t.Errorf("%s: the block outlasts an enable", name)
+		}
+		sound(t, s)
+	}
+}
