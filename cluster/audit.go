@@ -103,10 +103,12 @@ const (
 )
 
 // An entity of kind "audit-cut" marks where a hash chain was truncated. The entity's ID is the replica ID. Its cell holds the
-// sequence number of the last deleted record as the rank, and that record's hash as the value.
+// sequence number of the last deleted record as the rank, and that record's hash as the value. A second cell holds the time by
+// which the records were judged to be old, in Unix milliseconds.
 const (
 	kindAuditCut = "audit-cut"
 	fieldCut     = "cut"
+	fieldCutDate = "date"
 )
 
 var (

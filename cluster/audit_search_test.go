@@ -21,11 +21,13 @@ func TestSearchAudit(t *testing.T) {
 	add(t, withPool(t, a, "10.0.0.0/24"), "phone", testKey(0))
 	for i, d := range []int64{0, 1, 1, 1, 2, 5, 9, 9, 3, 3, 4, 10} {
 		day.Store(d)
+		a.CompareClocks([]time.Time{now()}) // confirms a step back
+		b.CompareClocks([]time.Time{now()})
 		check(t, b.RecordAudit(ctx, "show", strconv.Itoa(i)))
 		check(t, a.RecordAudit(ctx, "show", strconv.Itoa(i)))
 		check(t, a.RenameDevice(ctx, testKey(0), strconv.Itoa(i)))
 	}
-	_, err := a.CutAudit(ctx, at(1), at(1))
+	_, err := a.CutAudit(ctx, at(10).Sub(at(1)), at(10).Sub(at(1)))
 	check(t, err)
 	pull(t, storeState{a}, storeState{b})
 	var all []AuditRecord

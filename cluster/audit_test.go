@@ -135,25 +135,26 @@ func TestAuditChains(t *testing.T) {
 			check(t, s.RecordAudit(by("anna"), "show", fmt.Sprint(run, i)))
 		}
 		clock.move(time.Hour)
+		check(t, s.Submit(t.Context(), func(*crdt.Tx) error { return nil })) // stores the time that has passed
 		if run < 3 {
 			stop()
 		}
 	}
 	verified(t, s, 12)
-	cut := time.Unix(1e9, 0).Add(2*time.Hour + time.Minute) // all but the last run
-	if n, err := s.CutAudit(t.Context(), cut, time.Time{}); err != nil || n != 9 {
+	const never = 100 * 365 * 24 * time.Hour
+	if n, err := s.CutAudit(t.Context(), 90*time.Minute, never); err != nil || n != 9 {
 		t.Fatalf("cut %d: %v", n, err)
 	}
 	check(t, s.RecordAudit(by("anna"), "show", "more"))
 	verified(t, s, 4)
 	sound(t, s)
-	other := openReplica(t, 1)
+	other := open(t, Config{Node: testNode(1), Now: clock.now})
 	converge(t, s, other)
 	verified(t, other, 4)
-	if n, err := other.CutAudit(t.Context(), clock.at, time.Unix(1e9, 0)); err != nil || n != 0 {
+	if n, err := other.CutAudit(t.Context(), 0, never); err != nil || n != 0 {
 		t.Fatalf("cut %d of another gateway: %v", n, err)
 	}
-	if n, err := other.CutAudit(t.Context(), time.Time{}, clock.at); err != nil || n != 3 {
+	if n, err := other.CutAudit(t.Context(), never, time.Minute); err != nil || n != 3 {
 		t.Fatalf("cut %d of another gateway: %v", n, err)
 	}
 	verified(t, other, 1)

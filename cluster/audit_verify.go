@@ -2,7 +2,9 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"iter"
@@ -87,6 +89,7 @@ type chain struct {
 type cutPoint struct {
 	seq  uint64
 	hash [32]byte
+	date time.Time // by which the record was judged to be old
 }
 
 // VerifyAudit checks every record and hash chain stored here. It returns the number of records and the faults found.
@@ -99,6 +102,7 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 	for c, cut := range cuts {
 		v.hashes[cut.hash] = c.origin
 	}
+	v.faults = earlyCuts(cuts, s.Now())
 	for r, err := range s.AuditRecords() {
 		var fault AuditFault
 		if err != nil && !errors.As(err, &fault) {
@@ -110,13 +114,26 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 	return records, v.end(), nil
 }
 
+// earlyCuts returns a fault for each chain that was cut by a date in the future, sorted by chain.
+func earlyCuts(cuts map[chain]cutPoint, now time.Time) (faults []AuditFault) {
+	for c, cut := range cuts {
+		if cut.date.Sub(now) > crdt.MaxDateStep {
+			reason := "was deleted early" + upTo(1, cut.seq) + ", by a gateway whose clock showed " + cut.date.Format(time.RFC3339)
+			faults = append(faults, AuditFault{c.origin, c.run, 1, reason})
+		}
+	}
+	slices.SortFunc(faults, func(a, b AuditFault) int { return cmp.Or(a.Origin.Compare(b.Origin), cmp.Compare(a.Run, b.Run)) })
+	return faults
+}
+
 // cuts returns where chains were cut.
 func (s *Store) cuts() (map[chain]cutPoint, error) {
 	cuts := map[chain]cutPoint{}
 	err := s.Each(kindAuditCut, func(id []byte, e *entity) error {
 		c := e.Get(fieldCut)
 		if len(id) == len(crdt.ReplicaID{}) && c != nil && len(c.Value) == 32 {
-			cuts[chainOf(crdt.ReplicaID(id))] = cutPoint{c.Rank, [32]byte(c.Value)}
+			ms, _ := binary.Varint(e.Value(fieldCutDate))
+			cuts[chainOf(crdt.ReplicaID(id))] = cutPoint{c.Rank, [32]byte(c.Value), time.UnixMilli(ms).UTC()}
 		}
 		return nil
 	})
@@ -190,9 +207,10 @@ func (v *verifier) end() []AuditFault {
 const cutsPerWrite = 256
 
 // CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. The parameter own is
-// the cutoff time for this gateway's records. The parameter others is the cutoff time for the records of other gateways, which
-// may no longer exist. CutAudit returns the number of deleted records.
-func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err error) {
+// the age from which this gateway's records are deleted. The parameter others is that age for the records of other gateways, which
+// may no longer exist. Ages count up to [crdt.Store.EarliestNow]. CutAudit returns the number of deleted records.
+func (s *Store) CutAudit(ctx context.Context, own, others time.Duration) (n int, err error) {
+	now := s.EarliestNow()
 	var old []AuditRecord
 	var kept chain // chain whose remaining records are kept
 	err = s.View(func(txn snapshot) error {
@@ -201,7 +219,7 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err
 			if r.Origin == s.node {
 				limit = own
 			}
-			if err != nil || c == kept || !r.Time.Before(limit) {
+			if err != nil || c == kept || now.Sub(r.Time) <= limit {
 				kept = c
 				return nil
 			}
@@ -213,7 +231,7 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err
 		return 0, err
 	}
 	for some := range slices.Chunk(old, cutsPerWrite) {
-		if err := s.submit(ctx, func(t *tx) error { return t.cut(some) }); err != nil {
+		if err := s.submit(ctx, func(t *tx) error { return t.cut(some, now) }); err != nil {
 			return n, err
 		}
 		n += len(some)
@@ -221,8 +239,8 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err
 	return n, nil
 }
 
-// cut deletes records.
-func (t *tx) cut(rs []AuditRecord) error {
+// cut deletes records that are old at the given time.
+func (t *tx) cut(rs []AuditRecord, now time.Time) error {
 	for i, r := range rs {
 		a := crdt.NewReplicaID(r.Origin, r.Run)
 		gone, err := t.Entity(auditRef(a, r.Seq))
@@ -246,6 +264,9 @@ func (t *tx) cut(rs []AuditRecord) error {
 			continue
 		}
 		if err := t.Write(at, cell{Field: fieldCut, Rank: r.Seq, Value: r.Hash[:]}); err != nil {
+			return err
+		}
+		if err := t.Write(at, cell{Field: fieldCutDate, Rank: r.Seq, Value: binary.AppendVarint(nil, now.UnixMilli())}); err != nil {
 			return err
 		}
 	}

@@ -311,7 +311,7 @@ func (o *idempotencyLog) expired(now time.Time) (ids []IdempotencyKey) {
 
 // expireIdempotencyKeys deletes keys older than a day.
 func (s *Store) expireIdempotencyKeys() error {
-	ids := s.idempotency.expired(s.now())
+	ids := s.idempotency.expired(s.EarliestNow())
 	if len(ids) == 0 {
 		return nil
 	}

@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"bytes"
 	"errors"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -29,4 +31,77 @@ func TestTokensExpireWhenTheClockJumpsBack(t *testing.T) {
 			}
 		}
 	})
+}
+
+// wrongDate returns a store of a week's age with an audit record and a removed device, and the error of its wall clock.
+func wrongDate(t *testing.T) (s *Store, truth *fakeClock, off *atomic.Int64) {
+	t.Helper()
+	truth, off = &fakeClock{at: wallStart}, new(atomic.Int64)
+	wall := func() time.Time { return truth.now().Add(time.Duration(off.Load())) }
+	s = withPool(t, open(t, Config{Node: testNode(0), Now: wall, Monotonic: truth.now}), "10.0.0.0/24")
+	truth.move(7 * 24 * time.Hour)
+	add(t, s, "phone", testKey(0))
+	check(t, s.RemoveDevices(by("anna"), []Key{testKey(0)}))
+	return s, truth, off
+}
+
+const (
+	auditAge = DefaultAuditDays * 24 * time.Hour
+	oneYear  = 365 * 24 * time.Hour
+)
+
+// cleanUp deletes what is old, and returns the numbers of the remaining audit records and removed devices.
+func cleanUp(t *testing.T, s *Store) [2]int {
+	t.Helper()
+	must(s.CutAudit(t.Context(), auditAge, auditAge))
+	check(t, s.ForgetRemovedDevices(t.Context()))
+	return [2]int{len(must(s.SearchAudit(AuditQuery{}))), len(must(s.RemovedDevices()))}
+}
+
+// Neither a clean-up under a wrong date, nor one after its correction, deletes anything early. Later clean-ups work.
+func TestWrongDateDeletesNothing(t *testing.T) {
+	for _, wrong := range []time.Duration{oneYear, -50 * oneYear} {
+		s, truth, off := wrongDate(t)
+		off.Store(int64(wrong))
+		add(t, s, "laptop", testKey(1))
+		check(t, s.RemoveDevices(by("anna"), []Key{testKey(1)}))
+		for _, d := range []time.Duration{wrong, 0} {
+			off.Store(int64(d))
+			truth.move(time.Hour)
+			if left := cleanUp(t, s); left != [2]int{2, 2} {
+				t.Errorf("after a date off by %v, now by %v: %v records and devices are left", wrong, d, left)
+			}
+		}
+		truth.move(2 * oneYear)
+		if left := cleanUp(t, s); left != [2]int{} {
+			t.Errorf("two years later %v records and devices are left", left)
+		}
+	}
+}
+
+// A new store has no date of its own to doubt the wall clock with.
+func TestRestoreUnderAWrongDateDeletesNothing(t *testing.T) {
+	old, truth, _ := wrongDate(t)
+	var file bytes.Buffer
+	must(old.Backup(&file, Backup{Made: truth.now()}))
+	s := open(t, Config{Node: testNode(1), Now: func() time.Time { return truth.now().Add(oneYear) }})
+	must(s.Restore(t.Context(), &file))
+	if left := cleanUp(t, s); left != [2]int{1, 1} {
+		t.Errorf("%v records and devices are left", left)
+	}
+}
+
+// A wrong date that outlasts its probation deletes records. Verification reports that, at every gateway with the right date.
+func TestVerifyAuditFindsAnEarlyCut(t *testing.T) {
+	s, truth, off := wrongDate(t)
+	off.Store(int64(oneYear))
+	s.Now()
+	truth.move(31 * 24 * time.Hour)
+	cleanUp(t, s)
+	other := open(t, Config{Node: testNode(1), Now: truth.now})
+	converge(t, s, other)
+	_, faults, err := other.VerifyAudit()
+	if err != nil || len(faults) != 1 || !strings.Contains(faults[0].Reason, "deleted early") {
+		t.Errorf("faults %v, error %v", faults, err)
+	}
 }

@@ -94,6 +94,9 @@ func start(t testing.TB, cfg Config) (s *Store, stop func()) {
 	if cfg.Log == nil {
 		cfg.Log = quiet
 	}
+	if cfg.Monotonic == nil {
+		cfg.Monotonic = cfg.Now // a test that moves the wall clock lets time pass
+	}
 	cfg.Identity = identities()[cfg.Node]
 	s, err := Open(cfg)
 	if err != nil {
@@ -235,7 +238,10 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			if err != nil {
 				return err
 			}
-			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion, crdt.MetaEpochs, crdt.MetaEpochSummary}
+			local := [][]byte{
+				crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
+				crdt.MetaEpochs, crdt.MetaEpochSummary,
+			}
 			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}

@@ -161,7 +161,7 @@ func (t *tx) forgetRemoval(id DeviceID) error {
 
 // ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.
 func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
-	limit := s.now().Add(-UndoTime)
+	limit := s.EarliestNow().Add(-UndoTime)
 	isOld := func(e *entity) bool { // not by the record's value, which may arrive in a later part of a delta
 		return e.Alive() && e.Get(existence).Stamp.WallTime().Before(limit)
 	}
@@ -201,7 +201,7 @@ func (d RemovedDevice) KeyAfterRestore() Key { return cmp.Or(d.presentKey, d.Key
 
 // RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal first.
 func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
-	limit := s.now().Add(-UndoTime)
+	limit := s.EarliestNow().Add(-UndoTime)
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachOf(txn, kindRemoval, func(id []byte, record *entity) error {
 			state, ok := decodeRemoval(record)

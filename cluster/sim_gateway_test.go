@@ -106,7 +106,7 @@ func (g *testGateway) now() time.Time { return g.w.now().Add(time.Duration(g.ske
 
 // start opens the store from the disk.
 func (g *testGateway) start() {
-	s, err := Open(Config{Node: g.node, Identity: testSigner(g.i), Now: g.now, Log: quiet, Random: g})
+	s, err := Open(Config{Node: g.node, Identity: testSigner(g.i), Now: g.now, Monotonic: g.w.now, Log: quiet, Random: g})
 	g.w.check(err)
 	hooks(s).SetPartSize(g.w.weather.part)
 	if len(g.disk) > 0 {

@@ -34,6 +34,7 @@ type (
 const (
 	MaxValue          = crdt.MaxValue
 	DefaultMaxAbsence = crdt.DefaultMaxAbsence
+	MaxDateStep       = crdt.MaxDateStep
 )
 
 // See package crdt.

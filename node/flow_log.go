@@ -41,7 +41,7 @@ func (n *Node) newFlowLog(engine *vpn.Gateway) *flowlog.Log {
 			}
 			return notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.SendSyslog(ctx, r, lines)
 		},
-		Now: n.cfg.Now, Log: n.log,
+		Now: n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
 	})
 	n.store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool {

@@ -35,7 +35,7 @@ type eventRecorder struct {
 func (n *Node) openHistory() {
 	n.history = &eventRecorder{self: n.self, store: n.store, History: history.New(history.Config{
 		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
-		Now: n.cfg.Now, Log: n.log,
+		Now: n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
 	})}
 	n.onClose("history", n.history.Close)
 	n.events.Keep = n.history.onEvent

@@ -33,6 +33,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
@@ -114,6 +115,8 @@ type Node struct {
 	endRun    context.CancelFunc // cancels runCtx
 	connected atomic.Bool        // set once Node.run has wired up the components
 	restarts  atomic.Bool        // if set, Run returns ErrRestart
+
+	comparisons *rate.Limiter // of the members' clocks
 }
 
 type closer struct {
@@ -132,7 +135,7 @@ func New(cfg Config) (*Node, error) {
 		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
 	}
 	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewEvents(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
-	n.peers = &peers.Tracker{Now: cfg.Now}
+	n.peers, n.comparisons = &peers.Tracker{Now: cfg.Now}, rate.NewLimiter(rate.Every(compareInterval), compareBurst)
 	n.runCtx, n.endRun = context.WithCancel(context.Background())
 	n.onClose("run", func() error { n.endRun(); return nil })
 	if err := n.open(); err != nil {
@@ -331,7 +334,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData, OnHelloData: n.membership.OnHelloData,
 		Adoption: n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
-		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.peers.Observe, Events: n.onMeshEvent,
+		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.observe, Events: n.onMeshEvent,
 		Log: n.log.With("component", "mesh"),
 	})
 	if err != nil {
@@ -533,6 +536,20 @@ func (n *Node) onAddrsChanged() {
 	n.sessions.OnAddrsChanged()
 }
 
+// The members' clocks are compared at the first compareBurst reports, and then once in each compareInterval.
+const (
+	compareInterval = time.Second
+	compareBurst    = 8
+)
+
+// observe implements [mesh.Config.Observe].
+func (n *Node) observe(e mesh.Event) {
+	n.peers.Observe(e)
+	if n.peers.Of(e.Member.ID).HasReport() && n.comparisons.Allow() {
+		n.store.CompareClocks(n.peers.View().Clocks(time.Now()))
+	}
+}
+
 // onMeshEvent dispatches a mesh event to the components that react to it. The view already includes the event.
 func (n *Node) onMeshEvent(e mesh.Event) {
 	id := e.Member.ID
@@ -581,7 +598,7 @@ func (n *Node) onReplied(id vpn.PartnerID, says vpn.Liveness, age time.Duration)
 // newSessions creates the session manager, and the components that watch the sessions.
 func (n *Node) newSessions() {
 	cfg := &n.cfg
-	n.expiry = expiry.New(expiry.Config{Store: n.store, Now: cfg.Now, Publish: n.events.Publish, Log: n.log})
+	n.expiry = expiry.New(expiry.Config{Store: n.store, Now: n.store.LatestNow, Publish: n.events.Publish, Log: n.log})
 	n.sessions = session.New(session.Config{
 		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
 		Offer: func() (capacity int, standby bool) {
@@ -625,7 +642,7 @@ const alertsFile = "alerts"
 func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Manager {
 	m := alert.New(alert.Config{
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
-		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
+		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile), EarliestNow: n.store.EarliestNow,
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Checks: n.problems.Checks, Silenced: n.membership.Silenced,
 		Moves: func(names map[gateway.ID]string) []api.Move {

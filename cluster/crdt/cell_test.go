@@ -101,7 +101,7 @@ func TestEditsSurviveABadClock(t *testing.T) {
 		if i == 0 {
 			offset = time.Hour
 		}
-		clocks[i] = newClock(func() time.Time { return at.Add(offset) }, 0)
+		clocks[i] = newClock(func() time.Time { return at.Add(offset) }, func() time.Time { return at }, 0)
 	}
 	e := &Entity{}
 	lost := 0
@@ -135,7 +135,7 @@ func TestEditsSurviveABadClock(t *testing.T) {
 func TestClock(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		wall := time.UnixMilli(1_000_000)
-		c := newClock(func() time.Time { return wall }, 0)
+		c := newClock(func() time.Time { return wall }, time.Now, 0)
 		last := uint64(0)
 		top := wall
 		for range rapid.IntRange(1, 50).Draw(t, "steps") {

@@ -140,8 +140,7 @@ func (s *Store) perform(r *request, t *Tx) error {
 	if r.run == nil {
 		return nil
 	}
-	t.stampLimit = stampLimit(s.clock.now())
-	t.Time = s.clock.nextWithin(t.stampLimit)
+	t.Time, t.stampLimit = s.lastTime, stampLimit(s.lastTime)
 	if err := r.run(t); err != nil {
 		return err
 	}
@@ -300,9 +299,28 @@ func (p *pipeline) gather() {
 	}
 }
 
-// apply runs a request in memory, or defers it if the group is full.
+// takeTime sets Store.lastTime to the time of the next transaction. If the clock has gone back, it begins a new incarnation, so that
+// no stamp is used twice. That must wait for the commit of all earlier transactions: until then takeTime returns false.
+func (p *pipeline) takeTime() bool {
+	s := p.store
+	now, _ := s.clock.next()
+	if now <= s.lastTime {
+		if p.committing != nil || len(p.next.done) > 0 {
+			return false
+		}
+		s.newIncarnation()
+	}
+	s.lastTime = now
+	return true
+}
+
+// apply runs a request in memory. It defers the request if the group is full, or if takeTime must wait.
 func (p *pipeline) apply(r *request) {
 	s, g := p.store, p.next
+	if r.run != nil && !p.takeTime() {
+		p.deferred = r
+		return
+	}
 	err := p.openBase()
 	if full := s.volume.Refusal(); full != nil && r.run != nil && !r.received && !p.internal {
 		err = full // refuse the local write now; a group of only received changes can be kept in memory
@@ -370,9 +388,7 @@ func (p *pipeline) commit() error {
 		return err
 	}
 	err = cmp.Or(err, p.openBase()) // open the snapshot now; opening it later would block until this commit ends
-	if ceiling, raised := s.clock.ceilingFor(); raised {
-		g.writes[string(MetaCeiling)], g.ceiling = Number(ceiling), ceiling
-	}
+	g.ceiling = s.clock.save(g.writes)
 	if err == nil && full != nil && !s.unsaved.add(g) {
 		p.refuse(g, full)
 		p.next = newGroup()
@@ -419,6 +435,9 @@ func (p *pipeline) finish(err error) error {
 	p.committing = nil
 	p.store.clock.raised(g.ceiling)
 	p.store.publish(g)
+	if len(p.next.done) == 0 { // no further commit would retry a request that takeTime has deferred
+		p.retry()
+	}
 	return nil
 }
 

@@ -56,6 +56,9 @@ func testSchema() Schema {
 func startWith(t testing.TB, cfg Config, schema Schema) (s *Store, stop func()) {
 	t.Helper()
 	cfg.Log = quiet
+	if cfg.Monotonic == nil {
+		cfg.Monotonic = cfg.Now // a test that moves the wall clock lets time pass
+	}
 	s, err := Open(cfg, schema)
 	check(t, err)
 	done := make(chan error, 1)

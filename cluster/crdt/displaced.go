@@ -95,7 +95,7 @@ func eachDisplaced(txn Snapshot, fn func(displacedCell)) error {
 // forgetDisplaced deletes the cells that were set aside more than DefaultMaxAbsence ago.
 func (s *Store) forgetDisplaced(ctx context.Context) error {
 	var old [][]byte
-	limit := WallTime(s.clock.now().Add(-DefaultMaxAbsence))
+	limit := WallTime(s.EarliestNow().Add(-DefaultMaxAbsence))
 	err := s.View(func(txn Snapshot) error {
 		return eachDisplaced(txn, func(d displacedCell) {
 			if d.at < limit {

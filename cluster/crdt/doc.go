@@ -31,6 +31,7 @@
 //
 // The other files each handle one special case:
 //
+//	date.go          a wall clock shows a wrong date
 //	set.go           a field that is a set, and merges by element
 //	conflict.go      a write loses to a concurrent one
 //	gc.go            tombstones are purged when all members have acknowledged them

@@ -428,8 +428,8 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 	have, awaited := vectorOf(s.heads), all.awaited()
 	writers := map[ReplicaID]bool{} // of tombstones
 	old := uint64(0)
-	if age := uint64(maxAbsence.Milliseconds()) << 16; maxAbsence > 0 && age < t.Time {
-		old = t.Time - age
+	if maxAbsence > 0 {
+		old = WallTime(s.EarliestNow().Add(-maxAbsence))
 	}
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {

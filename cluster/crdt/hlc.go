@@ -31,72 +31,99 @@ func seenTime(last, now, stamp uint64) uint64 {
 	return max(last, min(stamp, now+uint64(MaxOffset.Milliseconds())<<16))
 }
 
-// clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it.
+// clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it. Its physical time
+// comes from date.go. Unlike the clock of the paper, it goes back when a date in the future has been corrected.
 type clock struct {
-	now    func() time.Time
-	steady *steadyClock
+	now       func() time.Time
+	monotonic func() time.Time
+	steady    *steadyClock
 
-	mu      sync.Mutex // guards the fields below
-	last    uint64     // greatest time returned or received
-	ceiling uint64     // upper bound stored on disk; the next commit raises it if the clock has passed it
-	near    uint64     // last substitute time returned by nextWithin
+	mu         sync.Mutex // guards the fields below
+	last       uint64     // greatest time returned or received since the clock last went back
+	ceiling    uint64     // upper bound stored on disk; the next commit raises it if the clock has passed it
+	dates      dateTrust
+	read       time.Time   // monotonic time up to which dates has advanced
+	peers      []time.Time // the other members' wall clocks, sorted
+	compared   time.Time   // monotonic time at which they were read
+	durable    time.Time   // last result of Store.DurableNow
+	correction Correction
 }
 
-func newClock(now func() time.Time, ceiling uint64) *clock {
-	return &clock{now: now, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling}
+func newClock(now, monotonic func() time.Time, ceiling uint64) *clock {
+	return &clock{
+		now: now, monotonic: monotonic, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling,
+		dates: newDateTrust(now().Round(0)), read: monotonic(),
+	}
+}
+
+// base returns the physical time, and sets the clock back to it if the clock is far ahead. c.mu is held.
+func (c *clock) base() uint64 {
+	c.readDates()
+	now, lead := c.dates.latest(), MaxDateStep
+	if c.dates.isBehind() { // now is the trusted date, which lags by the time for which the gateway was off
+		lead = maxClockLead
+	}
+	if c.last > WallTime(now.Add(lead)) {
+		c.last, c.ceiling = WallTime(now), 0
+		if c.durable.Sub(now) > lead {
+			c.correction, c.durable = Correction{From: c.durable, To: now}, time.Time{}
+		}
+	}
+	return WallTime(now)
 }
 
 // next returns the next time and whether it is above the ceiling, the upper bound on stamps that is stored on disk.
 func (c *clock) next() (t uint64, above bool) {
-	wall := WallTime(c.now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.last = nextTime(c.last, wall)
-	return c.last, c.last > c.ceiling
+	t = c.tick()
+	return t, t > c.ceiling
 }
 
-// nextWithin returns the hybrid time for a write, at most limit. Normally that is the result of clock.next. But if the wall clock
-// ran far ahead and was then corrected, clock.next keeps returning times above the limit. nextWithin then uses the wall clock
-// instead. The write's stamp is then lower than earlier stamps, so the write must win by its rank.
-func (c *clock) nextWithin(limit uint64) uint64 {
-	t, _ := c.next()
-	if t <= limit {
-		return t
-	}
-	wall := WallTime(c.now())
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.near = nextTime(c.near, wall)
-	return min(c.near, limit)
+// tick advances the clock, and returns its time. c.mu is held.
+func (c *clock) tick() uint64 {
+	now := c.base()
+	c.last = nextTime(c.last, now)
+	return c.last
 }
 
 // see updates the clock with a stamp of another gateway.
 func (c *clock) see(stamp uint64) {
-	wall := WallTime(c.now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.last = seenTime(c.last, wall, stamp)
+	if stamp > c.last {
+		now := c.base()
+		c.last = seenTime(c.last, now, stamp)
+	}
 }
 
-// ceilingFor returns the ceiling to store with a commit, and whether it is new.
-func (c *clock) ceilingFor() (uint64, bool) {
+// save adds a new ceiling and the dates to the writes of a commit, if the clock has passed its ceiling. It returns the new
+// ceiling, or 0.
+func (c *clock) save(writes Overlay) uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.last <= c.ceiling {
-		return c.ceiling, false
+		return 0
 	}
-	return c.last + uint64(reserve.Milliseconds())<<16, true
+	ceiling := c.nextCeiling()
+	writes[string(MetaCeiling)], writes[string(MetaDates)] = Number(ceiling), c.encodeDates()
+	return ceiling
 }
 
-// raised records that a ceiling was stored.
+func (c *clock) nextCeiling() uint64 { return c.last + uint64(reserve.Milliseconds())<<16 }
+
+// raised records that a ceiling was stored. It ignores a ceiling from before the clock went back.
 func (c *clock) raised(ceiling uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ceiling = max(c.ceiling, ceiling)
+	if ceiling <= c.nextCeiling() {
+		c.ceiling = max(c.ceiling, ceiling)
+	}
 }
 
-// Stamp returns the next time of the hybrid logical clock: 48 bit Unix milliseconds, 16 bit counter. It is greater
-// than all earlier ones, even after a restart with the wall clock set back. It does not block.
+// Stamp returns the next time of the hybrid logical clock: 48 bit Unix milliseconds, 16 bit counter. It is greater than all
+// earlier ones, even after a restart with the wall clock set back, unless those were more than MaxDateStep ahead of both the agreed
+// and the trusted date; see date.go. It does not block.
 func (s *Store) Stamp() uint64 { return s.StampAfter(0) }
 
 // StampAfter is like Stamp, but the result is also greater than the parameter seen, which is the stamp of a causally earlier
@@ -113,17 +140,26 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 	return max(t, seen+1)
 }
 
-// Now returns the time of the hybrid logical clock to the millisecond, and never writes to disk. The time does not go back while
-// the store is open. After a restart with the wall clock set back, it resumes no earlier than the last commit, [Store.Stamp] or
-// [Store.DurableNow]. Other gateways can push it at most 500 ms ahead of the wall clock.
+// Now returns the time of the hybrid logical clock to the millisecond, and never writes to disk. The time goes back only when
+// [Store.Stamp] does. After a restart with the wall clock set back, it resumes at the last commit, [Store.Stamp] or
+// [Store.DurableNow]. Other gateways' stamps can push it at most 500 ms ahead.
 func (s *Store) Now() time.Time {
 	t, _ := s.clock.next()
 	return time.UnixMilli(int64(t >> 16))
 }
 
-// DurableNow is like Now, but the clock does not go back behind the result even after a restart. Like [Store.Stamp], it causes
-// up to two commits a second, in the background.
-func (s *Store) DurableNow() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
+// DurableNow is like Now, but a restart does not set the clock back behind the result. Like [Store.Stamp], it causes up to two
+// commits a second, in the background. It is for times that others remember; see [Store.LastCorrection].
+func (s *Store) DurableNow() time.Time {
+	c := s.clock
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.tick() > c.ceiling {
+		loop.Wake(s.raise)
+	}
+	c.durable = time.UnixMilli(int64(c.last >> 16))
+	return c.durable
+}
 
 // steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a correction,
 // steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens.
@@ -152,11 +188,11 @@ func (c *steadyClock) now() time.Time {
 // SteadyNow returns the time of the wall clock as if it had not been set back since Open.
 func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
-// A cell stamped more than maxClockLead ahead of the wall clock shows that one of two gateways has a wrong date (a wrong time zone
+// A cell stamped more than maxClockLead ahead of the clock shows that one of two gateways has a wrong date (a wrong time zone
 // is off by less). The cell takes effect like any other: the wrong date may be the reader's, and the cell may revoke access. A local
 // edit must win over such a cell. In a kind with [Kind.NoFutureStamps] the edit does so by a greater rank instead of a later stamp, and
 // later edits keep that rank.
 const maxClockLead = 24 * time.Hour
 
-// stampLimit returns the greatest hybrid time that is not far in the future.
-func stampLimit(now time.Time) uint64 { return WallTime(now.Add(maxClockLead)) }
+// stampLimit returns the greatest hybrid time that is not far in the future at the hybrid time now.
+func stampLimit(now uint64) uint64 { return now + uint64(maxClockLead.Milliseconds())<<16 }

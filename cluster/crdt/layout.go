@@ -33,6 +33,7 @@ const (
 var (
 	MetaFormat       = []byte("mformat")
 	MetaCeiling      = []byte("mceiling")
+	MetaDates        = []byte("mdates") // see date.go
 	MetaStateHash    = []byte("mprint") // XOR of all cell hashes
 	MetaConflicts    = []byte("mconflicts")
 	MetaEpochs       = []byte("mepochs") // see epochs.go

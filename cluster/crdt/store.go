@@ -55,17 +55,22 @@ type Config struct {
 	// Identity is the key from which Node is derived. It is needed only to issue epochs.
 	Identity ed25519.PrivateKey
 	Now      func() time.Time // wall clock; nil means time.Now
-	Log      *slog.Logger     // nil means slog.Default
+	// Monotonic is a clock that measures elapsed time and never jumps; nil means time.Now.
+	Monotonic func() time.Time
+	Log       *slog.Logger // nil means slog.Default
 	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
 	Disk func(dir string) (free, total uint64, err error)
 
 	Random io.Reader // source of incarnations and keys in tests; nil means crypto/rand
 }
 
-// WithDefaults returns c with the defaults in place of a nil Now, Log or Random.
+// WithDefaults returns c with the defaults in place of a nil Now, Monotonic, Log or Random.
 func (c Config) WithDefaults() Config {
 	if c.Now == nil {
 		c.Now = time.Now
+	}
+	if c.Monotonic == nil {
+		c.Monotonic = time.Now
 	}
 	c.Log, c.Random = cmp.Or(c.Log, slog.Default()), cmp.Or(c.Random, rand.Reader)
 	return c
@@ -105,6 +110,7 @@ type Store struct {
 	heads     map[ReplicaID]Head
 	vector    vectorSummary // of heads
 	stateHash uint64
+	lastTime  uint64 // hybrid time of the last transaction
 	incoming  incomingDeltas
 	pipeline  pipeline
 	conflicts uint64 // number of listed conflicts
@@ -135,7 +141,7 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		heads: map[ReplicaID]Head{},
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
-	if err := s.load(cfg.Now); err != nil {
+	if err := s.load(cfg.Now, cfg.Monotonic); err != nil {
 		_ = volume.Close(db, cfg.Dir)
 		return nil, err
 	}
@@ -173,8 +179,9 @@ func (s *Store) needsGreaterIncarnation() bool {
 }
 
 // load initializes the in-memory state, and writes the format version to a new store.
-func (s *Store) load(now func() time.Time) error {
+func (s *Store) load(now, monotonic func() time.Time) error {
 	var found, ceiling uint64
+	var dates []byte
 	err := s.db.View(func(stored *badger.Txn) error { // not s.read: the schema must not see another format
 		txn := Snapshot{stored}
 		for key, to := range map[string]*uint64{
@@ -192,6 +199,9 @@ func (s *Store) load(now func() time.Time) error {
 		}
 		err := s.fullSync.load(txn)
 		if err != nil {
+			return err
+		}
+		if dates, err = txn.Get(MetaDates); err != nil {
 			return err
 		}
 		if s.summary, err = readSummary(txn); err != nil {
@@ -213,7 +223,8 @@ func (s *Store) load(now func() time.Time) error {
 		}
 	}
 	s.purgeDue, s.newAcks = true, true
-	s.clock, s.vector = newClock(now, ceiling), vectorOf(s.heads).summary()
+	s.clock, s.vector = newClock(now, monotonic, ceiling), vectorOf(s.heads).summary()
+	s.clock.loadDates(dates)
 	s.newIncarnation()
 	s.mark.Store(&Mark{})
 	s.publishState()

@@ -11,7 +11,7 @@ type TestHooks struct{ Store *Store }
 func (h TestHooks) Overwrite(o Overlay) error { return h.Store.flush(o) }
 
 // Reload reads the database again, as Open does. It must precede Run.
-func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now) }
+func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now, h.Store.clock.monotonic) }
 
 // SetPartSize sets the size in bytes at which Delta starts a new part. It must not be called during a Delta.
 func (h TestHooks) SetPartSize(n int) { h.Store.part = n }

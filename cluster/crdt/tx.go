@@ -53,8 +53,8 @@ func (s *Store) NewTx(read Source) *Tx {
 // DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in the
 // given overlay. On success, its own writes are added to that overlay, except the state hash: later dry runs do not read it.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
-	t, now := s.NewTx(txn), s.clock.now()
-	t.group, t.Time, t.stampLimit = earlier, WallTime(now), stampLimit(now)
+	t, now := s.NewTx(txn), WallTime(s.Now())
+	t.group, t.Time, t.stampLimit = earlier, now, stampLimit(now)
 	t.dry = true
 	t.SetNumber(MetaStateHash, 0) // counts towards the size
 	if err := run(t); err != nil {

@@ -321,14 +321,12 @@ func (t *Table) Subscribe(fn func(Session)) {
 	t.subscribers = append(t.subscribers[:len(t.subscribers):len(t.subscribers)], fn)
 }
 
-// Expire removes the sessions whose last handshake was before the given time, and makes the table ignore such rows in future.
-// All gateways must expire sessions at the same age.
+// Expire removes the sessions whose last handshake was before the given time, and makes the table ignore such rows until the
+// next call. All gateways must expire sessions at the same age.
 func (t *Table) Expire(before time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if before.After(t.oldest) {
-		t.oldest = before
-	}
+	t.oldest = before
 	for at, c := range t.writers {
 		for _, r := range c.rows {
 			if r.Handshake.Before(t.oldest) {

@@ -354,6 +354,20 @@ func TestExpired(t *testing.T) {
 	consistent(t, b)
 }
 
+// A cutoff in the future, from a wrong date, ends with the next call of Expire.
+func TestExpireForgetsItsCutoff(t *testing.T) {
+	a, b := table(0, 1), table(1, 1)
+	b.Expire(wallStart.AddDate(1, 0, 0))
+	b.Expire(wallStart.Add(-time.Hour))
+	s := session(0, 5)
+	s.Handshake = wallStart
+	a.Put(s)
+	pull(t, b, a)
+	if _, ok := b.Owner(s.Device); !ok {
+		t.Error("a current row was ignored")
+	}
+}
+
 // TestSessionLaws merges the parts of several tables in any order, number and grouping, with some missing at first.
 // The result is always the same.
 func TestSessionLaws(t *testing.T) {

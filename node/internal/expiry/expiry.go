@@ -1,6 +1,6 @@
 // Package expiry ends the access of devices at their expiry times.
 //
-// Each gateway judges by its own wall clock. When a device expires, the engine is asked to look the device up again. The lookup
+// Each gateway judges by its own clock. When a device expires, the engine is asked to look the device up again. The lookup
 // fails, and the engine erases the device's session, standby copy and backup peer state.
 package expiry
 
@@ -39,7 +39,7 @@ type expiry struct {
 	name    string
 	enabled bool
 	at      time.Time
-	stage   stage // decreases only if the expiry time changes, so setting the clock back readmits no device
+	stage   stage // decreases only if the expiry time changes, or if Config.Now jumps back
 }
 
 // due returns when the next stage begins.
@@ -80,7 +80,7 @@ func (g expiryGroup) String() string {
 // Config is what a Tracker needs. All fields are required.
 type Config struct {
 	Store   *cluster.Store
-	Now     func() time.Time // the wall clock
+	Now     func() time.Time // see [cluster.Store.LatestNow]
 	Publish func(api.Event)  // must not block
 	Log     *slog.Logger
 }
@@ -93,6 +93,7 @@ type Tracker struct {
 
 	mu   sync.Mutex // guards the fields below
 	all  map[cluster.Key]expiry
+	last time.Time                // the latest time that the advance method has seen since the clock last jumped back
 	next time.Time                // the advance method has nothing to do before this time
 	soon expiryGroup              // enabled devices that are expiring
 	news [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
@@ -128,6 +129,7 @@ func (x *Tracker) set(k cluster.Key, d cluster.Device) {
 func (x *Tracker) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.followClock(now)
 	if now.Before(x.next) {
 		return nil, x.next.Sub(now)
 	}
@@ -153,6 +155,26 @@ func (x *Tracker) advance(now, started time.Time) (ended []cluster.Key, wait tim
 	}
 	loop.Wake(x.newsWakeup)
 	return ended, x.next.Sub(now)
+}
+
+// followClock lowers the stages if a date in the future has been corrected. A small step back readmits no device. x.mu is held.
+func (x *Tracker) followClock(now time.Time) {
+	if x.last.Sub(now) <= cluster.MaxDateStep {
+		if now.After(x.last) {
+			x.last = now
+		}
+		return
+	}
+	x.last, x.next = now, time.Time{}
+	for k, e := range x.all {
+		if !now.Before(e.at) {
+			continue
+		}
+		if e.stage = min(e.stage, expiring); now.Before(e.at.Add(-api.ExpiryWarning)) {
+			e.stage = valid
+		}
+		x.all[k] = e
+	}
 }
 
 // any reports whether any device has an expiry.
@@ -205,7 +227,11 @@ func (x *Tracker) watch(ctx context.Context, disconnect func(...cluster.Key)) er
 			}
 			x.set(k, d)
 		}
-		ended, wait := x.advance(x.cfg.Now(), started)
+		now := x.cfg.Now()
+		if now.Before(started) {
+			started = now
+		}
+		ended, wait := x.advance(now, started)
 		if len(ended) > 0 {
 			disconnect(ended...)
 			continue

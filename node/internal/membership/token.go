@@ -416,7 +416,7 @@ func (m *Manager) deleteOldTokens(ctx context.Context) error {
 			if t.Issuer != m.self {
 				keep = keepOtherTokens
 			}
-			if m.cfg.Now().Before(t.Expires.Add(keep)) {
+			if m.store.EarliestNow().Before(t.Expires.Add(keep)) {
 				continue
 			}
 			err := m.store.DropToken(ctx, t.ID)

@@ -196,6 +196,20 @@ func (v View) Any(is func(Gateway) bool) bool {
 	return slices.ContainsFunc(v.gateways, func(g *Gateway) bool { return is(*g) })
 }
 
+// maxClock bounds the wall clock that a report can claim. It is in the year 4199, so that a stamp can hold it.
+var maxClock = time.UnixMilli(1 << 46)
+
+// Clocks returns what the wall clocks of the live gateways show at the given moment, going by their last reports. The caller owns
+// the slice.
+func (v View) Clocks(now time.Time) (all []time.Time) {
+	for _, g := range v.gateways {
+		if clock := time.UnixMicro(g.Report.Clock); g.HasReport() && g.Report.Clock > 0 && clock.Before(maxClock) {
+			all = append(all, clock.Add(now.Sub(g.Reported)))
+		}
+	}
+	return all
+}
+
 // Changes returns each gateway that has got new evidence since an earlier view: as it was then, and as it is now.
 func (v View) Changes(earlier View) iter.Seq2[Gateway, Gateway] {
 	return func(yield func(was, is Gateway) bool) {

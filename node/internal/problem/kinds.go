@@ -376,6 +376,10 @@ var (
 		Code: "clock-wrong", Scope: Gateway, Critical: true, Category: "clock", AlertAfter: 5 * time.Minute,
 		Summary: "the clocks of gateways differ by more than a minute",
 	})
+	ClockWasAhead = declare(Kind{
+		Code: "clock-was-ahead", Scope: Gateway, Category: "clock", AlertAfter: 5 * time.Minute,
+		Summary: "a gateway has dated handshakes in the future",
+	})
 )
 
 // People and their logins.

@@ -36,8 +36,8 @@ func (s *Service) trimLoop(ctx context.Context) error {
 	for loop.Sleep(ctx, auditTrimPeriod) == nil {
 		days, err := strconv.Atoi(s.store.AdminSetting(cluster.SettingAuditDays))
 		if err == nil && days > 0 {
-			own := s.cfg.Now().Add(-time.Duration(days) * day)
-			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
+			own := time.Duration(min(days, 100*365)) * day
+			_, err = s.store.CutAudit(ctx, own, own+otherAuditExtra)
 		}
 		err = errors.Join(err, s.store.ForgetRemovedDevices(ctx))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {

@@ -173,7 +173,7 @@ func (w *wiring) newComponents() {
 		Now: time.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
 	})
 	w.History = history.New(history.Config{
-		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: time.Now, Log: log,
+		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: time.Now, EarliestNow: store.EarliestNow, Log: log,
 		Limits: func() history.Limits { return history.Limits{Days: 1, FineDays: 1, Bytes: 1e6} },
 		Spare:  func() int64 { return 1e9 },
 	})
@@ -203,7 +203,7 @@ func (w *wiring) createCluster(h host) {
 	w.Replication = replication.New(replication.Config{Self: w.Self, Store: w.Store, Mesh: links, Log: w.Log})
 	w.DNS = must(dns.New(dns.Config{Self: w.Self, Store: w.Store, Engine: w.Engine, Mesh: links, Log: w.Log}))
 	w.Alerts = alert.New(alert.Config{
-		Self: w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, Log: w.Log,
+		Self: w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
 	})
 	w.Rules = must(network.NewRules(network.RulesConfig{
 		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: time.Now, Log: w.Log,

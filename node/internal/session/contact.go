@@ -43,7 +43,7 @@ func (m *Manager) contactLoop(ctx context.Context) error {
 			return nil
 		case <-expire:
 			expire = loop.After(expireInterval)
-			m.table.Expire(m.cfg.Now().Add(-rowLife))
+			m.table.Expire(m.store.EarliestNow().Add(-rowLife))
 			continue
 		case <-written:
 		case <-awake:

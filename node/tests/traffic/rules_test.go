@@ -318,12 +318,15 @@ func TestExpiry(t *testing.T) {
 		step.Store(int64(api.ExpiryWarning + time.Minute))
 		time.Sleep(1001 * time.Millisecond)
 		f.WantServed(false, "a second after the step")
-		step.Store(0)
+		step.Store(int64(api.ExpiryWarning - 3*time.Minute))
 		retry(f)
-		f.WantServed(false, "after a step back")
+		f.WantServed(false, "after a small step back")
 		wantWarning(0)
 		if soon, ended := f.Logged("devices expire soon"), f.Logged("devices expired"); soon != 1 || ended != 1 {
 			f.T.Errorf("the warning was logged %d times, the expiry %d times", soon, ended)
 		}
+		step.Store(0)
+		retry(f)
+		f.WantServed(true, "after the date was corrected")
 	}, stepped)
 }

@@ -102,7 +102,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	for loop.Wait(ctx, nil, tick) {
 		m.writes.prune(m.cfg.Now())
 		for kind, d := range grantRetention {
-			err := m.store.PurgeGrants(ctx, kind, m.cfg.Now().Add(-d))
+			err := m.store.PurgeGrants(ctx, kind, m.store.EarliestNow().Add(-d))
 			if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 				m.cfg.Log.Error("delete expired grants", "kind", kind, "err", err)
 			}

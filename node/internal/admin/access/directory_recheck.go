@@ -166,7 +166,7 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 		case holds || loggedIn:
 			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
 			byLogin[id] = q
-		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
+		case s.Handle != "" && r.method == api.ByOIDC && m.store.EarliestNow().Sub(s.LoggedIn) >= tokenRetention && err == nil:
 			q.directoryStatus.Handle = "" // drop a refresh token that is no longer needed
 			err = m.recordAnswer(ctx, r, q, q.directoryStatus, undecided)
 		case len(o.Groups) > 0 && err == nil: // the person is not rechecked, so the groups would become stale

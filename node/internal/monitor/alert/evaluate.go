@@ -73,7 +73,7 @@ func (m *Manager) pollIfDue() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.polled, m.shared = found, shared
-	m.notificationLog.prune(m.cfg.Now())
+	m.notificationLog.prune(m.cfg.EarliestNow())
 }
 
 // pollWithin schedules the next poll no later than d from now.

@@ -14,7 +14,7 @@ import (
 func TestPollIsRepeatedBeforeDoubtEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		found := []api.Check{problem.NetworkUnreachable.About("lan", "is unreachable", "")}
-		cfg := Config{Now: time.Now, Checks: func(problem.Depth) []api.Check { return found }}
+		cfg := Config{Now: time.Now, EarliestNow: time.Now, Checks: func(problem.Depth) []api.Check { return found }}
 		m := &Manager{
 			cfg: cfg, settings: &settings{rules: catalogue}, notificationLog: newNotificationLog(cfg.Cluster),
 			doubtEnds: time.Now().Add(rejoinTime),

@@ -32,7 +32,9 @@ type Config struct {
 	Store   *cluster.Store
 	File    string // path of the notification log
 	Now     func() time.Time
-	Log     *slog.Logger
+	// EarliestNow is the time up to which ages count for deletions. It does not follow a wrong date into the future.
+	EarliestNow func() time.Time
+	Log         *slog.Logger
 
 	Mesh    mesh.Caller
 	Send    func(context.Context, api.NewReceiver, notify.Message) error

@@ -89,7 +89,7 @@ func (d *Doctor) Attach(engine *vpn.Gateway, links *mesh.Mesh, parts Parts) {
 	d.engine, d.mesh, d.parts = engine, links, parts
 	kindReach.Handle(links, d.onReach)
 	kindMalformed.Handle(links, d.onMalformed)
-	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkRelays, d.checkRefusals, d.checkProxies,
+	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkCorrection, d.checkRelays, d.checkRefusals, d.checkProxies,
 		d.checkReplicas, d.checkDuplicates, d.checkVirtual, d.checkBalancer, d.checkFlows,
 		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace), d.beyond(problem.FailedLogins, d.checkFailedLogins))
 	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches, d.checkAddresses,

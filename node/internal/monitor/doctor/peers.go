@@ -116,6 +116,18 @@ func (d *Doctor) checkClocks() []api.Check {
 		"have chrony, ntpd or systemd-timesyncd set the clock of each gateway")}
 }
 
+// correctionShown is for how long a corrected date is a problem. No gateway can tell when the last device has restarted.
+const correctionShown = 7 * 24 * time.Hour
+
+// checkCorrection reports that this gateway has sent initiations with timestamps in the future.
+func (d *Doctor) checkCorrection() []api.Check {
+	c, now := d.cfg.Store.LastCorrection(), d.cfg.Store.Now()
+	return problem.ClockWasAhead.If(now.Before(c.From) && now.Sub(c.To) < correctionShown,
+		"restart the tunnels of the devices that were connected then; this warning ends after a week",
+		"until %s this gateway dated handshakes as late as %s; a device that accepted one may ignore the gateways' handshakes, "+
+			"and then reconnects only by its own", c.To.UTC().Format(time.RFC3339), c.From.UTC().Format(time.RFC3339))
+}
+
 func (d *Doctor) checkVersions() []api.Check {
 	older := d.cfg.Store.WithoutFormat(cluster.Format)
 	if len(older) == 0 {

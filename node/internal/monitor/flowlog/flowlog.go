@@ -68,7 +68,9 @@ type Config struct {
 	Send      func(ctx context.Context, receiver string, lines []string) error
 
 	Now func() time.Time // the wall clock
-	Log *slog.Logger
+	// EarliestNow is the time up to which ages count for deletions. It does not follow a wrong date into the future.
+	EarliestNow func() time.Time
+	Log         *slog.Logger
 }
 
 // Log is the flow log of one gateway. A failing disk or receiver never stops Run; Check reports the problem.
@@ -362,7 +364,7 @@ func (l *Log) write(final []Record, journal []byte, rewrite bool, now time.Time)
 	}
 	if l.files.size() > l.settings.Bytes || now.Sub(l.pruned).Abs() >= prunePeriod {
 		l.pruned = now
-		err = cmp.Or(err, l.files.prune(now.Add(-l.settings.MaxAge), l.settings.Bytes))
+		err = cmp.Or(err, l.files.prune(l.cfg.EarliestNow().Add(-l.settings.MaxAge), l.settings.Bytes))
 	}
 	l.size.Store(l.files.size())
 	l.report(cmp.Or(err, unjournaled))

@@ -56,7 +56,7 @@ func newWorld(t testing.TB) *world {
 func (w *world) start(dir string) {
 	w.Log = New(Config{
 		Dir: dir, Engine: w, Settings: func() Settings { return w.settings }, Spare: func() int64 { return w.spare },
-		Name: func() string { return "gw" }, Now: w.now, Log: slog.New(slog.DiscardHandler),
+		Name: func() string { return "gw" }, Now: w.now, EarliestNow: w.now, Log: slog.New(slog.DiscardHandler),
 		Identify: func(a netip.Addr) Identity { return map[netip.Addr]Identity{laptop: {7, "laptop", "anna"}}[a] },
 		Grant: func(from netip.Addr, _ netip.AddrPort, _ uint8) string {
 			return map[netip.Addr]string{laptop: "default"}[from]

@@ -151,21 +151,6 @@ func (a *archive) usage() (bytes int64, full bool) {
 	return a.size + a.journal.size, a.journal.size >= maxJournal || a.headRows >= maxHeadRows
 }
 
-// trusted returns the day from which retention is counted. That is two days after the third most recent day that has records, and at
-// most today. After a forward jump of the clock, the result lags behind until three new days have records, so a temporary jump deletes
-// nothing.
-func (a *archive) trusted(today day) day {
-	a.mu.RLock()
-	defer a.mu.RUnlock()
-	oldest, days := today+1, 0
-	for _, id := range slices.Backward(a.within(gateway.ID{}, 0, today)) {
-		if id.Day < oldest && days < 3 {
-			oldest, days = id.Day, days+1
-		}
-	}
-	return min(today, oldest+2)
-}
-
 // compact moves the head into day files. Rows that cannot be written stay in the head.
 func (a *archive) compact(keep retention) error {
 	a.mu.Lock()

@@ -56,7 +56,9 @@ type Config struct {
 	Spare func() int64
 	View  func() peers.View
 	Now   func() time.Time // the wall clock
-	Log   *slog.Logger
+	// EarliestNow is the time up to which ages count for deletions. It does not follow a wrong date into the future.
+	EarliestNow func() time.Time
+	Log         *slog.Logger
 }
 
 // Mesh is the part of [mesh.Mesh] that replicates the history.
@@ -262,7 +264,7 @@ func (h *History) tidyLoop(ctx context.Context) error {
 }
 
 func (h *History) retention() retention {
-	l, today := h.cfg.Limits(), h.archive.trusted(dayOf(h.cfg.Now()))
+	l, today := h.cfg.Limits(), dayOf(h.cfg.EarliestNow())
 	used, _ := h.archive.usage()
 	return retention{today - day(l.Days), today - day(l.FineDays), max(0, used+min(l.Bytes-used, h.cfg.Spare()))}
 }

@@ -25,6 +25,7 @@ import (
 // testGateway is a History with a counting engine, on a mesh of function calls.
 type testGateway struct {
 	*History
+	doubted      atomic.Int64 // the part of skew that does not count for deletions
 	t            testing.TB
 	all          *sync.Map // gateway.ID to the *testGateway, while it runs
 	id           gateway.ID
@@ -55,6 +56,8 @@ func (g *testGateway) open() {
 		Limits: func() Limits { g.mu.Lock(); defer g.mu.Unlock(); return g.limits },
 		Spare:  func() int64 { return g.volume.Load() - g.Size() },
 		Now:    func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
+
+		EarliestNow: func() time.Time { return time.Now().Add(time.Duration(g.skew.Load() - g.doubted.Load())) },
 	})
 	g.Attach(g, g)
 }
@@ -288,10 +291,12 @@ func TestRetention(t *testing.T) {
 		g.carry(1)
 		time.Sleep(FineInterval)
 		g.carry(1)
+		g.doubted.Store(int64(100 * dayLength))
 		skip(100*dayLength, g)
 		g.Record(Event{Kind: api.EventReady})
 		skip(time.Second, g)
 		skip(-100*dayLength, g)
+		g.doubted.Store(0)
 		if a := g.has(2, "after a clock was wrong"); a.Step != FineInterval {
 			t.Errorf("steps of %v after a clock was wrong", a.Step)
 		}

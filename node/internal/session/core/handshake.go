@@ -60,12 +60,15 @@ func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
 	c.emit(h)
 }
 
-// lead returns how far the most advanced peer clock is ahead of ours, up to maxLead. It includes the clocks of dead peers.
+// lead returns how far the most advanced peer clock is ahead of ours. It includes the clocks of dead peers, but not those
+// beyond maxLead: one of the two dates is wrong then, and neither gateway uses that date for its timestamps.
 func (c *Core) lead() (lead time.Duration) {
 	for g := range c.world.Peers.All() {
-		lead = max(lead, g.Lead)
+		if g.Lead <= maxLead {
+			lead = max(lead, g.Lead)
+		}
 	}
-	return min(lead, maxLead)
+	return lead
 }
 
 // While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its silent

@@ -1,0 +1,189 @@
+package crdt
+
+import (
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+const (
+	day  = 24 * time.Hour
+	year = 365 * day
+)
+
+// machine is a host with a true time, and a wall clock that may be off.
+type machine struct {
+	mu   sync.Mutex // guards the fields below
+	time time.Time
+	off  time.Duration
+}
+
+func newMachine() *machine { return &machine{time: time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)} }
+
+func (m *machine) monotonic() time.Time {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.time
+}
+
+func (m *machine) wall() time.Time {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.time.Add(m.off)
+}
+
+func (m *machine) set(off time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.off = off
+}
+
+func (m *machine) wait(d time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.time = m.time.Add(d)
+}
+
+func (m *machine) config(dir string) Config {
+	return Config{Dir: dir, Node: testNode(0), Now: m.wall, Monotonic: m.monotonic}
+}
+
+// TestDates runs scripts of clock settings. Each clock is given by how far it is off the true time. So are the expected results:
+// EarliestNow, Now and LatestNow at the end.
+func TestDates(t *testing.T) {
+	type step struct {
+		off, lasts time.Duration
+		peers      []time.Duration
+		down       time.Duration // the gateway is off for so long before the step
+	}
+	peers := func(off ...time.Duration) []time.Duration { return off }
+	week, past := step{lasts: 7 * day}, -50*year
+	for _, c := range []struct {
+		name                  string
+		script                []step
+		earliest, now, latest time.Duration
+	}{
+		{"a small step is followed", []step{week, {off: 4 * time.Minute}}, 4 * time.Minute, 4 * time.Minute, 4 * time.Minute},
+		{"ahead", []step{week, {off: year, lasts: 29 * day}}, 0, year, year},
+		{"ahead at a start", []step{week, {off: year, lasts: day, down: time.Second}}, 0, year, year},
+		{"ahead and corrected", []step{week, {off: year, lasts: 29 * day}, {}}, 0, 0, 0},
+		{"an hour ahead and corrected at a start", []step{week, {off: time.Hour}, {down: time.Second}}, 0, 0, 0},
+		{"ahead again and again", []step{{off: 0}, {off: year, lasts: 20 * day}, {lasts: 20 * day}, {off: year, lasts: 20 * day}}, 0, year, year},
+		{"ahead beyond the probation", []step{week, {off: year, lasts: 31 * day}}, year, year, year},
+		{"and corrected", []step{week, {off: year, lasts: 31 * day}, {lasts: 25 * time.Hour}}, 0, 0, 0},
+		{"off for months", []step{week, {down: 100 * day, lasts: 29 * day}}, -100 * day, 0, 0},
+		{"off for months, after the probation", []step{week, {down: 100 * day, lasts: 31 * day}}, 0, 0, 0},
+		{"off again during the probation", []step{week, {down: 100 * day, lasts: 20 * day}, {down: day, lasts: 11 * day}}, -day, 0, 0},
+		{"ahead when the probation ends", []step{week, {down: 100 * day, lasts: 29 * day}, {off: year, lasts: 2 * day}}, 0, year, year},
+		{"behind", []step{week, {off: past, lasts: 23 * time.Hour}}, past, 0, 0},
+		{"behind at a start", []step{week, {off: past, lasts: time.Hour, down: time.Hour}}, past, -time.Hour, -time.Hour},
+		{"behind and corrected", []step{week, {off: past, lasts: time.Hour}, {}}, 0, 0, 0},
+		{"behind beyond the probation", []step{week, {off: past, lasts: 25 * time.Hour}}, past, past, past},
+		{"behind at first", []step{{off: past, lasts: day}, {lasts: 29 * day}}, past, 0, 0},
+		{"behind at every start", []step{{off: past}, {lasts: 20 * day}, {off: past, lasts: time.Minute}, {lasts: 11 * day}}, 0, 0, 0},
+		{"ahead at first", []step{{off: year, lasts: time.Hour}, {lasts: 2 * time.Hour}}, 0, 0, 0},
+		{"ahead at first, and a peer confirms the correction", []step{{off: year, lasts: day}, {peers: peers(0)}}, 0, 0, 0},
+		{"ahead of the only peer", []step{week, {off: year, lasts: 40 * day, peers: peers(0)}}, 0, 0, year},
+		{"behind the only peer", []step{week, {off: past, lasts: 40 * day, peers: peers(0)}}, 0, 0, 0},
+		{"the only peer is ahead", []step{week, {lasts: 40 * day, peers: peers(year)}}, 0, 0, 0},
+		{"the only peer is behind", []step{week, {lasts: 40 * day, peers: peers(past)}}, 0, 0, 0},
+		{"ahead of a peer that has died", []step{{lasts: day, peers: peers(0)}, {off: year, lasts: time.Minute}}, 0, 0, year},
+		{"outvoted after months off", []step{week, {down: 100 * day, off: -100 * day, peers: peers(0, 0)}}, -100 * day, 0, -100 * day},
+		{"one peer is ahead and one behind", []step{week, {lasts: 40 * day, peers: peers(year, past)}}, 0, 0, 0},
+		{"all are ahead", []step{week, {off: year, lasts: 29 * day, peers: peers(year, year)}}, 0, year, year},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			m := newMachine()
+			m.set(c.script[0].off)
+			s := &Store{clock: newClock(m.wall, m.monotonic, 0)}
+			for _, step := range c.script {
+				m.set(step.off)
+				if step.down > 0 {
+					disk := Overlay{}
+					ceiling := s.clock.save(disk)
+					m.wait(step.down)
+					s.clock = newClock(m.wall, m.monotonic, ceiling)
+					s.clock.loadDates(disk[string(MetaDates)])
+				}
+				for left := step.lasts; ; left -= time.Hour {
+					var clocks []time.Time
+					for _, off := range step.peers {
+						clocks = append(clocks, m.monotonic().Add(off))
+					}
+					if clocks != nil {
+						s.CompareClocks(clocks)
+					}
+					if s.Now(); left <= 0 {
+						break
+					}
+					m.wait(min(left, time.Hour))
+				}
+			}
+			errorOf := func(at time.Time) time.Duration { return at.Sub(m.monotonic()).Round(time.Minute) }
+			got := [...]time.Duration{errorOf(s.EarliestNow()), errorOf(s.Now()), errorOf(s.LatestNow())}
+			if want := [...]time.Duration{c.earliest, c.now, c.latest}; got != want {
+				t.Errorf("EarliestNow, Now and LatestNow are off by %v, want %v", got, want)
+			}
+		})
+	}
+}
+
+// After one start with a date in the future, the clock is right again, and the store remembers the times that it gave out.
+func TestCeilingInTheFutureIsDropped(t *testing.T) {
+	m, dir := newMachine(), t.TempDir()
+	run := func(off time.Duration) (time.Time, Correction) {
+		m.wait(time.Minute)
+		m.set(off)
+		s, stop := start(t, m.config(dir))
+		defer stop()
+		now := s.DurableNow()
+		check(t, s.SetSettings(t.Context(), map[string][]byte{"x": []byte(off.String())}))
+		return now, s.LastCorrection()
+	}
+	run(0)
+	future, _ := run(year)
+	for range 2 {
+		if now, c := run(0); !now.Equal(m.wall()) || !c.From.Equal(future) {
+			t.Errorf("at %v the clock shows %v, and the correction is %v", m.wall(), now, c)
+		}
+	}
+}
+
+// A write after a correction wins over the write before, and no stamp is used twice although the clock shows the same times again.
+func TestWritesWhileTheClockJumps(t *testing.T) {
+	m := newMachine()
+	s, stop := start(t, m.config(""))
+	defer stop()
+	other, used := openReplica(t, 1), map[Stamp]bool{}
+	for i, off := range []time.Duration{0, year, 0, year, 0, time.Hour, 0, time.Hour, 0, -year, 0} {
+		m.set(off)
+		value := []byte(strings.Repeat("v", i+1))
+		var writers sync.WaitGroup
+		for range 4 { // some writes find a commit in progress
+			writers.Go(func() {
+				err := s.Submit(t.Context(), func(tx *Tx) error {
+					stamp := Stamp{tx.Time, tx.Replica}
+					if used[stamp] {
+						t.Errorf("step %d uses the stamp %v again", i, stamp)
+					}
+					used[stamp] = true
+					return tx.Put(settingRef("y"), "value", value)
+				})
+				if err != nil {
+					t.Error(err)
+				}
+				m.set(off + year)
+				s.Now()
+				m.set(off)
+			})
+		}
+		writers.Wait()
+		check(t, s.SetSettings(t.Context(), map[string][]byte{"x": value}))
+		converge(t, s, other)
+		if got, _, err := other.Setting("x"); err != nil || string(got) != string(value) {
+			t.Errorf("step %d: the peer has %q, want %q: %v", i, got, value, err)
+		}
+	}
+	sound(t, s)
+}
