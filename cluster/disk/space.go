@@ -8,6 +8,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -351,6 +352,13 @@ func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
 	}
 }
 
+// compact rewrites all tables. Meanwhile both the old and the new tables are mapped into memory, so it first returns the garbage of
+// the preceding writes to the operating system.
+func (c *compactor) compact() error {
+	debug.FreeOSMemory()
+	return c.db.Flatten(1)
+}
+
 func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 	for due, again := c.due, (<-chan time.Time)(nil); ; {
 		select {
@@ -368,7 +376,7 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 		}
 		if c.room() > c.spare() {
 			due, again = nil, time.After(compactRetry)
-		} else if err := c.db.Flatten(1); err != nil {
+		} else if err := c.compact(); err != nil {
 			log.Warn("cannot compact the store; will retry", "err", err)
 			due, again = nil, time.After(compactRetry)
 		}
