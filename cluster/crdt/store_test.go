@@ -4,6 +4,7 @@ import (
 	"errors"
 	"strconv"
 	"testing"
+	"time"
 )
 
 // Format 2 has no chain, so its evictions would be forgotten.
@@ -67,5 +68,22 @@ func TestDryRunCountsDots(t *testing.T) {
 		if write := s.Submit(t.Context(), remove); !errors.Is(dry, c.want) || !errors.Is(write, c.want) {
 			t.Errorf("%d entities: dry run %v, write %v, want %v", len(c.refs), dry, write, c.want)
 		}
+	}
+}
+
+// An interrupted delta can bring an edit without the creation of its entity, whose generation came from a clock that is ahead. The
+// fields of a local creation must still win over that edit.
+func TestCreateAfterAnEditWithoutItsCreation(t *testing.T) {
+	s, r := openReplica(t, 0), settingRef("a")
+	edit := plainCell("value")
+	edit.Generation, edit.Value = WallTime(time.Now().Add(time.Hour))|1, []byte("edit")
+	_, err := s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced([]PlacedCell{{r, edit.Encoded()}})})))
+	check(t, err)
+	if got, _, _ := s.Setting("a"); string(got) != "edit" {
+		t.Fatalf("the edit was not merged: %q", got)
+	}
+	check(t, s.Submit(t.Context(), func(tx *Tx) error { return errors.Join(tx.Create(r), tx.Put(r, "value", []byte("new"))) }))
+	if got, _, _ := s.Setting("a"); string(got) != "new" {
+		t.Errorf("the value is %q after the creation", got)
 	}
 }
