@@ -286,7 +286,7 @@ func sound(t testing.TB, s *Store) {
 	cells := map[crdt.ReplicaID]uint64{}
 	var print uint64
 	lists := map[string]idList{}
-	devices, conflicts := uint64(0), uint64(0)
+	devices, conflicts, dropped := uint64(0), uint64(0), map[bool]uint64{}
 	for k, v := range got {
 		if k[0] != crdt.AtEntity {
 			continue
@@ -309,6 +309,10 @@ func sound(t testing.TB, s *Store) {
 		}
 		if r.Kind() == crdt.KindConflict && e.Alive() {
 			conflicts++
+		}
+		if d, ok := decodeDropped(r.ID(), e); ok && r.Kind() == kindDropped {
+			dropped[d.Revokes] += uint64(droppedWeight(e))
+			want[string(droppedCountKey(d.Revokes))] = crdt.Number(dropped[d.Revokes])
 		}
 		if !isDevice(r) || !e.Alive() {
 			continue

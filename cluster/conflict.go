@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
 
@@ -31,19 +32,26 @@ const (
 	Readdressed Reason = "readdressed" // an older device keeps the address; this one got a new one
 	SameName    Reason = "same name"   // several devices have one name
 	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
+	Dropped     Reason = "dropped"     // the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
 )
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote without
 // seeing the other's change. See Reason for all cases.
 type Conflict struct {
-	ID      string // 32 hex digits; the same at every gateway
-	Reason  Reason
-	Ref     Ref          // for SameName, Ref.ID is the name
-	Name    string       // name of the device or gateway, or "" if it has none
-	Field   string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
-	Stands  ConflictSide // the write in effect
-	Other   ConflictSide // the lost write
-	IDs     []string     // for SameName, the device keys
+	ID     string // 32 hex digits; the same at every gateway
+	Reason Reason
+	Ref    Ref          // for SameName, Ref.ID is the name
+	Name   string       // name of the device or gateway, or "" if it has none
+	Field  string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
+	Stands ConflictSide // the write in effect
+	Other  ConflictSide // the lost write
+	IDs    []string     // for SameName, the device keys
+	// Changes describes, for Dropped, each change that taking the other side would make. It has no secret.
+	Changes []string
+	// Revokes says, for Dropped, that the write may have taken access away.
+	Revokes bool
+
+	renewal epoch.ID // for Dropped
 	order   crdt.Stamp
 	holders idList      // for SameKey, the devices of the two sides
 	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
@@ -107,7 +115,8 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	names, err := sameNames(txn, prefix)
 	lists, err2 := listConflicts(txn)
 	keys, err3 := sharedKeys(txn)
-	return slices.Concat(all, names, lists, keys), cmp.Or(err, err2, err3)
+	dropped, err4 := droppedConflicts(txn)
+	return slices.Concat(all, names, lists, keys, dropped), cmp.Or(err, err2, err3, err4)
 }
 
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the lost value
@@ -218,7 +227,9 @@ type ChoiceError struct {
 func (e *ChoiceError) Error() string { return e.Reason }
 
 // ResolveConflict resolves a conflict with a new write that supersedes both conflicting writes. It writes the current value
-// again or, if the parameter other is true, the lost value. Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or an
+// again or, if the parameter other is true, the lost value. A dropped write is dismissed or, with other, applied.
+//
+// Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or an
 // error of the write, such as *ExistsError.
 func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Conflict, error) {
 	c, err := s.FindConflict(id)
@@ -231,6 +242,8 @@ func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Con
 			return &ChoiceError{c, "neither side can be chosen", "rename one of the devices by its key: " + strings.Join(c.IDs, ", ")}
 		case c.Reason == SameKey:
 			return t.resolveSharedKey(c, other)
+		case c.Reason == Dropped:
+			return s.resolveDropped(t, c, other)
 		case c.entries != nil:
 			return t.resolveEntries(c, other)
 		}

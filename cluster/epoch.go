@@ -18,14 +18,13 @@ import (
 
 // The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know about an epoch.
 const (
-	kindEpoch           = "epoch"        // the ID is the epoch's
-	fieldBegun          = "begun"        // what the epoch changes, for the audit log
-	fieldVector         = "vector"       // the issuer's version vector; the epoch signs its hash
-	fieldLate           = "late/"        // followed by a member's ID: the vector of its writes that the base lacked
-	fieldDropped        = "dropped/"     // followed by a hash: a wireDropped
-	fieldMoreDropped    = "more-dropped" // set once maxDropped is reached
-	fieldFinished       = "finished"     // set when FinishEpoch has nothing left to do
-	maxChainForRotation = 96 << 10       // size of the chain in bytes from which only renewals are issued
+	kindEpoch           = "epoch"       // the ID is the epoch's
+	fieldBegun          = "begun"       // what the epoch changes, for the audit log
+	fieldVector         = "vector"      // the issuer's version vector; the epoch signs its hash
+	fieldLate           = "late/"       // followed by a member's ID: the vector of its writes that the base lacked
+	fieldNotInSync      = "not-in-sync" // EpochRequest.NotInSync in CBOR
+	fieldFinished       = "finished"    // set when FinishEpoch has nothing left to do
+	maxChainForRotation = 96 << 10      // size of the chain in bytes from which only renewals are issued
 )
 
 var _ = declare(kind{
@@ -85,6 +84,8 @@ type EpochRequest struct {
 	WireGuard bool
 	// Offline, if not empty, are the only keys that may sign later epochs.
 	Offline []epoch.Key
+	// NotInSync are the members that may have changes that this gateway lacks. They are only recorded, for the review.
+	NotInSync []gateway.ID
 	// Signatures are needed if the signing key is offline. They sign the result of [Store.DraftEpoch].
 	Signatures []epoch.Signature
 	// Nonce is that of the draft that Signatures sign. It is ignored without Signatures.
@@ -207,6 +208,15 @@ func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 	return nil
 }
 
+// Staying returns the other gateways that would be members after the epoch that a request describes.
+func (s *Store) Staying(r EpochRequest) (others []gateway.ID, err error) {
+	err = s.viewMembership(func(txn snapshot, v *membership) error {
+		others, err = s.staying(txn, v, &r)
+		return err
+	})
+	return filter(others, func(n gateway.ID) bool { return n != s.node }), err
+}
+
 // staying returns the members of a renewal.
 func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []gateway.ID, err error) {
 	for _, n := range admissionNodes(from) {
@@ -268,6 +278,9 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 	metadata, fields := epoch.Metadata{At: s.now().UnixMilli()}, map[string][]byte{fieldBegun: []byte(r.describe())}
 	if !r.Since.IsZero() {
 		metadata.Since = max(r.Since.UnixMilli(), 1)
+	}
+	if len(r.NotInSync) > 0 {
+		fields[fieldNotInSync] = must(encoder.Marshal(r.NotInSync))
 	}
 	if proposal.Renews() {
 		vector, err := s.KnownWrites()

@@ -158,7 +158,7 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 		converge(t, away, thief)
 		converge(t, a, away)
 		same(t, a, away)
-		conflicts := must(a.Conflicts())
+		conflicts := ordinaryConflicts(a)
 		if got := deviceStates(a); got != "laptop(off)" || string(a.Devices()[0].Tags) != x.tags || len(conflicts) != x.conflicts {
 			t.Errorf("%s: %+v, conflicts %+v", name, a.Devices(), conflicts)
 		}

@@ -3,8 +3,6 @@ package cluster
 import (
 	"bytes"
 	"cmp"
-	"crypto/sha256"
-	"encoding/hex"
 	"slices"
 	"strings"
 	"time"
@@ -30,11 +28,12 @@ type Review struct {
 	Written []WrittenEntity
 	// Late are the writes that members made before they heard of the eviction. A thief may have made them through such a member.
 	Late []WrittenEntity
-	// Dropped are writes that may have revoked access, that a member had and the issuer lacked, and that their authors have not sent
-	// again. Such a write is not in effect. A thief may have forged it.
+	// Dropped are the writes that a member had and the issuer lacked, and that are not in effect. Each is also a [Conflict].
 	Dropped []WrittenEntity
-	// MoreDropped says that Dropped is incomplete, because the members have dropped more than maxDropped such writes.
+	// MoreDropped says that Dropped is incomplete, because there was no room to keep all dropped writes.
 	MoreDropped bool
+	// NotInSync is EpochRequest.NotInSync.
+	NotInSync []gateway.ID
 	// Groups are the memberships that FinishEpoch has ended, as "USER GROUP", sorted.
 	Groups []string
 }
@@ -60,10 +59,12 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 				return err
 			}
 		}
-		if r.Dropped, err = droppedWrites(txn, details); err != nil {
+		if err := r.droppedBy(txn, x.Epoch); err != nil {
 			return err
 		}
-		r.MoreDropped = details.Get(fieldMoreDropped) != nil
+		if decoder.Unmarshal(details.Value(fieldNotInSync), &r.NotInSync) != nil {
+			r.NotInSync = nil
+		}
 		r.Groups, err = undoneGroups(txn, x.Epoch)
 		return err
 	})
@@ -109,63 +110,4 @@ func undoneGroups(txn snapshot, by epoch.ID) (all []string, err error) {
 	})
 	slices.Sort(all)
 	return slices.Compact(all), err
-}
-
-// maxDropped limits the dropped writes that a renewal records. The records stay for good, and a thief can cause any number.
-const maxDropped = 2000
-
-// wireDropped is the value of a fieldDropped in CBOR. It has no value of the write, which may be a secret.
-type wireDropped struct {
-	_       struct{} `cbor:",toarray"`
-	Ref     []byte
-	Field   string
-	Replica crdt.ReplicaID
-	Seq     uint64
-	At      int64 // Unix milliseconds
-}
-
-// dropped implements [crdt.Schema.Dropped]: it records the writes that may have revoked access.
-func dropped(t *crdt.Tx, renewal *epoch.Epoch, r ref, e *entity, c *cell) error {
-	if !hasFlag(r, c.Field, revokes) || !isRevocation(r, e, c) {
-		return nil
-	}
-	at := epochRef(renewal.ID)
-	details, err := t.Entity(at)
-	if err != nil {
-		return err
-	}
-	if len(details.Cells) >= maxDropped {
-		return t.PutChanged(at, map[string][]byte{fieldMoreDropped: {1}})
-	}
-	value := must(encoder.Marshal(wireDropped{
-		Ref: []byte(r), Field: labelOf(r, c.Field), Replica: c.Stamp.Replica, Seq: c.Seq, At: c.Stamp.WallTime().UnixMilli(),
-	}))
-	sum := sha256.Sum256(value) // members that drop the same write make the same record
-	return t.Put(at, fieldDropped+hex.EncodeToString(sum[:12]), value)
-}
-
-// droppedWrites returns Review.Dropped from the entity of an epoch.
-func droppedWrites(txn snapshot, details *entity) (all []WrittenEntity, err error) {
-	heads, err := crdt.ReadHeads(txn)
-	if err != nil {
-		return nil, err
-	}
-	for _, c := range details.Cells {
-		var w wireDropped
-		if !strings.HasPrefix(c.Field, fieldDropped) || decoder.Unmarshal(c.Value, &w) != nil || w.Seq <= heads[w.Replica].Seq {
-			continue
-		}
-		r, _, ok := crdt.CutRef(w.Ref)
-		if !ok {
-			continue
-		}
-		e, err := txn.Entity(r)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, WrittenEntity{
-			Ref: currentRef(r, e), Name: titleOf(r, e), Fields: []string{w.Field}, By: w.Replica.Node(), At: time.UnixMilli(w.At).UTC(),
-		})
-	}
-	return all, nil
 }

@@ -10,7 +10,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A member has revocations of a third gateway, which the evicting gateway lacks. They are listed until their author sends them again.
+// A member has writes of a third gateway, which the evicting gateway lacks. They are listed until their author sends them again.
 func TestDroppedRevocationsAreListed(t *testing.T) {
 	c, ctx := newCrew(t, 4), t.Context()
 	a, b, author := c.all[0], c.all[1], c.all[2]
@@ -32,7 +32,7 @@ func TestDroppedRevocationsAreListed(t *testing.T) {
 		return slices.Compact(names)
 	}
 	converge(t, a, b)
-	if got := listed(); !slices.Equal(got, []string{"disabled", "removed"}) || deviceStates(b) != "disabled removed renamed" {
+	if got := listed(); !slices.Equal(got, []string{"added", "disabled", "removed"}) || deviceStates(b) != "disabled removed renamed" {
 		t.Errorf("listed: %v, devices: %s", got, deviceStates(b))
 	}
 	converge(t, a, b, author)

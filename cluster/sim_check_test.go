@@ -87,6 +87,9 @@ func (w *world) excuse() {
 
 // examine checks the invariants that must always hold for a gateway.
 func (w *world) examine(g *testGateway) {
+	if w.custody != nil {
+		w.custody.examine(g)
+	}
 	if w.crime != nil {
 		w.crime.examine(g)
 		return

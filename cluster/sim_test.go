@@ -118,7 +118,8 @@ type world struct {
 	weather weather
 	all     []*testGateway
 	journal annals
-	crime   *crime // nil unless a gateway is evicted
+	crime   *crime   // nil unless a gateway is evicted
+	custody *custody // nil unless the story is world.renewals
 	acked   []acknowledged
 	gone    map[ref][]crdt.PlacedCell // tombstones that were on all disks at some time
 }

@@ -484,6 +484,11 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 		if l, ok := crdt.DecodeConflict(d.entity); ok && r.Kind() == crdt.KindConflict {
 			lost = append(lost, l)
 		}
+		if record, ok := decodeDropped(r.ID(), d.entity); ok && r.Kind() == kindDropped {
+			for _, x := range record.cells() {
+				lost = append(lost, crdt.LostWrite{PlacedCell: crdt.PlacedCell{Ref: ref(record.Ref), Cell: x}, Omitted: record.Omitted})
+			}
+		}
 	}
 	for _, a := range g.w.acked {
 		reported := slices.ContainsFunc(lost, func(l crdt.LostWrite) bool {

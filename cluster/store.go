@@ -169,7 +169,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.config.Store(must(new(configSnapshot).with(nil, nil)))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
-		Dropped: dropped, Reading: s.catchUpConfig,
+		Dropped: keepDropped, Reading: s.catchUpConfig,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
 		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
 	})

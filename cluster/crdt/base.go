@@ -12,7 +12,7 @@ import (
 
 // A replica enters a renewal by replacing its cells with a base: all cells of a replica that has entered the renewal already. Of its
 // former cells it keeps only its own writes that the base lacks, because it cannot tell any others from forgeries. Every other member
-// does the same, and so supplies its own writes again.
+// does the same, and so supplies its own writes again. The schema keeps aside what is dropped, because an author may never return.
 //
 // A thief may have overwritten such a write, and only the winner of a field is stored. So a replica sets aside each of its own cells
 // that another replica displaces, and merges those cells again when it enters a renewal.
@@ -154,7 +154,7 @@ func (s *Store) enterBase(b *base) error {
 	s.log.Info("entered a new epoch", "epoch", x.onlyTheirs[0].ID)
 	if x.dropped > 0 {
 		s.log.Warn("dropped changes that the new epoch does not contain; members send their own changes again", "cells", x.dropped,
-			"hint", "`gatemesh gateway evicted` lists the revocations that are still missing")
+			"hint", "`gatemesh cluster conflicts` lists the changes that are still missing")
 	}
 	s.NotifyChanged()
 	return s.receive(func(t *Tx) error { return s.acknowledge(t, 0, true) })
@@ -193,8 +193,8 @@ func (x *replacement) start(t *Tx) error {
 	return t.setEpochs(was, e)
 }
 
-// survey reads the vector and the displaced cells, and returns the entities that may change. Conflicts come first, so that those
-// that the replacement lists are not dropped afterwards.
+// survey reads the vector and the displaced cells, and returns the entities that may change. Records of dropped writes come first,
+// and then conflicts, so that those that the replacement writes are not dropped afterwards.
 func (x *replacement) survey() (refs []Ref, err error) {
 	differ := map[Ref]bool{}
 	for r := range x.entities {
@@ -214,14 +214,19 @@ func (x *replacement) survey() (refs []Ref, err error) {
 			x.displaced[d.Ref], differ[d.Ref] = append(x.displaced[d.Ref], d.Cell), true
 		}))
 	})
+	var records, conflicts []Ref
 	for _, r := range sortedKeys(differ) {
-		if differ[r] && r.Kind() == KindConflict {
-			refs = slices.Insert(refs, 0, r)
-		} else if differ[r] {
+		switch {
+		case !differ[r]:
+		case r.Kind() == KindDropped:
+			records = append(records, r)
+		case r.Kind() == KindConflict:
+			conflicts = append(conflicts, r)
+		default:
 			refs = append(refs, r)
 		}
 	}
-	return refs, err
+	return slices.Concat(records, conflicts, refs), err
 }
 
 // holds reports whether the entity has exactly this cell.
@@ -274,9 +279,11 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 	if err != nil {
 		return err
 	}
-	if err := x.dropOthers(t, r, e, slices.Concat(taken, stay, own)); err != nil {
+	drop := Drop{Renewal: x.onlyTheirs[0], Ref: r, Was: e.Clone(), Own: lost}
+	if drop.Others, err = x.dropOthers(t, r, e, slices.Concat(taken, stay, own)); err != nil {
 		return err
 	}
+	drop.Others = slices.DeleteFunc(drop.Others, func(c Cell) bool { return containsCell(lost, &c) })
 	for _, c := range taken {
 		if err := errors.Join(x.store.detectRollback(t, []PlacedCell{{r, c}}), t.applyReceived(r, c)); err != nil {
 			return err
@@ -288,40 +295,52 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 			return err
 		}
 	}
-	for _, c := range lost {
-		t.losses = append(t.losses, PlacedCell{r, c})
-	}
 	err = t.listConflicts()
+	if err == nil && len(drop.Others)+len(drop.Own) > 0 {
+		err = t.schema.Dropped(t, drop)
+	}
 	if t.seq > 0 {
 		x.kept[t.Replica] = t.seq
 	}
 	return err
 }
 
-// dropOthers drops the cells of an entity that are not among the given ones.
-func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) error {
-	for i := len(e.Cells) - 1; i >= 0; i-- {
-		c := e.Cells[i]
-		if slices.ContainsFunc(remain, func(o Cell) bool { return o.Field == c.Field && o.Compare(&c) == 0 }) {
-			continue
-		}
-		if !x.theirs.Has(&c) && !t.schema.Kinds.Of(r).NotSetAside {
-			x.dropped++
-			if x.entities[r] != nil && c.Stamp.Replica.Node() != t.Replica.Node() {
-				if err := t.schema.Dropped(t, x.onlyTheirs[0], r, e, &c); err != nil {
-					return err
-				}
-			}
-		}
-		if err := t.drop(r, e, i); err != nil { // the base may be a thief's, if this replica has missed a further renewal
-			return err
-		}
-	}
-	return nil
+// Drop is what a replica has dropped from one entity while it entered a renewal.
+type Drop struct {
+	Renewal *epoch.Epoch
+	Ref     Ref
+	Was     *Entity // the entity before the renewal
+	Others  []Cell  // the cells that came from other replicas, and that the base does not cover
+	Own     []Cell  // this gateway's writes that it may not supply again
 }
 
-// ownWrites returns this gateway's writes to an entity that the base does not cover: those that remain, and those that are treated
-// as having lost to a concurrent write. The parameter others holds the cells that the entity gets besides.
+func containsCell(cells []Cell, c *Cell) bool {
+	return slices.ContainsFunc(cells, func(o Cell) bool { return o.Field == c.Field && o.Compare(c) == 0 })
+}
+
+// dropOthers drops the cells of an entity that are not among the given ones. It returns those that the base does not cover, by field.
+func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) (uncovered []Cell, err error) {
+	for i := len(e.Cells) - 1; i >= 0; i-- {
+		c := e.Cells[i]
+		if containsCell(remain, &c) {
+			continue
+		}
+		if !x.theirs.Has(&c) {
+			uncovered = append(uncovered, c)
+		}
+		if err := t.drop(r, e, i); err != nil { // the base may be a thief's, if this replica has missed a further renewal
+			return nil, err
+		}
+	}
+	if !t.schema.Kinds.Of(r).NotSetAside {
+		x.dropped += len(uncovered)
+	}
+	slices.Reverse(uncovered)
+	return uncovered, nil
+}
+
+// ownWrites returns this gateway's writes to an entity that the base does not cover: those that remain, and those that are
+// lost. The parameter others holds the cells that the entity gets besides.
 func (x *replacement) ownWrites(t *Tx, r Ref, e *Entity, others []Cell) (own, lost []Cell, err error) {
 	own = slices.Clone(x.displaced[r])
 	for _, c := range e.Cells {

@@ -110,9 +110,9 @@ func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
 // History returns the newest stamp of each gateway, taken from the cell's own stamp and from c.Supersedes.
 func (c *Cell) History() []Stamp { return newestPerNode(c.Supersedes, []Stamp{c.Stamp}) }
 
-// saw reports whether the writer of cell c had seen cell o. Having seen a later write by the gateway that wrote o counts too. A
+// Saw reports whether the writer of cell c had seen cell o. Having seen a later write by the gateway that wrote o counts too. A
 // gateway's writes to a field are ordered by stamp, so c.Supersedes needs only the newest stamp of each gateway.
-func (c *Cell) saw(o *Cell) bool {
+func (c *Cell) Saw(o *Cell) bool {
 	return slices.ContainsFunc(c.Supersedes, func(s Stamp) bool {
 		return s.Replica.Node() == o.Stamp.Replica.Node() && s.Time >= o.Stamp.Time
 	})
@@ -152,6 +152,9 @@ const (
 	KindConflict = "conflict"
 	KindAck      = "have" // a member's acknowledgement, see gc.go
 )
+
+// KindDropped is the kind of the entities that [Schema.Dropped] writes.
+const KindDropped = "dropped"
 
 // Ref identifies an entity: its kind and ID, each prefixed with a length byte.
 type Ref string

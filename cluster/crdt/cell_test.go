@@ -175,7 +175,7 @@ func TestSeen(t *testing.T) {
 			t.Fatalf("got %v, want %v", got, want)
 		}
 		for _, s := range append(a, b...) {
-			if !(&Cell{Supersedes: want}).saw(&Cell{Stamp: s}) {
+			if !(&Cell{Supersedes: want}).Saw(&Cell{Stamp: s}) {
 				t.Fatalf("%v is not seen by %v", s, want)
 			}
 		}
@@ -184,7 +184,7 @@ func TestSeen(t *testing.T) {
 	for i := range 3 * maxSupersedes {
 		many = append(many, Stamp{Time: uint64(i), Replica: NewReplicaID(testNode(i), 1)})
 	}
-	if got := newestPerNode(many); len(got) != maxSupersedes || !(&Cell{Supersedes: got}).saw(&Cell{Stamp: many[3*maxSupersedes-1]}) {
+	if got := newestPerNode(many); len(got) != maxSupersedes || !(&Cell{Supersedes: got}).Saw(&Cell{Stamp: many[3*maxSupersedes-1]}) {
 		t.Errorf("%d stamps, or not the newest", len(got))
 	}
 }

@@ -39,7 +39,7 @@ type wireLostWrite struct {
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {
-		if kind.has(gone[i].Field, ListConflicts) && !gone[i].InSet() && !c.saw(&gone[i]) {
+		if kind.has(gone[i].Field, ListConflicts) && !gone[i].InSet() && !c.Saw(&gone[i]) {
 			t.losses = append(t.losses, PlacedCell{r, gone[i]})
 		}
 	}
@@ -54,7 +54,7 @@ func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	if c.Generation < e.Generation() {
 		by = e.Get("")
 	}
-	if by != nil && !bytes.Equal(by.Raw, c.Raw) && !by.saw(&c) {
+	if by != nil && !bytes.Equal(by.Raw, c.Raw) && !by.Saw(&c) {
 		t.losses = append(t.losses, PlacedCell{r, c})
 	}
 }

@@ -41,7 +41,7 @@ func testSchema() Schema {
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
 		EpochsChanged:   func(*Tx, Epochs, Epochs) error { return nil },
-		Dropped:         func(*Tx, *epoch.Epoch, Ref, *Entity, *Cell) error { return nil },
+		Dropped:         func(*Tx, Drop) error { return nil },
 		Entered:         func(*Tx, []*epoch.Epoch, Vector) error { return nil },
 		Finish:          func(*Tx) error { return nil },
 		Reading:         func(Snapshot) error { return nil },

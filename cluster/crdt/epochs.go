@@ -177,6 +177,25 @@ func (st epochSummary) matches(proof []byte) bool {
 	return bytes.Equal(st.Proof, proof) && (st.Chain == nil || st.Proof != nil)
 }
 
+// Includes reports whether this replica has all writes of the replica with the given digest, and is in the same epochs. The result is
+// false if the digest is malformed or does not tell, as during a full sync, and if the store cannot be read.
+func (s *Store) Includes(digest []byte) (includes bool) {
+	theirs, epochs, err := decodeDigest(digest)
+	if err != nil || theirs.isEmpty() {
+		return false
+	}
+	err = s.View(func(txn Snapshot) error {
+		ours, err := readSummary(txn)
+		if err != nil || !ours.public().matches(epochs.Proof) || !bytes.Equal(ours.Chain, epochs.Chain) {
+			return err
+		}
+		heads, err := ReadHeads(txn)
+		includes = theirs.isCoveredBy(vectorOf(heads))
+		return err
+	})
+	return includes && err == nil
+}
+
 // accepts returns ErrOtherEpoch unless this replica takes the cells of a part with the given proof. Every received cell passes here,
 // whether it comes in a delta, a repair or a backup. The only exception is a base, which must prove the secrets themselves.
 func (t *Tx) accepts(proof []byte) error {

@@ -480,9 +480,9 @@ func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(gateway.ID{}) {
 		return
 	}
-	unseen := slices.ContainsFunc(gone, func(g Cell) bool { return !c.saw(&g) })
+	unseen := slices.ContainsFunc(gone, func(g Cell) bool { return !c.Saw(&g) })
 	if by := e.Get(fieldAck); !taken && by != nil {
-		unseen = !bytes.Equal(by.Raw, c.Raw) && !by.saw(&c)
+		unseen = !bytes.Equal(by.Raw, c.Raw) && !by.Saw(&c)
 	}
 	if !unseen {
 		return

@@ -373,9 +373,9 @@ type Schema struct {
 	// Entered is called when the replica has entered renewals of other gateways. The vector late covers the writes of this gateway
 	// that the base lacked.
 	Entered func(t *Tx, renewals []*epoch.Epoch, late Vector) error
-	// Dropped is called before the replica, while it enters a renewal, drops another gateway's write c that the base lacks. The entity e
-	// still has the cell, and the base knows the entity.
-	Dropped func(t *Tx, renewal *epoch.Epoch, r Ref, e *Entity, c *Cell) error
+	// Dropped is called while the replica enters a renewal, after it has dropped writes from an entity. The function may write
+	// entities of KindDropped, of at most 128 KiB together.
+	Dropped func(*Tx, Drop) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
 	// Reading is called with each committed state that is about to be read, in the reader's goroutine. The state may hold a commit for

@@ -147,8 +147,10 @@ type Eviction struct {
 	Written []Written `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
 	// Late lists the changes that members made before they heard of the eviction, newest first. They are kept.
 	Late []Written `json:"late"`
-	// Dropped lists changes that may have revoked access and are not in effect, newest first: a member had them, the gateway in By did
-	// not, and their authors have not sent them again. MoreDropped says that the list is incomplete.
+	// NotInSync names the members that may have had changes that the gateway in By lacked.
+	NotInSync []string `json:"not_in_sync"`
+	// Dropped lists changes that are not in effect, newest first: a member had them, the gateway in By did not, and their authors have
+	// not sent them again. Each is also a [Conflict]. MoreDropped says that the list is incomplete.
 	Dropped     []Written `json:"dropped"`
 	MoreDropped bool      `json:"more_dropped"`
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
@@ -334,6 +336,7 @@ type EpochChange struct {
 	Keys        string    `json:"keys,omitempty"`
 	Since       time.Time `json:"since,omitzero"`         // see EvictOptions
 	OfflineKeys []string  `json:"offline_keys,omitempty"` // see Rotation
+	Skip        []string  `json:"skip,omitempty"`         // see Rotation
 }
 
 // EpochDraft is the result of [DraftEpoch].
@@ -389,7 +392,7 @@ type KeyWait struct {
 // Rotation holds the options of [RotateKey].
 type Rotation struct {
 	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
-	// without them and no new key is generated.
+	// without them and no new key is generated. KeyAll and KeySigning are refused while a member that Skip does not name is not in sync.
 	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
 	// Since is for KeyAll, and acts as in EvictOptions.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"with all: earliest time at which the keys may have been stolen, as in gateway evict"`

@@ -99,7 +99,7 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
 	ID     string   `json:"id"`
-	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key"
+	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
 	Kind   string   `json:"kind"`   // "device", "gateway" or "setting"
 	Object string   `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
 	Name   string   `json:"name"`   // display name of Object
@@ -107,6 +107,10 @@ type Conflict struct {
 	Stands Side     `json:"stands"`
 	Other  Side     `json:"other"`
 	IDs    []string `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
+	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all keys has dropped a
+	// change that its gateway lacked. Such a change may be forged.
+	Changes []string `json:"changes,omitempty"`
+	Revokes bool     `json:"revokes,omitempty"` // the dropped change may have taken access away
 }
 
 // Side is one of the two values of a [Conflict].
@@ -125,7 +129,7 @@ const (
 
 // Resolution says which value to keep.
 type Resolution struct {
-	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten value)" preset:"winner"` // TakeWinner or TakeOther
+	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten or dropped value)" preset:"winner"` // TakeWinner or TakeOther
 }
 
 // Address is an address and a device that has or had it.

@@ -43,7 +43,9 @@ func keyCommand() *cli.Command {
 					"signing replaces the key that signs evictions and WireGuard keys by an offline key and a spare. Both are generated on this\n" +
 					"machine. From then on `gatemesh gateway evict`, and the rotation of wireguard, signing and all, need --signing-key.\n\n" +
 					"all is for a stolen backup. It acts like an eviction without a gateway: it also replaces the key of the certificate\n" +
-					"authority, and revokes all passwords, logins, API tokens, enrol keys and invitations.",
+					"authority, and revokes all passwords, logins, API tokens, enrol keys and invitations.\n\n" +
+					"signing and all are refused while this gateway is not in sync with a member, unless --force names that member. all may then\n" +
+					"drop changes that this gateway lacks; `gatemesh cluster conflicts` lists them.",
 				Flags: []cli.Flag{
 					&cli.PathFlag{Name: "out", Usage: "`FILE` with signing: new file for the offline key"},
 					&cli.PathFlag{Name: "spare", Usage: "`FILE` with signing: new file for the spare key"},
@@ -134,8 +136,6 @@ func readRotation(c *cli.Context, r *api.Rotation) (err error) {
 	switch epochless := kind == api.KeyGossip || kind == api.KeyCluster; {
 	case !epochless && kind != api.KeyWireGuard && kind != api.KeySigning && kind != api.KeyAll:
 		return usagef("unknown kind of key %q; use gossip, cluster, wireguard, signing or all", kind)
-	case len(r.Skip) > 0 && kind == api.KeySigning:
-		return usagef("--force is not for the signing key")
 	case kind == api.KeySigning:
 		return makeOfflineKeys(c, r)
 	case c.IsSet("out") || c.IsSet("spare"):
@@ -143,7 +143,7 @@ func readRotation(c *cli.Context, r *api.Rotation) (err error) {
 	case epochless && c.IsSet(signingKeyFlag.Name):
 		return usagef("replacing the %s key needs no --signing-key", kind)
 	}
-	if r.Signatures, r.Nonce, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since}); err != nil || kind != api.KeyAll {
+	if r.Signatures, r.Nonce, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since, Skip: r.Skip}); err != nil || kind != api.KeyAll {
 		return err
 	}
 	return confirmArg(c, "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Replace %s keys?")

@@ -221,7 +221,7 @@ func evictCommand() *cli.Command {
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
 			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked.\n" +
 			"Its changes that have reached this gateway are kept; this command and `gatemesh gateway evicted` list them for review.\n" +
-			"Its other changes are dropped at every gateway.\n" +
+			"Its other changes are dropped at every gateway, and `gatemesh cluster conflicts` lists them. The command waits for no member.\n" +
 			"If the gateway is not compromised, run `gatemesh gateway reset` on it instead, or `gatemesh gateway remove` if it is dead.\n\n" +
 			"An attacker may have added a gateway of their own, so give the earliest possible time of the theft with --since.\n" +
 			"Gateways that joined after that time get the new keys only after `gatemesh gateway admit`. A directory that was set\n" +
@@ -276,6 +276,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		title string
 		names []string
 	}{
+		{"These members were not in sync; if changes that only they had are dropped, `gatemesh cluster conflicts` will list them", e.NotInSync},
 		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
 		{"These API tokens are suspended; recreate the ones that you recognise (`gatemesh api-token create NAME`)", e.APITokens},
 		{"These additions to groups were undone; repeat the ones that you recognise (user, group)", e.Groups},
@@ -303,7 +304,7 @@ func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	if err := printWritten(w, "Review these changes, made at gateways that had not heard of "+renewal+" yet", e.Late); err != nil {
 		return err
 	}
-	err := printWritten(w, "These changes may have revoked access, and were dropped; repeat the ones that you recognise", e.Dropped)
+	err := printWritten(w, "These changes were dropped; apply or dismiss each with `gatemesh cluster conflicts`", e.Dropped)
 	if e.MoreDropped {
 		fmt.Fprintln(w, "\nMore changes were dropped than can be listed: check all revocations of that time.")
 	}

@@ -119,17 +119,42 @@ func conflictsCommand() *cli.Command {
 		Name: "conflicts", Usage: "list conflicting changes that were made at different gateways",
 		Description: "After a network split the newer of two changes wins, and the other one is listed here until it is resolved.\n" +
 			"Also listed: devices with the same name or key, and devices that got another address.\n" +
-			"All gateways list the same conflicts; the newest 1000 are kept.",
+			"All gateways list the same conflicts; the newest 1000 are kept.\n\n" +
+			"The reason \"dropped\" marks a change that the gateway of an eviction or of `key rotate all` lacked. The change is not in effect,\n" +
+			"and may be forged. It is kept until it is resolved, or until the gateway that made it sends it again.",
 		Subcommands: []*cli.Command{
 			derive(api.ListConflicts, cli.Command{
 				Name: "list", Usage: "list conflicts (the default)",
-			}, nil, conflictTable),
+			}, nil, printConflicts),
 			derive(api.ResolveConflict, cli.Command{
 				Name: "resolve", Usage: "resolve a conflict by keeping one of the two values", ArgsUsage: "ID",
-				Description: "ID is a prefix of a conflict's id, at least 6 digits.",
+				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped change is applied with --take other, and otherwise dismissed.",
 			}, checkResolution, nil),
 		},
-	}, nil, conflictTable)
+	}, nil, printConflicts)
+}
+
+// printConflicts prints the table, and then all that applying each dropped change would do.
+func printConflicts(o *output, all []api.Conflict) error {
+	if err := conflictTable(o, all); err != nil {
+		return err
+	}
+	title := "\nDropped changes are not in effect, and may be forged. Apply one with `gatemesh cluster conflicts resolve ID --take other`,\n" +
+		"or dismiss it without --take:\n"
+	for _, c := range all {
+		if len(c.Changes) == 0 {
+			continue
+		}
+		warning := ""
+		if c.Revokes {
+			warning = " (may have revoked access)"
+		}
+		if err := o.printf("%s  %.8s  %s %s%s: %s\n", title, c.ID, c.Kind, c.Name, warning, strings.Join(c.Changes, "; ")); err != nil {
+			return err
+		}
+		title = ""
+	}
+	return nil
 }
 
 var conflictTable = asTable("No conflicts.", table.Row{"id", "kind", "name", "field", "reason", "current", "written", "other", "written"},

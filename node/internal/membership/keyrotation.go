@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,7 +143,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
 			return fmt.Errorf("generate new keys: %w", err)
 		}
-		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds)
+		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds, "without", m.absent(members, alive))
 		r = m.store.Keyring()
 	}
 	if !r.Rotated() {
@@ -193,6 +194,17 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		m.publishRotated("removed %s key %s", k.Kind, k.ID)
 	}
 	return nil
+}
+
+// absent returns the names of the members that are not alive.
+func (m *Manager) absent(members []gateway.ID, alive func(gateway.ID) bool) (absent []string) {
+	names := m.store.GatewayNames()
+	for _, n := range members {
+		if !alive(n) {
+			absent = append(absent, cmp.Or(names[n], n.String()))
+		}
+	}
+	return absent
 }
 
 func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster.KeyID) {

@@ -344,6 +344,10 @@ var (
 		Code: "conflict", Scope: Cluster, Category: "replication", AlertAfter: 5 * time.Minute,
 		Summary: "two gateways made concurrent changes, and one change is not in effect",
 	})
+	RevocationDropped = declare(Kind{
+		Code: "revocation-dropped", Scope: Cluster, Critical: true, Category: "replication", AlertAfter: time.Minute,
+		Summary: "an eviction or a replacement of all keys has dropped a change that may have revoked access",
+	})
 	CPU = declare(Kind{
 		Code: "cpu", Scope: Gateway, Category: "cpu", AlertAfter: time.Minute,
 		Summary: "a host's processors have been busy for 10 minutes", Threshold: Threshold{90, 100, "% busy"},

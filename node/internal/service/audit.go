@@ -39,7 +39,7 @@ func (s *Service) trimLoop(ctx context.Context) error {
 			own := time.Duration(min(days, 100*365)) * day
 			_, err = s.store.CutAudit(ctx, own, own+otherAuditExtra)
 		}
-		err = errors.Join(err, s.store.ForgetRemovedDevices(ctx))
+		err = errors.Join(err, s.store.ForgetRemovedDevices(ctx), s.store.ForgetResentWrites(ctx))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			s.log.Error("delete old records", "err", err)
 		}

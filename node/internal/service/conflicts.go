@@ -61,12 +61,39 @@ func (s *Service) checkConflicts() []api.Check {
 	if err != nil {
 		return problem.Failed("conflicts", err)
 	}
-	var all []api.Check
+	all := checkDropped(x.all)
 	for _, c := range x.all {
+		if c.Reason == cluster.Dropped {
+			continue
+		}
 		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
 		all = append(all, problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
 	}
 	return all
+}
+
+// checkDropped reports the dropped revocations as one problem, and the other dropped changes as another. There may be thousands.
+func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
+	const hint = "`gatemesh cluster conflicts` lists them; apply those that you recognise, and dismiss the others, which may be forged"
+	var revocations, others []string
+	for _, c := range conflicts {
+		switch name := c.Ref.Kind + " " + cmp.Or(c.Name, c.Ref.ID); {
+		case c.Revokes:
+			revocations = append(revocations, name)
+		case c.Reason == cluster.Dropped:
+			others = append(others, name)
+		}
+	}
+	if len(revocations) > 0 {
+		found = append(found, problem.RevocationDropped.New(fmt.Sprintf(
+			"changes that may have revoked access were dropped when the keys were replaced, and are not in effect (%d): %s",
+			len(revocations), api.NameFew(revocations)), hint))
+	}
+	if len(others) > 0 {
+		found = append(found, problem.Conflict.About(string(cluster.Dropped), fmt.Sprintf(
+			"changes were dropped when the keys were replaced, and are not in effect (%d): %s", len(others), api.NameFew(others)), hint))
+	}
+	return found
 }
 
 // ResolveConflict implements [api.ResolveConflict].
@@ -97,7 +124,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
 	return api.Conflict{
 		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID), Field: c.Field, IDs: c.IDs,
-		Stands: side(c.Stands, names), Other: side(c.Other, names),
+		Stands: side(c.Stands, names), Other: side(c.Other, names), Changes: c.Changes, Revokes: c.Revokes,
 	}
 }
 

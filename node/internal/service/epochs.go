@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -79,7 +80,59 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 	if err == nil && (c.Evict != "" || r.Renew) {
 		err = s.membership.CheckNotRestored(r.Evict)
 	}
+	if err == nil {
+		r.NotInSync, err = s.checkInSync(ctx, r, c.Skip)
+	}
 	return r, err
+}
+
+// checkInSync returns the members that stay, and that may have changes or epochs that this gateway lacks. A renewal drops such changes
+// unless their authors send them again, and two offline keys split the cluster for good. So both are refused, unless skip names all those
+// members. An eviction is urgent, and never waits.
+func (s *Service) checkInSync(ctx context.Context, r cluster.EpochRequest, skip []string) ([]gateway.ID, error) {
+	waits := r.Renew || len(r.Offline) > 0
+	switch {
+	case !waits && len(skip) > 0:
+		return nil, api.Errorf(api.Invalid, "omit --force", "this change does not wait for gateways, so there are none to skip")
+	case r.WireGuard:
+		return nil, nil
+	}
+	staying, err := s.store.Staying(r)
+	if err != nil {
+		return nil, err
+	}
+	replicas := s.running.Load().Replication
+	if !waits {
+		return replicas.NotInSync(staying), nil
+	}
+	skipped, err := s.findSkipped(skip)
+	if err != nil {
+		return nil, err
+	}
+	awaited := slices.DeleteFunc(slices.Clone(staying), func(n gateway.ID) bool { return slices.Contains(skipped, n) })
+	if behind := replicas.CatchUp(ctx, awaited); len(behind) > 0 {
+		return nil, errNotInSync(r, gatewayNames(behind, s.store.GatewayNames()))
+	}
+	return replicas.NotInSync(slices.DeleteFunc(staying, func(n gateway.ID) bool { return slices.Contains(awaited, n) })), nil
+}
+
+func errNotInSync(r cluster.EpochRequest, names []string) error {
+	risk := "changes that only they have may then be dropped"
+	if !r.Renew {
+		risk = "if somebody takes the signing key offline there too, the cluster stays split"
+	}
+	return api.Errorf(api.Unavailable, "reconnect or remove them, or name each with --force GATEWAY; "+risk,
+		"this gateway is not in sync with these members (%d): %s", len(names), api.NameFew(names))
+}
+
+// gatewayNames returns the sorted names of gateways. The result is not nil.
+func gatewayNames(all []gateway.ID, names map[gateway.ID]string) []string {
+	out := make([]string, len(all))
+	for i, n := range all {
+		out[i] = gatewayName(n, names)
+	}
+	slices.Sort(out)
+	return out
 }
 
 // decodeHex fills to with the bytes of a text.
@@ -105,17 +158,15 @@ func epochError(err error) error {
 
 // rotateByEpoch replaces keys of which the chain must tell: the WireGuard key, the signing key, or all.
 func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation) (api.KeyRing, error) {
-	if len(q.Skip) > 0 {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "this rotation does not wait for gateways, so there are none to skip")
-	}
-	r, err := s.epochRequest(ctx, api.EpochChange{Keys: kind, Since: q.Since, OfflineKeys: q.OfflineKeys}, q.Nonce, q.Signatures)
+	change := api.EpochChange{Keys: kind, Since: q.Since, OfflineKeys: q.OfflineKeys, Skip: q.Skip}
+	r, err := s.epochRequest(ctx, change, q.Nonce, q.Signatures)
 	if err != nil {
 		return api.KeyRing{}, err
 	}
 	if err := s.store.BeginEpoch(ctx, r); err != nil {
 		return api.KeyRing{}, epochError(err)
 	}
-	s.log.Info("keys replaced", "kind", kind)
+	s.log.Info("keys replaced", "kind", kind, "without", gatewayNames(r.NotInSync, s.store.GatewayNames()))
 	ring, err := s.KeyRing(ctx)
 	if err != nil || !r.Renew {
 		return ring, err

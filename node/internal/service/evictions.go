@@ -100,6 +100,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files, Dropped: written(review.Dropped, names), MoreDropped: review.MoreDropped,
 	}
+	e.NotInSync = gatewayNames(review.NotInSync, names)
 	if !v.Node.IsZero() {
 		e.ID = v.Node.String()
 	}

@@ -81,20 +81,10 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	if len(q.OfflineKeys)+len(q.Signatures)+len(q.Nonce) > 0 || !q.Since.IsZero() {
 		return api.KeyRing{}, api.Errorf(api.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
 	}
-	members := s.membership.Members()
-	var skip []gateway.ID
-	for _, ref := range q.Skip {
-		g, err := s.store.FindGateway(ref)
-		if err != nil {
-			return api.KeyRing{}, gatewayError(ref, err)
-		}
-		if g.Node == s.self || !slices.Contains(members, g.Node) {
-			hint := "specify an offline member; `gatemesh key status` shows which gateways the rotation is waiting for"
-			return api.KeyRing{}, api.Errorf(api.Invalid, hint, "%s cannot be skipped", g.Name)
-		}
-		skip = append(skip, g.Node)
+	skip, err := s.findSkipped(q.Skip)
+	if err != nil {
+		return api.KeyRing{}, err
 	}
-	var err error
 	r := s.store.Keyring()
 	if held := r.Of(k); len(skip) > 0 && len(held) > 1 {
 		err = s.store.SkipMembers(ctx, held[0].ID, skip...)
@@ -109,6 +99,27 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return api.KeyRing{}, epochError(err)
 	}
 	return s.KeyRing(ctx)
+}
+
+// findSkipped returns the members that the names or IDs of [api.Rotation.Skip] refer to.
+func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
+	members := s.membership.Members()
+	for _, ref := range refs {
+		n, malformed := gateway.ParseID(ref) // a member that has never started has no record
+		if malformed != nil {
+			g, err := s.store.FindGateway(ref)
+			if err != nil {
+				return nil, gatewayError(ref, err)
+			}
+			n = g.Node
+		}
+		if n == s.self || !slices.Contains(members, n) {
+			hint := "specify an offline member; `gatemesh key status` shows which gateways the rotation is waiting for"
+			return nil, api.Errorf(api.Invalid, hint, "%s cannot be skipped", ref)
+		}
+		skip = append(skip, n)
+	}
+	return skip, nil
 }
 
 const renewFilesHint = "renew the files with `gatemesh device file NAME --update FILE` and load them on the devices"

@@ -406,7 +406,7 @@ func TestReviewOfNewKeys(t *testing.T) {
 		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		time.Sleep(5 * time.Second)
 		w.Enrol(c, "late")
-		review := nodetest.Must(a.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since})).Review
+		review := nodetest.Must(a.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since, Skip: []string{c.Name}})).Review
 		if review == nil || !slices.Equal(review.Groups, []string{"eve ops"}) || !slices.Equal(review.Passwords, []string{"eve"}) {
 			t.Errorf("%+v", review)
 		}

@@ -324,6 +324,7 @@ func (m *Monitor) fetch(ctx context.Context, peer gateway.ID) (differ, changed i
 func (m *Monitor) Attach() {
 	kindBuckets.Handle(m.cfg.Mesh, m.onBuckets)
 	kindDifferences.Handle(m.cfg.Mesh, m.onDifferences)
+	kindDigest.Handle(m.cfg.Mesh, m.onDigest)
 	kindPage.Handle(m.cfg.Mesh, m.onPage)
 	kindRepair.Handle(m.cfg.Mesh, m.onRepair)
 }

@@ -6,7 +6,7 @@ import { moment } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
 import type { Conflict, Side } from "./types"
-import { Card, Empty, Loaded, Pager, pageSize } from "./ui"
+import { Card, Empty, Loaded, Note, Pager, pageSize } from "./ui"
 
 const reasons: Record<string, string> = {
   overwritten: "Two gateways changed it at the same time. One value applies until you choose.",
@@ -14,9 +14,37 @@ const reasons: Record<string, string> = {
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
   "same key": "Two devices got one key. The key is refused until you choose a device, which removes the other.",
+  dropped: "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
+  const resolve = (take: string) => attempt(() => call("resolveConflict", c.id, { take }), "Resolved the conflict.")
+  if (c.reason == "dropped")
+    return (
+      <Card title={`Dropped change: ${c.kind} ${c.name}`} lead={reasons.dropped}>
+        <div class="stack">
+          {c.revokes && <Note tone="fail">The change may have revoked access.</Note>}
+          <ul class="list">
+            {c.changes?.map(change => (
+              <li>
+                <code>{change}</code>
+              </li>
+            ))}
+          </ul>
+          {c.other.at && (
+            <small>
+              {moment(c.other.at)} at {c.other.gateway}
+            </small>
+          )}
+          {may.administer() && (
+            <div class="actions">
+              <button onClick={() => resolve("other")}>Apply</button>
+              <button onClick={() => resolve("winner")}>Dismiss</button>
+            </div>
+          )}
+        </div>
+      </Card>
+    )
   const side = (s: Side, title: string, take: string, label: string | false) => (
     <div class="side">
       <small>{title}</small>
@@ -26,9 +54,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
           {moment(s.at)} at {s.gateway}
         </small>
       )}
-      {may.administer() && label && (
-        <button onClick={() => attempt(() => call("resolveConflict", c.id, { take }), "Resolved the conflict.")}>{label}</button>
-      )}
+      {may.administer() && label && <button onClick={() => resolve(take)}>{label}</button>}
     </div>
   )
   return (

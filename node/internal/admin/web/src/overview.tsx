@@ -196,7 +196,7 @@ function Problems() {
         hint: p.hint.split("; ")[0],
         action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button>,
       }
-    if (p.name != "conflict" || !may.view()) return finding
+    if ((p.name != "conflict" && p.name != "revocation-dropped") || !may.view()) return finding
     const action = (
       <a class="button" href="#/settings/conflicts">
         Show conflicts

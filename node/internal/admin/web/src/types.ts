@@ -368,6 +368,8 @@ export interface Conflict {
   stands: Side
   other: Side
   ids?: Array<string> | null
+  changes?: Array<string> | null
+  revokes?: boolean
 }
 
 export interface ConnectionVerdict {
@@ -691,6 +693,7 @@ export interface EpochChange {
   keys?: string
   since?: string
   offline_keys?: Array<string> | null
+  skip?: Array<string> | null
 }
 
 export interface EpochDraft {
@@ -733,6 +736,7 @@ export interface Eviction {
   tokens: number
   written: Array<Written> | null
   late: Array<Written> | null
+  not_in_sync: Array<string> | null
   dropped: Array<Written> | null
   more_dropped: boolean
   groups: Array<string> | null

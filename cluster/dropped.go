@@ -1,0 +1,329 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"maps"
+	"slices"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// A member that enters a renewal drops the writes of third gateways that the base lacks, because it cannot tell them from forgeries. It
+// keeps them aside, in records that are replicated like other entities. dropped_conflict.go lists and applies the records.
+
+// kindDropped is the kind of a record. The ID is a hash of the value, so members that drop the same write make the same record.
+const kindDropped = crdt.KindDropped
+
+var _ = declare(kind{
+	name: kindDropped, Kind: crdt.Kind{NoFutureStamps: true}, noun: "dropped change", automatic: true, index: (*tx).indexDropped,
+	fields: []field{{name: "*", flags: unreviewed | crdt.Unbounded}},
+	audit:  func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Action, rec.Changes = "resolve", nil },
+})
+
+// A thief can cause any number of dropped writes. Revocations have a limit of their own, so that other writes cannot crowd them out.
+const (
+	maxDropped        = 2000     // records of each of the two classes
+	droppedUnit       = 4 << 10  // a record counts once for each so many bytes
+	maxDroppedOfOne   = 96 << 10 // bytes of the records of one entity, which must fit one transaction
+	droppedRecordSize = 512      // bytes of a record besides its value
+)
+
+// droppedCountKey is the local key that counts the records of one class.
+func droppedCountKey(revokes bool) []byte { return []byte("mdropped" + flagText(revokes)) }
+
+// droppedRecord holds the dropped cells of one transaction on one entity. If the entity's creation was dropped, it holds all cells of the
+// entity. A record without cells says that further writes were dropped, for which there was no room.
+type droppedRecord struct {
+	Renewal epoch.ID      `cbor:"1,keyasint"`
+	Ref     []byte        `cbor:"2,keyasint,omitempty"`
+	Cells   []droppedCell `cbor:"3,keyasint,omitempty"`
+	Revokes bool          `cbor:"4,keyasint,omitempty"` // the class of the record
+	Final   bool          `cbor:"5,keyasint,omitempty"` // the author itself has dropped the write, and will not send it again
+	Omitted bool          `cbor:"6,keyasint,omitempty"` // the values were too large to keep
+}
+
+// droppedCell is a cell in a droppedRecord. The value may be a secret.
+type droppedCell struct {
+	_                           struct{} `cbor:",toarray"`
+	Field                       string
+	Generation, Rank, Time, Seq uint64
+	Replica                     crdt.ReplicaID
+	Value                       []byte
+	Suspended                   bool
+}
+
+func (d *droppedRecord) add(c cell) {
+	d.Cells = append(d.Cells, droppedCell{
+		Field: c.Field, Generation: c.Generation, Rank: c.Rank, Time: c.Stamp.Time, Seq: c.Seq, Replica: c.Stamp.Replica,
+		Value: c.Value, Suspended: c.Suspended,
+	})
+}
+
+func (d *droppedRecord) cells() (all []cell) {
+	for _, c := range d.Cells {
+		all = append(all, cell{
+			Field: c.Field, Generation: c.Generation, Rank: c.Rank, Stamp: crdt.Stamp{Time: c.Time, Replica: c.Replica}, Seq: c.Seq,
+			Value: c.Value, Suspended: c.Suspended,
+		})
+	}
+	return all
+}
+
+// encode returns the value of the record, without the values of the cells if those are too large.
+func (d droppedRecord) encode() []byte {
+	if value := must(encoder.Marshal(d)); len(value) <= MaxValue {
+		return value
+	}
+	d.Cells, d.Omitted = slices.Clone(d.Cells), true
+	for i := range d.Cells {
+		d.Cells[i].Value = nil
+	}
+	return must(encoder.Marshal(d))
+}
+
+func droppedID(value []byte) []byte {
+	sum := sha256.Sum256(value)
+	return sum[:16]
+}
+
+// decodeDropped reads a record. ok is false if the record is resolved or malformed.
+func decodeDropped(id []byte, e *entity) (d droppedRecord, ok bool) {
+	value := e.Value(fieldValue)
+	if !e.Alive() || !isWritable(e) || !bytes.Equal(id, droppedID(value)) || decoder.Unmarshal(value, &d) != nil {
+		return droppedRecord{}, false
+	}
+	if len(d.Cells) == 0 {
+		return d, true
+	}
+	r, rest, ok := crdt.CutRef(d.Ref)
+	if !ok || len(rest) > 0 || len(r.ID()) == 0 {
+		return droppedRecord{}, false
+	}
+	return d, !slices.ContainsFunc(d.cells(), func(c cell) bool { return c.Stamp.Time >= crdt.MaxCount || !isKeptAside(r, &c) })
+}
+
+// isKeptAside reports whether a dropped cell is worth a record. That is not so for what gateways write on their own, and for the
+// credentials that a renewal ends anyway.
+func isKeptAside(r ref, c *cell) bool {
+	switch k := kindOf(r); k.name {
+	case kindAdmission:
+		return isRemoval(c) && len(r.ID()) == len(gateway.ID{})
+	case kindKey:
+		key, gone, _ := decodeSharedKey(r.ID(), &entity{Cells: []cell{*c}})
+		return gone && key.Kind == WireGuardKey
+	case kindGateway:
+		by := c.Stamp.Replica.Node()
+		return hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:])
+	case kindSetting:
+		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
+	case kindRemoval, kindToken, string(GrantAPIToken), string(GrantInvitation):
+		return false
+	default:
+		return k != &unknownKind && !k.automatic && k.flags&unreviewed == 0
+	}
+}
+
+func isCreation(c cell) bool { return c.Field == existence && c.Generation%2 == 1 }
+
+// keepDropped implements [crdt.Schema.Dropped].
+func keepDropped(t *crdt.Tx, drop crdt.Drop) error {
+	switch drop.Ref.Kind() {
+	case kindDropped: // the member that made the record may never return either
+		if d, ok := decodeDropped(drop.Ref.ID(), drop.Was); ok {
+			return putDropped(t, drop.Renewal.ID, []droppedRecord{d})
+		}
+		return nil
+	case crdt.KindConflict: // nor may the author of the lost write
+		l, ok := crdt.DecodeConflict(drop.Was)
+		if !ok || len(t.Stored(drop.Ref).Cells) > 0 {
+			return nil
+		}
+		all := droppedRecords(crdt.Drop{Renewal: drop.Renewal, Ref: l.Ref, Was: &entity{}, Others: []cell{l.Cell}})
+		for i := range all {
+			all[i].Omitted = l.Omitted
+		}
+		return putDropped(t, drop.Renewal.ID, all)
+	}
+	return putDropped(t, drop.Renewal.ID, droppedRecords(drop))
+}
+
+// droppedRecords returns the records for the dropped cells of one entity, the revocations first.
+func droppedRecords(drop crdt.Drop) (all []droppedRecord) {
+	if slices.ContainsFunc(drop.Others, isCreation) { // later edits, this gateway's too, go with the entity
+		all = append(all, recordOf(drop, drop.Was.Cells, false))
+	} else {
+		for _, cells := range byTransaction(drop.Others) {
+			all = append(all, recordOf(drop, cells, false))
+		}
+	}
+	for _, cells := range byTransaction(drop.Own) {
+		all = append(all, recordOf(drop, cells, true))
+	}
+	all = filter(all, func(d droppedRecord) bool {
+		return slices.ContainsFunc(d.Cells, func(c droppedCell) bool { return !hasFlag(drop.Ref, c.Field, unreviewed) })
+	})
+	slices.SortStableFunc(all, func(a, b droppedRecord) int { return cmp.Compare(flagText(b.Revokes), flagText(a.Revokes)) })
+	return all
+}
+
+func recordOf(drop crdt.Drop, cells []cell, final bool) droppedRecord {
+	d := droppedRecord{Renewal: drop.Renewal.ID, Ref: []byte(drop.Ref), Final: final}
+	for _, c := range cells {
+		// An element that is added again replaces its earlier additions. Such a removal must not be applied alone.
+		if !isKeptAside(drop.Ref, &c) || (c.IsRemoval() && drop.Was.Has(crdt.BaseField(c.Field), string(c.Value))) {
+			continue
+		}
+		d.add(c)
+		d.Revokes = d.Revokes || (hasFlag(drop.Ref, c.Field, revokes) && isRevocation(drop.Ref, drop.Was, &c))
+	}
+	return d
+}
+
+// byTransaction groups cells by the transaction that wrote them.
+func byTransaction(cells []cell) (groups [][]cell) {
+	type dot struct {
+		replica crdt.ReplicaID
+		seq     uint64
+	}
+	index := map[dot]int{}
+	for _, c := range cells {
+		at := dot{c.Stamp.Replica, c.Seq}
+		if _, ok := index[at]; !ok {
+			index[at], groups = len(groups), append(groups, nil)
+		}
+		groups[index[at]] = append(groups[index[at]], c)
+	}
+	return groups
+}
+
+// putDropped writes the records of one entity. In place of those for which there is no room, it writes a record without cells.
+func putDropped(t *crdt.Tx, renewal epoch.ID, all []droppedRecord) error {
+	size := 0
+	for _, d := range all {
+		count, err := crdt.ReadNumber(t, droppedCountKey(d.Revokes))
+		if err != nil {
+			return err
+		}
+		value := d.encode()
+		stored, err := t.Entity(crdt.RefOf(kindDropped, droppedID(value)))
+		if err != nil {
+			return err
+		}
+		if stored.Get(fieldValue) != nil || (stored.Generation() > 0 && !stored.Alive()) {
+			continue
+		}
+		size += len(value) + droppedRecordSize
+		if count >= maxDropped || size > maxDroppedOfOne || len(value) > MaxValue {
+			value = droppedRecord{Renewal: renewal, Revokes: d.Revokes}.encode()
+		}
+		if err := putDroppedValue(t, value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// putDroppedValue writes a record, unless the record exists or has been resolved. It overwrites no cell, so a forged cell cannot make
+// the write fail, and keep the member out of the renewal.
+func putDroppedValue(t *crdt.Tx, value []byte) error {
+	at := crdt.RefOf(kindDropped, droppedID(value))
+	e, err := t.Entity(at)
+	if err != nil {
+		return err
+	}
+	if e.Generation() == 0 {
+		if err := t.Write(at, cell{Generation: 1}); err != nil { // the same at all members, so that a resolution ends every copy
+			return err
+		}
+	}
+	if !e.Alive() || e.Get(fieldValue) != nil {
+		return nil
+	}
+	return t.Put(at, fieldValue, value)
+}
+
+// indexDropped updates the counts of the records.
+func (t *tx) indexDropped(r ref) error {
+	if err := t.countDropped(r, t.Before(r), -1); err != nil {
+		return err
+	}
+	return t.countDropped(r, t.Stored(r), 1)
+}
+
+func (t *tx) countDropped(r ref, e *entity, sign int) error {
+	d, ok := decodeDropped(r.ID(), e)
+	if !ok {
+		return nil
+	}
+	key := droppedCountKey(d.Revokes)
+	count, err := crdt.ReadNumber(t, key)
+	if err != nil {
+		return err
+	}
+	if count += uint64(sign * droppedWeight(e)); count == 0 {
+		t.DeleteKey(key)
+	} else {
+		t.SetNumber(key, count)
+	}
+	return nil
+}
+
+// droppedWeight returns how much a record counts towards maxDropped.
+func droppedWeight(e *entity) int { return 1 + len(e.Value(fieldValue))/droppedUnit }
+
+// unsent returns the cells of a record that their authors have not sent again.
+func (d *droppedRecord) unsent(from reader) (all []cell, err error) {
+	for _, c := range d.cells() {
+		head, err := from.Get(crdt.HeadKey(c.Stamp.Replica))
+		if err != nil {
+			return nil, err
+		}
+		if d.Final || c.Seq > crdt.DecodeHead(head).Seq {
+			all = append(all, c)
+		}
+	}
+	return all, nil
+}
+
+// ForgetResentWrites deletes the records of dropped writes that their authors have sent again. Call it regularly.
+func (s *Store) ForgetResentWrites(ctx context.Context) error {
+	var resent []ref
+	err := s.viewMembership(func(txn snapshot, v *membership) error {
+		if len(v.awaited) > 0 { // the version vector may be a thief's, or cover cells that have just been dropped
+			return nil
+		}
+		return crdt.EachOf(txn, kindDropped, func(id []byte, e *entity) error {
+			d, ok := decodeDropped(id, e)
+			if !ok || len(d.Cells) == 0 {
+				return nil
+			}
+			unsent, err := d.unsent(txn)
+			if len(unsent) == 0 {
+				resent = append(resent, crdt.RefOf(kindDropped, id))
+			}
+			return err
+		})
+	})
+	if err != nil {
+		return err
+	}
+	for some := range slices.Chunk(resent, undoBatch) {
+		err := s.submit(ctx, s.unlessReadOnly(func(t *tx) error {
+			for _, r := range some {
+				if err := t.Delete(r); err != nil {
+					return err
+				}
+			}
+			return nil
+		}))
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

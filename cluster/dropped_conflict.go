@@ -1,0 +1,292 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+)
+
+// A record of dropped writes (see dropped.go) is listed as a conflict for as long as applying the record would change something.
+
+// droppedConflicts returns the conflicts whose reason is Dropped, unsorted.
+func droppedConflicts(txn snapshot) (all []Conflict, err error) {
+	err = crdt.EachOf(txn, kindDropped, func(id []byte, record *entity) error {
+		d, ok := decodeDropped(id, record)
+		if !ok {
+			return nil
+		}
+		c := Conflict{ID: hex.EncodeToString(id), Reason: Dropped, renewal: d.Renewal}
+		if len(d.Cells) == 0 {
+			c.Ref, c.Revokes, c.Changes = Ref{kindEpoch, d.Renewal.String()}, d.Revokes, []string{moreDropped}
+			all = append(all, c)
+			return nil
+		}
+		e, err := txn.Entity(ref(d.Ref))
+		if err != nil {
+			return err
+		}
+		cells, err := d.missing(txn, e)
+		if d.describe(&c, e, cells); len(c.Changes) > 0 {
+			all = append(all, c)
+		}
+		return err
+	})
+	return all, err
+}
+
+const moreDropped = "more changes were dropped than can be kept"
+
+// missing returns the cells of a record that are not in effect in the entity e. A creation or a deletion comes first.
+func (d *droppedRecord) missing(from reader, e *entity) ([]cell, error) {
+	cells, err := d.unsent(from)
+	if err != nil || len(cells) == 0 {
+		return nil, err
+	}
+	switch first := cells[0]; {
+	case first.Field != existence:
+	case isCreation(first) && first.Generation > e.Generation():
+		return filter(d.cells(), func(c cell) bool { return !c.IsRemoval() || (c.IsLasting() && d.lacks(e, &c)) }), nil
+	case isCreation(first):
+		cells = cells[1:]
+	case first.Generation > e.Generation() && e.Alive():
+		return cells[:1], nil
+	default: // a deletion may leave a restriction behind
+		cells = filter(cells, func(c cell) bool { return c.IsLasting() && c.IsAddition() })
+	}
+	return filter(cells, func(c cell) bool { return d.lacks(e, &c) }), nil
+}
+
+// lacks reports whether a dropped field is neither in effect in the entity e, nor replaced by a write that has seen the field.
+func (d *droppedRecord) lacks(e *entity, c *cell) bool {
+	now := e.Get(c.Field)
+	switch kind := ref(d.Ref).Kind(); {
+	case c.Field == existence:
+		return false
+	case kind == kindAdmission:
+		return len(e.Cells) > 0 && !hasRemoval(e)
+	case kind == kindKey:
+		return now == nil || now.Rank == 0
+	case !c.IsLasting() && c.Generation < e.Generation() && !e.Alive():
+		return false
+	case c.IsRemoval():
+		return now != nil && now.IsAddition() && now.Rank < c.Rank
+	case c.IsAddition():
+		return !e.Has(crdt.BaseField(c.Field), string(c.Value)) && (now == nil || now.Rank < c.Rank)
+	case now == nil:
+		return len(c.Value) > 0 || d.Omitted
+	}
+	return !now.Saw(c) && (d.Omitted || !bytes.Equal(now.Value, c.Value))
+}
+
+// describe completes a conflict from the missing cells of a record. The conflict gets no Changes if there is nothing to show.
+func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
+	r, after := ref(d.Ref), e.Clone()
+	var labels []string
+	for _, x := range cells {
+		after.Merge(x)
+	}
+	creates := len(cells) > 0 && isCreation(cells[0])
+	for _, x := range cells {
+		if hasFlag(r, x.Field, unreviewed) || (creates && x.Field != existence && len(x.Value) == 0 && !d.Omitted) {
+			continue
+		}
+		if len(c.Changes) == 0 {
+			c.order, c.Other = x.Stamp, ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
+		}
+		c.Changes, labels = append(c.Changes, d.changeText(&x)), append(labels, shortLine(labelOf(r, x.Field)))
+		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if there is an entity.
+		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || crdt.BaseField(x.Field) == fieldBlocked
+		c.Revokes = c.Revokes || (exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
+	}
+	if len(c.Changes) == 0 {
+		return
+	}
+	c.Ref, c.Name, c.Other.Text = currentRef(r, e, after), shortLine(cmp.Or(titleOf(r, e), titleOf(r, after))), c.Changes[0]
+	c.Changes = slices.Compact(c.Changes)
+	if cells[0].Field != existence && r.Kind() != kindAdmission {
+		c.Field = strings.Join(slices.Compact(labels), " ")
+	}
+}
+
+// changeText describes a dropped cell in one line, without a secret.
+func (d *droppedRecord) changeText(c *cell) string {
+	r := ref(d.Ref)
+	label := shortLine(labelOf(r, c.Field))
+	text, public := publicText(r, c)
+	switch {
+	case isCreation(*c):
+		return ChangeAdded
+	case c.Field == existence, r.Kind() == kindAdmission, r.Kind() == kindKey:
+		return ChangeRemoved
+	case d.Omitted:
+		return label + ": (too large)"
+	case !public:
+		return label + ": (secret)"
+	case !c.InSet() || crdt.BaseField(c.Field) == fieldOff:
+		return label + ": " + brief(text)
+	case c.IsAddition():
+		return label + ": add " + brief(text)
+	}
+	return label + ": remove " + brief(text)
+}
+
+// droppedBy sets the fields Dropped and MoreDropped of the review of a renewal.
+func (r *Review) droppedBy(txn snapshot, renewal epoch.ID) error {
+	all, err := droppedConflicts(txn)
+	for _, c := range all {
+		switch {
+		case c.renewal != renewal:
+		case c.Ref.Kind == kindEpoch:
+			r.MoreDropped = true
+		default:
+			r.Dropped = append(r.Dropped, WrittenEntity{
+				Ref: c.Ref, Name: c.Name, Fields: strings.Split(c.Field, " "), By: c.Other.Node, At: c.Other.At,
+			})
+		}
+	}
+	return err
+}
+
+// resolveDropped ends a conflict whose reason is Dropped. It first applies the dropped writes if the parameter apply is true.
+func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
+	id, err := hex.DecodeString(c.ID)
+	if err != nil {
+		return err
+	}
+	at := crdt.RefOf(kindDropped, id)
+	record, err := t.Entity(at)
+	if err != nil {
+		return err
+	}
+	d, ok := decodeDropped(id, record)
+	switch {
+	case !ok:
+		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
+	case !apply:
+	case len(d.Cells) == 0 || d.Omitted:
+		return &ChoiceError{c, "there was no room to keep the dropped values", "repeat the changes yourself, then resolve without --take"}
+	default:
+		if err := s.applyDropped(t, c, &d); err != nil {
+			return err
+		}
+	}
+	return t.Delete(at)
+}
+
+// applyDropped repeats the writes of a record as writes of this gateway. It takes no generation, rank or time from the record, because
+// those may be forged.
+func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
+	r := ref(d.Ref)
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	cells, err := d.missing(t, e)
+	if err != nil || len(cells) == 0 {
+		return err
+	}
+	switch first := cells[0]; {
+	case r.Kind() == kindAdmission:
+		return s.removeGateway(t, gateway.ID(r.ID()))
+	case r.Kind() == kindKey:
+		return t.retireDropped(c, KeyID(r.ID()))
+	case first.Field == existence && !isCreation(first):
+		if err := t.repeatDeletion(r, d.cells()); err != nil {
+			return err
+		}
+		if cells, err = d.missing(t, e); err != nil || len(cells) == 0 {
+			return err
+		}
+	case !isCreation(first) && !e.Alive() && slices.ContainsFunc(cells, func(c cell) bool { return c.Generation > 0 }):
+		return &ChoiceError{c, "the object does not exist", "add or restore the object first, or keep the current state"}
+	}
+	return t.repeatWrites(r, cells)
+}
+
+// retireDropped repeats the retirement of a WireGuard key.
+func (t *tx) retireDropped(c Conflict, id KeyID) error {
+	_, ring, err := t.keyring()
+	if err != nil {
+		return err
+	}
+	keys := ring.Of(WireGuardKey)
+	if len(keys) > 0 && keys[0].ID == id {
+		return &ChoiceError{c, "that is the current WireGuard key", "replace it first, with `gatemesh key rotate wireguard`"}
+	}
+	return t.removeKeys(filter(keys, func(k SharedKey) bool { return k.ID == id }))
+}
+
+// repeatDeletion deletes an entity that the transaction has read, as the given cells did.
+func (t *tx) repeatDeletion(r ref, cells []cell) error {
+	key := keyOf(t.Stored(r))
+	switch {
+	case len(cells[0].Value) > 0:
+		return t.DeleteForGood(r)
+	case !isDevice(r) || key == (Key{}):
+		return t.Delete(r)
+	}
+	for _, c := range cells { // a restore must bring back the restrictions that the device had at its removal
+		if c.IsSuspended() && hasFlag(r, c.Field, narrows) {
+			if err := t.Add(r, crdt.BaseField(c.Field), string(c.Value)); err != nil {
+				return err
+			}
+		}
+	}
+	return t.removeDevice(key)
+}
+
+// repeatWrites writes the values of cells to an entity that the transaction has read. Only the first cell may be a creation.
+func (t *tx) repeatWrites(r ref, cells []cell) error {
+	e := t.Stored(r)
+	if isDevice(r) {
+		if err := t.checkRepeatedDevice(e, cells); err != nil {
+			return err
+		}
+	}
+	if isCreation(cells[0]) {
+		if err := t.Write(r, cell{Generation: e.NextGeneration(t.Time)}); err != nil {
+			return err
+		}
+	}
+	for _, c := range cells { // first the removals, because another cell may add the same element
+		if now := e.Get(c.Field); now != nil && now.IsAddition() {
+			if err := t.Remove(r, crdt.BaseField(c.Field), string(now.Value)); err != nil {
+				return err
+			}
+		}
+	}
+	for _, c := range cells {
+		var err error
+		if c.IsAddition() {
+			err = t.Add(r, crdt.BaseField(c.Field), string(c.Value))
+		} else if c.Field != existence && !c.InSet() {
+			err = t.Write(r, cell{Field: c.Field, Value: c.Value, Supersedes: []crdt.Stamp{c.Stamp}})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkRepeatedDevice returns an *ExistsError if cells would give the device e the name or the key of another device.
+func (t *tx) checkRepeatedDevice(e *entity, cells []cell) (err error) {
+	for _, c := range cells {
+		if c.Field == fieldName {
+			err = t.checkNameFree(string(c.Value), keyOf(e))
+		} else if c.Field == fieldKey && len(c.Value) == len(Key{}) && Key(c.Value) != keyOf(e) {
+			err = t.checkKeyFree(Key(c.Value))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,310 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
+)
+
+// droppedList describes the conflicts whose reason is Dropped, sorted. Revocations end with "!".
+func droppedList(s *Store) string {
+	var all []string
+	for _, c := range must(s.Conflicts()) {
+		if c.Reason == Dropped {
+			all = append(all, fmt.Sprintf("%s %s %s%s", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID), c.Other.Text, map[bool]string{true: "!"}[c.Revokes]))
+		}
+	}
+	slices.Sort(all)
+	return strings.Join(all, ", ")
+}
+
+// ordinaryConflicts returns the conflicts whose reason is not Dropped.
+func ordinaryConflicts(s *Store) []Conflict {
+	return filter(must(s.Conflicts()), func(c Conflict) bool { return c.Reason != Dropped })
+}
+
+func resolveAll(t *testing.T, s *Store, other bool) {
+	t.Helper()
+	for _, c := range must(s.Conflicts()) {
+		check(t, second(s.ResolveConflict(t.Context(), c.ID, other)))
+	}
+}
+
+// renewalWithout returns a crew whose first gateway has replaced all keys without the writes of the last, which the others had.
+func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *crew {
+	c := newCrew(t, n)
+	before(c.all[0])
+	converge(t, c.all...)
+	c.clock.move(time.Minute)
+	lacked(c.all[n-1])
+	converge(t, c.all[1:]...)
+	check(t, c.all[0].BeginEpoch(t.Context(), EpochRequest{Renew: true}))
+	converge(t, c.all[:n-1]...)
+	return c
+}
+
+func TestDroppedWritesAreKeptAside(t *testing.T) {
+	const listed = "device added added, device disabled enabled: false!, device removed removed!, device renamed name: other"
+	ctx, psk := t.Context(), Key{'s', 'e', 'c', 'r', 'e', 't'}
+	before := func(s *Store) {
+		for i, name := range []string{"disabled", "removed", "renamed"} {
+			add(t, s, name, testKey(i))
+		}
+	}
+	lacked := func(s *Store) {
+		add(t, s, "added", testKey(3))
+		check(t, errors.Join(s.EnableDevice(ctx, testKey(0), false), s.EnableDevice(ctx, testKey(1), false), s.RemoveDevices(ctx, []Key{testKey(1)}),
+			s.RenameDevice(ctx, testKey(2), "other"), s.SetPresharedKey(ctx, testKey(3), psk)))
+	}
+	for name, x := range map[string]struct {
+		then    func(*crew)
+		devices string
+	}{
+		"dismissed": {func(c *crew) { resolveAll(t, c.all[0], false) }, "disabled removed renamed"},
+		"applied": {func(c *crew) {
+			resolveAll(t, c.all[0], true)
+			added, removed := must(c.all[0].Device(testKey(3))), must(c.all[0].RemovedDevices())
+			if !reflect.DeepEqual(added, must(c.all[3].Device(testKey(3)))) || len(removed) != 1 || removed[0].Enabled {
+				t.Errorf("added %+v, removed %+v", added, removed)
+			}
+		}, "added disabled(off) other"},
+		"sent again": {func(c *crew) {
+			converge(t, c.all...)
+			check(t, c.all[0].ForgetResentWrites(ctx))
+			if count := contents(t, c.all[0])[string(droppedCountKey(true))]; count != nil {
+				t.Errorf("records are left: %x", count)
+			}
+		}, "added disabled(off) other"},
+	} {
+		c := renewalWithout(t, 4, before, lacked)
+		a := c.all[0]
+		check(t, a.ForgetResentWrites(ctx))
+		all, review := sameConflicts(t, c.all[:3]...), must(a.Review(a.Renewals()[0], time.Time{}))
+		if got := droppedList(a); got != listed || len(review.Dropped) != 4 || deviceStates(a) != "disabled removed renamed" {
+			t.Fatalf("listed: %s; review: %+v; devices: %s", got, review.Dropped, deviceStates(a))
+		}
+		if text := fmt.Sprint(all); !strings.Contains(text, "psk: (secret)") || strings.Contains(text, KeyString(psk)) {
+			t.Errorf("the preshared key: %s", text)
+		}
+		x.then(c)
+		converge(t, c.all[:3]...)
+		for _, s := range c.all[:3] {
+			if sound(t, s); deviceStates(s) != x.devices || len(must(s.Conflicts())) > 0 {
+				t.Errorf("%s: devices %s, conflicts %+v", name, deviceStates(s), must(s.Conflicts()))
+			}
+		}
+	}
+}
+
+// Each kind of revocation is critical, and applying it has the effect that it had.
+func TestDroppedRevocationsOfEachKind(t *testing.T) {
+	ctx, k := t.Context(), testKey(0)
+	before := func(s *Store) {
+		add(t, s, "laptop", k)
+		check(t, errors.Join(s.ChangeTags(ctx, []Key{k}, []string{"ops"}, nil), s.AddUser(ctx, "anna", RoleAdmin, "v", "staff"),
+			s.Admit(ctx, memberAdmission(7))))
+		for range 2 {
+			check(t, s.BeginEpoch(ctx, EpochRequest{WireGuard: true}))
+		}
+	}
+	oldKey := func(s *Store) KeyID { return s.WireGuardKeys()[len(s.WireGuardKeys())-1].ID }
+	for name, x := range map[string]struct {
+		revoke  func(*Store) error
+		revoked func(*Store) bool
+	}{
+		"tag": {
+			func(s *Store) error { return s.ChangeTags(ctx, []Key{k}, nil, []string{"ops"}) },
+			func(s *Store) bool { return must(s.Device(k)).Tags == "" },
+		},
+		"disabled twice": {
+			func(s *Store) error { return errors.Join(s.EnableDevice(ctx, k, false), s.EnableDevice(ctx, k, false)) },
+			func(s *Store) bool { return !must(s.Device(k)).Enabled },
+		},
+		"key": {
+			func(s *Store) error { return second(s.RekeyDevice(ctx, k, testKey(1))) },
+			func(s *Store) bool { return second(s.Device(k)) != nil && second(s.Device(testKey(1))) == nil },
+		},
+		"group": {
+			func(s *Store) error {
+				return s.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Leave: []string{"staff"}}})
+			},
+			func(s *Store) bool { return len(must(s.User("anna")).Groups) == 0 },
+		},
+		"user created again": {
+			func(s *Store) error {
+				return errors.Join(s.RemoveUser(ctx, "anna"), s.AddUser(ctx, "anna", roleLeast, "v"))
+			},
+			func(s *Store) bool { u := must(s.User("anna")); return u.Role == roleLeast && len(u.Groups) == 0 },
+		},
+		"default": {
+			func(s *Store) error {
+				return s.SetSettings(ctx, map[string][]byte{settingDefaultNetworks: []byte(Deny)})
+			},
+			func(s *Store) bool { return s.AdminSetting(settingDefaultNetworks) == string(Deny) },
+		},
+		"gateway": {
+			func(s *Store) error { return s.RemoveGateway(ctx, memberNode(7)) },
+			func(s *Store) bool { return s.Departed(memberNode(7)) },
+		},
+		"WireGuard key": {
+			func(s *Store) error { return s.RetireWireGuardKeys(ctx, oldKey(s)) },
+			func(s *Store) bool {
+				return slices.Contains(slices.Collect(maps.Values(s.Keyring().Former)), WireGuardKey)
+			},
+		},
+	} {
+		a := renewalWithout(t, 3, before, func(s *Store) { check(t, x.revoke(s)) }).all[0]
+		if !strings.Contains(droppedList(a), "!") || x.revoked(a) {
+			t.Errorf("%s: listed: %s", name, droppedList(a))
+		}
+		if resolveAll(t, a, true); !x.revoked(a) || droppedList(a) != "" {
+			t.Errorf("%s is not applied; listed: %s", name, droppedList(a))
+		}
+	}
+}
+
+// A member's own addition returns, although the base has never heard of the device. The removal by a third gateway must be listed.
+func TestDroppedRemovalOfAResentDevice(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, b, author := c.all[0], c.all[1], c.all[2]
+	add(t, b, "laptop", testKey(0))
+	converge(t, b, author)
+	check(t, author.RemoveDevice(ctx, testKey(0)))
+	converge(t, b, author)
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, b)
+	if got := droppedList(a); got != "device laptop removed!" {
+		t.Errorf("listed: %s; devices: %s", got, deviceStates(a))
+	}
+}
+
+// The base has never heard of a device that was disabled and removed. The block that the removal has left must be listed.
+func TestDroppedBlock(t *testing.T) {
+	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
+		add(t, s, "stolen", testKey(0))
+		check(t, errors.Join(s.EnableDevice(t.Context(), testKey(0), false), s.RemoveDevices(t.Context(), []Key{testKey(0)})))
+	}).all[0]
+	if !strings.Contains(droppedList(a), "!") {
+		t.Errorf("listed: %s", droppedList(a))
+	}
+	resolveAll(t, a, true)
+	if add(t, a, "stolen", testKey(0)); deviceStates(a) != "stolen(off)" {
+		t.Error(deviceStates(a))
+	}
+}
+
+// The member that made a record leaves too, and a further renewal lacks the record.
+func TestRecordOutlastsAFurtherRenewal(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, b, recorder, author := c.all[0], c.all[1], c.all[2], c.all[3]
+	add(t, author, "laptop", testKey(0))
+	converge(t, recorder, author)
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, b)
+	converge(t, recorder, b)
+	if droppedList(a) != "" || droppedList(b) == "" {
+		t.Fatalf("listed at the issuer: %q, at the member: %q", droppedList(a), droppedList(b))
+	}
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, b)
+	if got := droppedList(a); got != "device laptop added" {
+		t.Errorf("listed: %q", got)
+	}
+}
+
+// A third gateway's write has lost to a concurrent write. Its conflict is dropped, too.
+func TestDroppedConflictStaysListed(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, b, author := c.all[0], c.all[1], c.all[2]
+	add(t, a, "laptop", testKey(0))
+	converge(t, c.all...)
+	check(t, author.RenameDevice(ctx, testKey(0), "earlier"))
+	c.clock.move(time.Minute)
+	check(t, b.RenameDevice(ctx, testKey(0), "later"))
+	converge(t, b, author)
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, a, b)
+	if got := droppedList(a); got != "device later name: earlier" {
+		t.Errorf("listed: %q", got)
+	}
+}
+
+// Other writes neither crowd out a revocation, nor keep a member from entering the renewal.
+func TestDroppedWritesAreBounded(t *testing.T) {
+	ctx := t.Context()
+	c := renewalWithout(t, 3, func(s *Store) { check(t, s.AddUser(ctx, "anna", RoleAdmin, "v")) }, func(s *Store) {
+		for i := range 2 * maxDropped * droppedUnit / (60 << 10) {
+			check(t, s.SetSettings(ctx, map[string][]byte{fmt.Sprint("large", i): make([]byte, 60<<10)}))
+		}
+		for i := range 400 {
+			check(t, s.submit(ctx, func(t *tx) error { return t.Put(settingRef("wide"), fmt.Sprint("f", i), []byte{1}) }))
+		}
+		check(t, s.RemoveUser(ctx, "anna"))
+	})
+	a := c.all[0]
+	size := 0
+	check(t, a.Each(kindDropped, func(_ []byte, e *entity) error { size += len(e.Value(fieldValue)); return nil }))
+	review := must(a.Review(a.Renewals()[0], time.Time{}))
+	if size > (maxDropped+100)*droppedUnit || !review.MoreDropped || !strings.Contains(droppedList(a), "user anna removed!") {
+		t.Errorf("%d bytes, more: %v, listed: %.300s", size, review.MoreDropped, droppedList(a))
+	}
+	all := must(a.Conflicts())
+	more := all[slices.IndexFunc(all, func(c Conflict) bool { return c.Ref.Kind == kindEpoch })]
+	if _, err := a.ResolveConflict(ctx, more.ID, true); !errors.As(err, new(*ChoiceError)) {
+		t.Errorf("applying what was not kept: %v", err)
+	}
+}
+
+// A record may be forged. Listing and applying it must be safe.
+func FuzzDroppedRecord(f *testing.F) {
+	for _, r := range []ref{DeviceID{1}.ref(), settingRef("x"), userRef("anna"), admissionRef(memberNode(1))} {
+		d := droppedRecord{Renewal: epoch.ID{1}, Ref: []byte(r)}
+		d.add(cell{Generation: 1, Seq: 1})
+		d.add(cell{Field: fieldName, Generation: 1, Seq: 1, Value: []byte("laptop")})
+		d.add(cell{Field: fieldOff + "#1", Rank: 1, Seq: 2, Value: []byte(offDisabled)})
+		f.Add(d.encode())
+	}
+	f.Fuzz(func(t *testing.T, value []byte) {
+		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+		if s.Submit(t.Context(), func(t *crdt.Tx) error { return putDroppedValue(t, bytes.Clone(value)) }) != nil {
+			return
+		}
+		for _, c := range must(s.Conflicts()) {
+			if text := strings.Join(c.Changes, "") + c.Name + c.Field; !isPrintable(text) {
+				t.Errorf("%q", text)
+			}
+			_, _ = s.ResolveConflict(t.Context(), c.ID, true)
+		}
+	})
+}
+
+func TestIncludes(t *testing.T) {
+	c := newCrew(t, 2)
+	a, b := c.all[0], c.all[1]
+	want := func(when string, ab, ba bool) {
+		t.Helper()
+		if a.Includes(b.Digest()) != ab || b.Includes(a.Digest()) != ba {
+			t.Errorf("%s: %v and %v", when, a.Includes(b.Digest()), b.Includes(a.Digest()))
+		}
+	}
+	want("equal", true, true)
+	add(t, a, "laptop", testKey(0))
+	want("after a write", true, false)
+	check(t, goOffline(a))
+	want("after an epoch", false, false)
+	converge(t, a, b)
+	want("after an exchange", true, true)
+	if a.Includes(nil) || a.Includes([]byte("malformed")) {
+		t.Error("an empty or malformed digest is included")
+	}
+}

@@ -1,0 +1,237 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"encoding/hex"
+	"errors"
+	"slices"
+	"testing"
+
+	"gatemesh/cluster/crdt"
+)
+
+// TestSimulatorRenewals lets any gateway replace all keys during splits, as with --force, while gateways leave for good and
+// administrators apply and dismiss dropped writes. An acknowledged write that has reached a gateway that stays must be in effect in the
+// end, or must have been listed. That includes removals, so nothing that was removed returns unlisted.
+func TestSimulatorRenewals(t *testing.T) { runSeeds(t, 4, (*world).renewals) }
+
+// custody records which cells the gateways that stay have ever had.
+type custody struct {
+	staying  []*testGateway
+	held     map[ref]map[uint64]cell // by Cell.Hash
+	resolved []crdt.PlacedCell       // the cells of the dropped writes that an administrator has applied or dismissed
+}
+
+func (w *world) renewals() {
+	w.busy(8, nil)
+	w.quiet()
+	w.acked = nil // they are everywhere
+	w.custody = &custody{staying: w.all[:max(min(2, len(w.all)-1), len(w.all)/2)], held: map[ref]map[uint64]cell{}}
+	for _, g := range w.all {
+		w.custody.examine(g)
+	}
+	w.watch()
+	for range 1 + w.rnd.IntN(3) {
+		w.split(nil)
+		w.busy(20, func() { pick(w, w.spread, w.spread, w.spread, w.resolveDropped)(pick(w, w.living()...)) })
+		for range 1 + w.rnd.IntN(3) {
+			pick(w, w.renew, w.renew, w.depart, w.depart)(pick(w, w.living()...))
+		}
+		w.busy(10, nil)
+		if w.chance(0.5) {
+			w.heal(nil)
+			w.exchange(w.custody.restart(w))
+		}
+	}
+	w.over = true
+	if !w.reunite() {
+		return
+	}
+	g := w.custody.staying[0]
+	w.custody.judge(g)
+	for range 2 { // an edit may have to wait for the addition of its object
+		for _, c := range must(g.store.Conflicts()) {
+			w.resolve(g, c, true)
+		}
+	}
+	w.reunite()
+}
+
+// restart starts the gateways that have crashed, and returns a gateway that stays.
+func (c *custody) restart(w *world) *testGateway {
+	for _, g := range w.living() {
+		if g.store == nil {
+			g.start()
+		}
+	}
+	return c.staying[0]
+}
+
+// spread lets the gateways on one side take all that a gateway has.
+func (w *world) spread(from *testGateway) {
+	for _, g := range w.living() {
+		if w.linked(g, from) {
+			w.pull(g, from)
+		}
+	}
+}
+
+func (w *world) renew(g *testGateway) {
+	if g.store == nil {
+		return
+	}
+	var err error
+	g.risky(func() { err = g.store.BeginEpoch(context.Background(), EpochRequest{Renew: true}) })
+	w.note("gateway %d replaces all keys: %v", g.i, err)
+	if !errors.Is(err, ErrAwaitingEpoch) {
+		w.check(err)
+	}
+}
+
+// depart stops a gateway for good, mostly after it has passed its changes on.
+func (w *world) depart(g *testGateway) {
+	if slices.Contains(w.custody.staying, g) {
+		return
+	}
+	if w.chance(0.8) {
+		w.spread(g)
+	}
+	w.note("gateway %d leaves", g.i)
+	g.halt()
+	g.dead = true
+}
+
+func (w *world) resolveDropped(g *testGateway) {
+	if g.store == nil {
+		return
+	}
+	if all := must(g.store.Conflicts()); len(all) > 0 {
+		w.resolve(g, pick(w, all...), w.chance(0.7))
+	}
+	w.check(g.store.ForgetResentWrites(context.Background()))
+	g.look()
+}
+
+// resolve applies or dismisses a conflict if it is a dropped write. Applying must leave nothing of the write missing.
+func (w *world) resolve(g *testGateway, c Conflict, apply bool) {
+	if c.Reason != Dropped {
+		return
+	}
+	d := g.record(c)
+	_, err := g.store.ResolveConflict(context.Background(), c.ID, apply)
+	w.note("gateway %d resolves %s %s %v, applying %v: %v", g.i, c.Ref.Kind, c.Name, c.Changes, apply, err)
+	g.look()
+	_, exists := errors.AsType[*ExistsError](err)
+	if _, refused := errors.AsType[*ChoiceError](err); exists || refused || errors.Is(err, ErrNotFound) {
+		return
+	}
+	w.check(err)
+	for _, x := range d.cells() {
+		w.custody.resolved = append(w.custody.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
+	}
+	rest := Conflict{}
+	e := g.entity(ref(d.Ref))
+	if d.describe(&rest, e, must(d.missing(g.disk, e))); apply && len(rest.Changes) > 0 && c.Changes[0] != ChangeAdded {
+		w.fail("after %v was applied, %v is missing", c.Changes, rest.Changes)
+	}
+}
+
+// record returns the record of a conflict whose reason is Dropped.
+func (g *testGateway) record(c Conflict) droppedRecord {
+	id := must(hex.DecodeString(c.ID))
+	d, _ := decodeDropped(id, g.entity(crdt.RefOf(kindDropped, id)))
+	return d
+}
+
+// reunite ends all faults, and lets the gateways become equal. If the data of a renewal has left with its issuer, a gateway replaces the
+// keys again. The result is false if none can, because each has crashed while it took that data: only a backup helps then.
+func (w *world) reunite() bool {
+	w.heal(nil)
+	first := w.custody.restart(w)
+	for n := range 16 {
+		w.exchange(first) // the epochs
+		w.exchange(first) // a base
+		left := w.living()
+		differs := func(g *testGateway) bool { return !bytes.Equal(g.store.Digest(), first.store.Digest()) }
+		awaits := func(g *testGateway) bool { return g.store.CheckEntered() != nil }
+		switch {
+		case n < 2:
+		case slices.ContainsFunc(left, awaits):
+			i := slices.IndexFunc(left, func(g *testGateway) bool { return !must(crdt.ReadEpochs(g.disk)).Partial() })
+			if i < 0 {
+				return false
+			}
+			w.renew(left[i])
+		case !slices.ContainsFunc(left, differs):
+			for _, g := range left {
+				sound(reporter{}, g.store)
+			}
+			return true
+		case n >= 8: // the union after concurrent renewals depends on who meets first
+			w.repair()
+		}
+	}
+	w.fail("the members do not become equal")
+	return false
+}
+
+func (c *custody) examine(g *testGateway) {
+	if !slices.Contains(c.staying, g) {
+		return
+	}
+	for r, d := range g.cells {
+		if c.held[r] == nil {
+			c.held[r] = map[uint64]cell{}
+		}
+		for _, x := range d.entity.Cells {
+			c.held[r][x.Hash(r)] = x
+		}
+	}
+}
+
+// judge checks each acknowledged cell that a staying gateway has had. The cell, or a cell that has replaced it, must be in effect at the
+// given gateway, or be listed there, or have been resolved.
+func (c *custody) judge(g *testGateway) {
+	listed := slices.Clone(c.resolved)
+	for _, conflict := range must(g.store.Conflicts()) {
+		if d := g.record(conflict); conflict.Reason == Dropped {
+			for _, x := range d.cells() {
+				listed = append(listed, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
+			}
+		}
+	}
+	for _, a := range g.w.acked {
+		_, held := c.held[a.Ref][a.Cell.Hash(a.Ref)]
+		accounted := !held
+		for _, x := range c.held[a.Ref] {
+			isListed := func(l crdt.PlacedCell) bool {
+				return l.Ref == a.Ref && l.Cell.Field == x.Field && l.Cell.Stamp == x.Stamp && l.Cell.Seq == x.Seq
+			}
+			accounted = accounted || (replaces(&x, &a.Cell) && (inEffect(g.entity(a.Ref), &x) || slices.ContainsFunc(listed, isListed)))
+		}
+		if !accounted {
+			g.w.fail("gateway %d was told that it %s, which is lost silently: %q, seq %d of %s",
+				a.by.i, a.what, a.Cell.Field, a.Cell.Seq, name(a.Cell.Stamp.Replica))
+		}
+	}
+}
+
+// replaces reports whether x is the cell c, or wins over c in a merge.
+func replaces(x, c *cell) bool {
+	return (x.Field == c.Field && x.Compare(c) >= 0) || (x.Field == existence && x.Generation > c.Generation && !c.IsLasting())
+}
+
+// inEffect reports whether an entity is as a cell has made it.
+func inEffect(e *entity, c *cell) bool {
+	now := e.Get(c.Field)
+	switch {
+	case c.Field == existence:
+		return e.Generation() >= c.Generation || (c.Generation%2 == 0 && !e.Alive())
+	case c.IsAddition():
+		return e.Has(crdt.BaseField(c.Field), string(c.Value))
+	case c.IsRemoval():
+		return now == nil || now.IsRemoval() || now.Rank > c.Rank
+	}
+	return bytes.Equal(e.Value(c.Field), c.Value)
+}
