@@ -6,11 +6,17 @@ package cluster
 // themselves. Otherwise only an administrator can: the new device does not show what the removed device was allowed to reach.
 
 const (
-	fieldBlocked = "blocked" // a set whose only element is blockMark
+	fieldBlocked = "blocked" // a set of blockMark, and of the IDs of other entities whose removal has blocked this entity's key
 	blockMark    = "yes"
 )
 
-func isBlocked(e *entity) bool { return e.Has(fieldBlocked, blockMark) }
+func isBlocked(e *entity) bool { return len(e.Elements(fieldBlocked)) > 0 }
+
+// ErrBlocked says that a device cannot get a key, because the device or the key is blocked.
+var ErrBlocked error = &refusal{
+	"the device or its new key is blocked", "invalid",
+	"use a new key; an administrator lifts the block of a device with `gatemesh device enable`",
+}
 
 // asEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from d only in what
 // can limit a device's access.
@@ -52,7 +58,7 @@ func (t *tx) blockRemoved(a Author) error {
 			return err
 		}
 		if source, _ := identityOf(was); source == "" {
-			if err := t.setBlockOfKey(keyOf(was), blockMark); err != nil {
+			if err := t.blockKey(keyOf(was), r); err != nil {
 				return err
 			}
 		}
@@ -60,26 +66,51 @@ func (t *tx) blockRemoved(a Author) error {
 	return nil
 }
 
-// setBlockOfKey sets the elements of fieldBlocked for the device that a key would become. That is another entity than the key's last
-// device if the key was not that device's first key. The entity of an existing device is left alone.
-func (t *tx) setBlockOfKey(key Key, elements ...string) error {
-	r := DeviceID(key).ref()
+// removedOfKey returns the entity of the device that a key would become. That is another entity than the key's last device if the
+// key was not that device's first key. ok is false if the entity is that of an existing device.
+func (t *tx) removedOfKey(key Key) (r ref, ok bool, err error) {
+	r = DeviceID(key).ref()
 	e, err := t.Entity(r)
-	if err != nil || e.Alive() || key == (Key{}) {
+	return r, err == nil && !e.Alive() && key != (Key{}), err
+}
+
+// blockKey blocks the key of a removed device.
+func (t *tx) blockKey(key Key, removed ref) error {
+	r, ok, err := t.removedOfKey(key)
+	if !ok || r == removed {
 		return err
 	}
-	return t.PutElements(r, fieldBlocked, elements...)
+	return t.Add(r, fieldBlocked, KeyString(Key(removed.ID())))
+}
+
+// unblockKey undoes blockKey. The blocks that other devices have left on the key stay.
+func (t *tx) unblockKey(key Key, restored ref) error {
+	r, ok, err := t.removedOfKey(key)
+	if !ok {
+		return err
+	}
+	return t.Remove(r, fieldBlocked, KeyString(Key(restored.ID())))
+}
+
+// checkRekey returns ErrBlocked if a device or its new key is blocked. The transaction must have read the device.
+func (t *tx) checkRekey(device ref, key Key) error {
+	r, ok, err := t.removedOfKey(key)
+	if isBlocked(t.Stored(device)) || (ok && isBlocked(t.Stored(r))) {
+		return ErrBlocked
+	}
+	return err
 }
 
 // inheritBlock blocks a new device if an earlier device with the wanted ID has left a block, or was disabled concurrently with its removal.
 // The transaction must have read both entities.
 func (t *tx) inheritBlock(wanted, got DeviceID) error {
 	earlier := t.Stored(wanted.ref())
-	if wanted != got && !earlier.Alive() && isBlocked(earlier) {
+	switch inherits := wanted != got && isBlocked(earlier); {
+	case inherits && !earlier.Alive():
 		if err := t.PutElements(wanted.ref(), fieldBlocked); err != nil {
 			return err
 		}
-	} else if !t.Stored(got.ref()).Has(fieldOff, offDisabled) {
+	case !inherits && !t.Stored(got.ref()).Has(fieldOff, offDisabled):
 		return nil
 	}
 	return t.PutElements(got.ref(), fieldBlocked, blockMark)

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"time"
 )
@@ -126,6 +127,36 @@ func TestBlockOfAKey(t *testing.T) {
 		inTurn(changing(DeviceChange{Enabled: new(true)}), removingPhone, adding("phone", tt.key))(t, s)
 		if !s.Devices()[0].Enabled {
 			t.Errorf("%s: the block outlasts an enable", name)
+		}
+		sound(t, s)
+	}
+}
+
+func TestOtherDevicesLiftNoBlock(t *testing.T) {
+	block := inTurn(adding("phone", 0), changing(DeviceChange{Enabled: new(false)}), removingPhone)
+	wantRefused := func(from, to int) func(*testing.T, *Store) {
+		return func(t *testing.T, s *Store) {
+			if _, err := s.RekeyDevice(t.Context(), testKey(from), testKey(to)); !errors.Is(err, ErrBlocked) {
+				t.Errorf("from key %d to key %d: %v", from, to, err)
+			}
+		}
+	}
+	removingOwn := func(t *testing.T, s *Store) { check(t, s.RemoveDevices(t.Context(), []Key{testKey(0)})) }
+	restoringOwn := func(t *testing.T, s *Store) {
+		others := func(d RemovedDevice) bool { return d.Name != "own" }
+		check(t, s.RestoreDevices(t.Context(), slices.DeleteFunc(must(s.RemovedDevices()), others)))
+	}
+	for name, attempt := range map[string]func(*testing.T, *Store){
+		"another device gets the key":   inTurn(block, adding("own", 1), wantRefused(1, 0)),
+		"the blocked device gets a key": inTurn(block, adding("phone", 0), wantRefused(0, 1), removingPhone),
+		"an earlier device with the key is restored": inTurn(
+			adding("own", 1), rekeying(1, 0), removingOwn, block, restoringOwn, rekeying(0, 2),
+		),
+	} {
+		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+		inTurn(attempt, adding("phone", 0))(t, s)
+		if must(s.FindDevice("phone")).Enabled {
+			t.Errorf("%s: the block is gone", name)
 		}
 		sound(t, s)
 	}

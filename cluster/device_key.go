@@ -175,7 +175,7 @@ func (t *tx) reindexKey(id DeviceID, was, is Key) error {
 }
 
 // RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is not nil, it
-// replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey.
+// replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey, ErrBlocked.
 func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
@@ -198,6 +198,9 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
 	e := t.Stored(r)
 	if source, _ := identityOf(e); source != "" {
 		return fmt.Errorf("%s: %w", e.Value(fieldName), ErrOwnKey)
+	}
+	if err := t.checkRekey(r, key); err != nil {
+		return err
 	}
 	fields := map[string][]byte{fieldFile: nil, fieldClient: nil}
 	if e.Get(fieldKeyInUse) != nil {

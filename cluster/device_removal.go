@@ -327,7 +327,7 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	if err := t.PutElements(r, fieldBlocked); err != nil {
 		return err
 	}
-	if err := t.setBlockOfKey(d.Key); err != nil {
+	if err := t.unblockKey(d.Key, r); err != nil {
 		return err
 	}
 	if t.Stored(r).Alive() {
