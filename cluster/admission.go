@@ -145,6 +145,27 @@ func (s *Store) Departed(n gateway.ID) bool {
 	return must(c.departed(c, n))
 }
 
+// CountDeparted returns the number of former gateways that were members at some time in a period. A zero until means no end.
+func (s *Store) CountDeparted(since, until time.Time) (count int) {
+	c := s.config.Load()
+	evicted := map[gateway.ID]time.Time{}
+	for _, v := range s.Evictions() {
+		evicted[v.Node] = v.At
+	}
+	for _, n := range admissionNodes(c) {
+		e := c.entity(admissionRef(n))
+		a, ok := decodeAdmission(n[:], e)
+		if !ok || !must(c.departed(c, n)) || (!until.IsZero() && a.At.After(until)) {
+			continue
+		}
+		endedBefore := func(x cell) bool { return (x.Field == fieldLeft || isRemoval(&x)) && x.Stamp.WallTime().Before(since) }
+		if at, ok := evicted[n]; !slices.ContainsFunc(e.Cells, endedBefore) && (!ok || !at.Before(since)) {
+			count++
+		}
+	}
+	return count
+}
+
 // Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps ErrNotFound if the
 // gateway has no admission.
 func (s *Store) Leave(ctx context.Context) error {

@@ -58,7 +58,7 @@ type Gateway struct {
 
 	Ephemeral bool // the gateway's data directory is not persistent
 
-	Left bool // the gateway has left the cluster, and its name is free; not stored, and set only by [Store.Gateways]
+	Left bool // the gateway has left the cluster or was removed, and its name is free; not stored, and set only in lists
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
@@ -312,21 +312,43 @@ func (c *configSnapshot) decodeGateways() (all []Gateway) {
 		g.Left = must(c.departed(c, n))
 		all = append(all, g)
 	}
-	slices.SortFunc(all, func(a, b Gateway) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Node.String(), b.Node.String()))
-	})
+	slices.SortFunc(all, compareGateways)
 	return all
 }
 
-// AdmittedGateways returns all gateways that were ever admitted and not evicted, sorted by ID. A gateway that never wrote its
-// record gets the name from its admission.
+func compareGateways(a, b Gateway) int {
+	return cmp.Or(strings.Compare(a.Name, b.Name), a.Node.Compare(b.Node))
+}
+
+// WithoutLeft deletes the gateways that have left from all, and returns the shortened slice.
+func WithoutLeft(all []Gateway) []Gateway {
+	return slices.DeleteFunc(all, func(g Gateway) bool { return g.Left })
+}
+
+// CurrentGateways returns the gateways from which an answer can be expected: the members and the suspended gateways, sorted by name
+// and then by ID. A gateway that never wrote its record gets the name from its admission. The caller owns the result.
+func (s *Store) CurrentGateways() (all []Gateway) {
+	c := s.config.Load()
+	for n, a := range c.admissions() {
+		all = append(all, c.admittedGateway(n, a.Admission))
+	}
+	slices.SortFunc(all, compareGateways)
+	return all
+}
+
+func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) Gateway {
+	g := gatewayOf(n, c.entity(gatewayRef(n)))
+	g.Name, g.Left = cmp.Or(g.Name, a.Name), must(c.departed(c, n))
+	return g
+}
+
+// AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed, and sorts by ID. It is for looking
+// up a former gateway.
 func (s *Store) AdmittedGateways() (all []Gateway) {
 	c := s.config.Load()
 	for _, n := range admissionNodes(c) {
 		if a, ok := decodeAdmission(n[:], c.entity(admissionRef(n))); ok && c.evicted[n] == nil {
-			g := gatewayOf(n, c.entity(gatewayRef(n)))
-			g.Name = cmp.Or(g.Name, a.Name)
-			all = append(all, g)
+			all = append(all, c.admittedGateway(n, a))
 		}
 	}
 	return all

@@ -461,7 +461,7 @@ func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 // lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
 func (s *Service) lookupLoop(ctx context.Context) error {
 	for {
-		gateways := s.store.Gateways()
+		gateways := cluster.WithoutLeft(s.store.Gateways())
 		public := s.publicEndpoint()
 		names := []string{hostNameOf(public)}
 		for _, g := range gateways {
@@ -500,7 +500,7 @@ func (s *Service) checkHostNames() (all []api.Check) {
 		all = append(all, problem.NameUnresolved.If(s.hostNames.isUnknown(endpoint), hint,
 			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
 	}
-	for _, g := range s.store.Gateways() {
+	for _, g := range cluster.WithoutLeft(s.store.Gateways()) {
 		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
 	}
 	public := s.publicEndpoint()

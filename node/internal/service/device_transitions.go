@@ -36,7 +36,7 @@ func (s *Service) addTransitions(ctx context.Context, devices []api.Device) erro
 			"cannot list the transitions of %d devices at once", len(devices))
 	}
 	names := s.store.GatewayNames()
-	members := s.store.AdmittedGateways()
+	members := s.store.CurrentGateways()
 	name := func(id gateway.ID) string { return gatewayName(id, names) }
 	keys := make([]cluster.Key, len(devices))
 	for i, d := range devices {

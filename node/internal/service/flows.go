@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -37,7 +38,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	if err != nil {
 		return api.Flows{}, err
 	}
-	gateways := s.store.AdmittedGateways()
+	gateways := s.store.CurrentGateways()
 	on := s.store.AdminSetting(cluster.SettingFlowLog)
 	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
 
@@ -70,7 +71,26 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 		out.Flows = append(out.Flows, f.Flow(f.gateway))
 	}
 	slices.Sort(out.Missing)
+	if out.On || len(all) > 0 {
+		out.Warnings = append(out.Warnings, s.formerFlowWarnings(want)...)
+	}
 	return out, nil
+}
+
+// formerFlowWarnings returns a warning if former gateways may have recorded flows that a search would otherwise find.
+func (s *Service) formerFlowWarnings(want api.FlowQuery) []string {
+	since := want.Since
+	if days, err := strconv.Atoi(s.store.AdminSetting(cluster.SettingFlowLogDays)); err == nil {
+		if kept := s.cfg.Now().AddDate(0, 0, -days); kept.After(since) {
+			since = kept
+		}
+	}
+	n := s.store.CountDeparted(since, want.Until)
+	if n == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("the flows recorded at %d former %s in this period are no longer in the cluster",
+		n, api.ByNumber(n, "gateway", "gateways"))}
 }
 
 // askForFlows searches at all gateways at once, and returns the answers that arrive in time.

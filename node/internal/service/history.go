@@ -187,8 +187,8 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 		}
 	}
 	if !onlyDevice {
-		members := s.store.AdmittedGateways() // search the members first, because a replacement gateway reuses the old gateway's name
-		if g, noGateway = cluster.MatchGateway(members, ref); errors.Is(noGateway, cluster.ErrNotFound) {
+		// Search the evicted gateways last, because a replacement gateway reuses the old gateway's name.
+		if g, noGateway = cluster.MatchGateway(s.store.AdmittedGateways(), ref); errors.Is(noGateway, cluster.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}
 	}

@@ -94,7 +94,7 @@ func (s *Service) storeMetrics() metrics.Store {
 }
 
 func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
-	gateways := s.store.AdmittedGateways()
+	gateways := s.store.CurrentGateways()
 	names, view := distinctNames(gateways), s.peers.View()
 	replicas, err := r.Replication.Peers(names)
 	for id, name := range names {

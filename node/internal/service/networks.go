@@ -319,7 +319,7 @@ func trunkOf(s vpn.TrunkStats) api.Trunk {
 // checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
 func (s *Service) checkTrunks() []api.Check {
 	r := s.running.Load()
-	gateways := s.store.Gateways()
+	gateways := s.store.CurrentGateways()
 	var names []string
 	for _, g := range gateways {
 		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {

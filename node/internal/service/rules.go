@@ -418,7 +418,7 @@ func (s *Service) withGatewayAddress(to string) string {
 	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {
 		return to
 	}
-	for _, g := range s.store.Gateways() {
+	for _, g := range s.store.CurrentGateways() {
 		if g.Name == name && len(g.Mesh) > 0 {
 			return withPort(g.Mesh[0].Addr().WithZone(""), port)
 		}

@@ -113,9 +113,6 @@ func TestRemoveGateway(t *testing.T) {
 			t.Errorf("gateways %+v, %v; devices %q", all, err, nodetest.NamesAt(t, next))
 		}
 
-		if _, err := c.EvictGateway(ctx, "a", api.EvictOptions{}); !nodetest.Refused(err, "ambiguous") {
-			t.Fatalf("evict by the name of both: %v", err)
-		}
 		if _, err := c.EvictGateway(ctx, gone.ID, api.EvictOptions{}); err != nil || nodetest.ClusterKey(t, c) == w.Key {
 			t.Errorf("the eviction replaced no key: %v", err)
 		}

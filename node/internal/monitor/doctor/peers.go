@@ -216,7 +216,7 @@ func (d *Doctor) checkSharedAddress() []api.Check {
 	if setting != "" || !d.cfg.Membership.PublicIsGiven() {
 		return nil
 	}
-	gateways := d.cfg.Store.AdmittedGateways()
+	gateways := d.cfg.Store.CurrentGateways()
 	names := d.cfg.Store.DNS(nil)
 	public := d.cfg.Membership.Self().Public
 	host, _, _ := net.SplitHostPort(public)

@@ -20,7 +20,7 @@ import (
 // CheckSettings returns an *api.Error if the given setting changes would break the name servers.
 func (s *Server) CheckSettings(changes map[string][]byte) error {
 	next := s.cfg.Store.DNS(changes)
-	gateways := s.cfg.Store.Gateways()
+	gateways := cluster.WithoutLeft(s.cfg.Store.Gateways())
 	pool, err := s.pool()
 	if err != nil {
 		return err

@@ -247,7 +247,7 @@ func (s *Server) pool() (cluster.Pool, error) {
 // readView rebuilds the view. It reads the devices only when the inside server has just been enabled.
 func (s *Server) readView() error {
 	store, old, v := s.cfg.Store, s.view.Load(), new(view)
-	v.DNS, v.gateways = store.DNS(nil), store.Gateways()
+	v.DNS, v.gateways = store.DNS(nil), cluster.WithoutLeft(store.Gateways())
 	pool, err := s.pool()
 	if err != nil {
 		return err
