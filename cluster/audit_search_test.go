@@ -16,18 +16,17 @@ func TestSearchAudit(t *testing.T) {
 	var day atomic.Int64
 	at := func(day int64) time.Time { return wallStart.AddDate(0, 0, int(day)) }
 	now := func() time.Time { return at(day.Load()) }
-	a, b := open(t, Config{Node: testNode(0), Now: now, Log: quiet}), open(t, Config{Node: testNode(1), Now: now, Log: quiet})
+	passed := func() time.Time { return at(min(day.Load(), 2)) } // the later days are jumps
+	a, b := open(t, Config{Node: testNode(0), Now: now, Monotonic: passed}), open(t, Config{Node: testNode(1), Now: now, Monotonic: passed})
 	ctx := WithActor(t.Context(), Actor{Name: "admin"})
 	add(t, withPool(t, a, "10.0.0.0/24"), "phone", testKey(0))
 	for i, d := range []int64{0, 1, 1, 1, 2, 5, 9, 9, 3, 3, 4, 10} {
 		day.Store(d)
-		a.CompareClocks([]time.Time{now()}) // confirms a step back
-		b.CompareClocks([]time.Time{now()})
 		check(t, b.RecordAudit(ctx, "show", strconv.Itoa(i)))
 		check(t, a.RecordAudit(ctx, "show", strconv.Itoa(i)))
 		check(t, a.RenameDevice(ctx, testKey(0), strconv.Itoa(i)))
 	}
-	_, err := a.CutAudit(ctx, at(10).Sub(at(1)), at(10).Sub(at(1)))
+	_, err := a.CutAudit(ctx, 24*time.Hour, 24*time.Hour)
 	check(t, err)
 	pull(t, storeState{a}, storeState{b})
 	var all []AuditRecord

@@ -289,7 +289,7 @@ func (r *backupReader) end(body []byte, b Backup, sum []byte) error {
 // Restore merges a backup into the store. The caller should first verify the backup with ReadBackup. Cells that the store's
 // version vector already covers are ignored, so newer values stay, and deleted entities stay deleted even if their tombstones
 // have been purged. Restore blocks until Run is running. If ctx is canceled, Restore stops between two parts and keeps what it
-// has merged. The time since the backup was made does not count for deletions by age at first; see [crdt.Store.EarliestNow].
+// has merged.
 func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 	b, err := ReadBackup(r, func(data []byte) error {
 		if ctx.Err() != nil {
@@ -298,8 +298,5 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 		return s.RestorePart(data)
 	})
 	s.NotifyChanged()
-	if err != nil {
-		return b, err
-	}
-	return b, s.DistrustAfter(ctx, b.Made)
+	return b, err
 }

@@ -85,7 +85,11 @@ func TestRestoreUnderAWrongDateDeletesNothing(t *testing.T) {
 	var file bytes.Buffer
 	must(old.Backup(&file, Backup{Made: truth.now()}))
 	s := open(t, Config{Node: testNode(1), Now: func() time.Time { return truth.now().Add(oneYear) }})
-	must(s.Restore(t.Context(), &file))
+	b := must(s.Restore(t.Context(), &file))
+	if now := s.EarliestNow(); now.Before(truth.now().Add(oneYear)) {
+		t.Errorf("merging a backup has set the trusted date back to %v", now)
+	}
+	check(t, s.DistrustAfter(t.Context(), b.Made))
 	if left := cleanUp(t, s); left != [2]int{1, 1} {
 		t.Errorf("%v records and devices are left", left)
 	}

@@ -277,10 +277,10 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 		return cluster.Backup{}, err
 	}
 	b, err := n.store.Restore(ctx, r)
-	if err == nil {
-		err = errors.Join(n.store.MarkRestored(ctx), n.saveEndpoints(ctx, b.Endpoints))
+	if err != nil {
+		return b, err
 	}
-	return b, err
+	return b, errors.Join(n.store.MarkRestored(ctx), n.store.DistrustAfter(ctx, b.Made), n.saveEndpoints(ctx, b.Endpoints))
 }
 
 // admitRestored makes the gateway a member of the restored cluster.

@@ -25,26 +25,38 @@ const (
 	minBackwardProbation = 10 * time.Minute
 	maxBackwardProbation = 24 * time.Hour
 
+	// A trusted date that has been running for less than provenAge yields at once to an earlier date that most members show.
+	provenAge = time.Hour
+
 	peerDateLife = time.Hour // how long the clocks of the other members count after the last comparison
 )
 
 func sameDate(a, b time.Time) bool { return a.Sub(b).Abs() <= MaxDateStep }
 
-// agreedDate returns the median of the wall clock and the peers' clocks. Of two medians it takes the one nearer to the trusted
-// date. If the wall clock shows the same date, the result is the wall clock. confirmed is true if there are peers, and most clocks
-// show that date. The peers' clocks are sorted, and were read the given time ago.
-func agreedDate(wall, trusted time.Time, peers []time.Time, ago time.Duration) (date time.Time, confirmed bool) {
+// vote says how the members' clocks stand to the agreed date.
+type vote int
+
+const (
+	alone     vote = iota // there are no peers
+	confirmed             // most clocks show the date
+	disputed              // no date has a majority
+)
+
+// agreedDate returns the median of the wall clock and the peers' clocks. Of two medians it takes the one nearer to the expected
+// date. If the wall clock shows the same date, the result is the wall clock. The peers' clocks are sorted, and were read the given
+// time ago.
+func agreedDate(wall, expected time.Time, peers []time.Time, ago time.Duration) (time.Time, vote) {
 	if len(peers) == 0 {
-		return wall, false
+		return wall, alone
 	}
 	own := wall.Add(-ago)
 	if sameDate(own, peers[0]) && sameDate(own, peers[len(peers)-1]) {
-		return wall, true
+		return wall, confirmed
 	}
 	all := append(slices.Clone(peers), own)
 	slices.SortFunc(all, time.Time.Compare)
 	median, upper := all[(len(all)-1)/2], all[len(all)/2]
-	if then := trusted.Add(-ago); upper.Sub(then).Abs() < median.Sub(then).Abs() {
+	if then := expected.Add(-ago); upper.Sub(then).Abs() < median.Sub(then).Abs() {
 		median = upper
 	}
 	votes := 0
@@ -56,7 +68,10 @@ func agreedDate(wall, trusted time.Time, peers []time.Time, ago time.Duration) (
 	if sameDate(own, median) {
 		median = own
 	}
-	return median.Add(ago), 2*votes > len(all)
+	if 2*votes <= len(all) {
+		return median.Add(ago), disputed
+	}
+	return median.Add(ago), confirmed
 }
 
 // dateTrust decides on the trusted date. It reads no clock.
@@ -94,16 +109,25 @@ func (d *dateTrust) pass(elapsed time.Duration) {
 	d.agreed, d.trusted, d.candidate = d.agreed.Add(elapsed), d.trusted.Add(elapsed), d.candidate.Add(elapsed)
 }
 
-// observe takes a result of agreedDate. Confirmation by the members ends the probation of a jump back. It does not end that of a
-// jump forward, since the members may share a bad time server.
-func (d *dateTrust) observe(date time.Time, confirmed bool) {
+// expected returns the date that decides a tie between clocks. After time off the trusted date lags, so a later candidate takes its
+// place once that has been running for a while.
+func (d *dateTrust) expected() time.Time {
+	if d.credit >= minBackwardProbation {
+		return later(d.trusted, d.candidate)
+	}
+	return d.trusted
+}
+
+// observe takes a result of agreedDate. A majority proves little: the members may share a bad time server, or all lose their date
+// in a power cut. So it overrules only a trusted date that is both later and unproven. No probation ends during a dispute.
+func (d *dateTrust) observe(date time.Time, v vote) {
 	d.agreed = date
 	switch {
-	case confirmed && d.isBehind():
+	case v == confirmed && d.isBehind() && d.age < provenAge:
 		d.trusted, d.candidate, d.credit = date, date, 0
 	case sameDate(d.candidate, d.trusted), d.credit == 0 && !d.supportsCandidate():
 		d.candidate, d.credit = date, 0
-	case d.supportsCandidate() && d.credit >= d.probation():
+	case v != disputed && d.supportsCandidate() && d.credit >= d.probation():
 		d.trusted, d.candidate, d.credit = d.candidate, date, 0
 	}
 	if sameDate(date, d.trusted) {
@@ -192,7 +216,7 @@ func (c *clock) readDates() (wall time.Time) {
 	if ago > peerDateLife {
 		c.peers = nil
 	}
-	c.dates.observe(agreedDate(wall, c.dates.trusted, c.peers, ago))
+	c.dates.observe(agreedDate(wall, c.dates.expected(), c.peers, ago))
 	return wall
 }
 
@@ -217,8 +241,8 @@ func (s *Store) EarliestNow() time.Time {
 	return c.dates.earliest()
 }
 
-// LatestNow returns the current time for ending access. It is never before the wall clock. It ignores a jump back until most
-// members' clocks confirm the jump, or for up to a day.
+// LatestNow returns the current time for ending access. It is never before the wall clock. It ignores a jump back for up
+// to a day.
 func (s *Store) LatestNow() time.Time {
 	c := s.clock
 	c.mu.Lock()

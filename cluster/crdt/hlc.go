@@ -56,16 +56,14 @@ func newClock(now, monotonic func() time.Time, ceiling uint64) *clock {
 	}
 }
 
-// base returns the physical time, and sets the clock back to it if the clock is far ahead. c.mu is held.
+// base returns the physical time, and sets the clock back to it if the clock is far ahead. It does not do so while the agreed date
+// is behind: the physical time is then the trusted date, which lags by the time for which the gateway was off. c.mu is held.
 func (c *clock) base() uint64 {
 	c.readDates()
-	now, lead := c.dates.latest(), MaxDateStep
-	if c.dates.isBehind() { // now is the trusted date, which lags by the time for which the gateway was off
-		lead = maxClockLead
-	}
-	if c.last > WallTime(now.Add(lead)) {
+	now := c.dates.latest()
+	if c.last > WallTime(now.Add(MaxDateStep)) && !c.dates.isBehind() {
 		c.last, c.ceiling = WallTime(now), 0
-		if c.durable.Sub(now) > lead {
+		if c.durable.Sub(now) > MaxDateStep {
 			c.correction, c.durable = Correction{From: c.durable, To: now}, time.Time{}
 		}
 	}
