@@ -254,7 +254,7 @@ func (g *testGateway) replace(m image) {
 	g.w.examine(g)
 }
 
-// farthest is how far the clock of a gateway with a wrong date may be ahead.
+// farthest is how far the clock of a gateway with a wrong date may be ahead at its first start.
 const farthest = 400 * 24 * time.Hour
 
 // begin starts all gateways, as one cluster.
@@ -369,7 +369,8 @@ func (w *world) fill(g *testGateway) {
 
 // jump sets a wall clock.
 func (w *world) jump(g *testGateway) {
-	skew := pick(w, 0, 0, w.upTo(10*time.Second), -w.upTo(time.Hour), w.upTo(time.Hour))
+	years := pick(w, farthest, 10*farthest, -20*farthest)
+	skew := pick(w, 0, 0, w.upTo(10*time.Second), -w.upTo(time.Hour), w.upTo(time.Hour), years)
 	g.skew.Store(int64(skew))
 	g.calm = false
 	w.note("gateway %d is %v ahead now", g.i, skew)
