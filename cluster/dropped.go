@@ -45,6 +45,9 @@ type droppedRecord struct {
 	Revokes bool          `cbor:"4,keyasint,omitempty"` // the class of the record
 	Final   bool          `cbor:"5,keyasint,omitempty"` // the author itself has dropped the write, and will not send it again
 	Omitted bool          `cbor:"6,keyasint,omitempty"` // the values were too large to keep
+
+	// By is the replica that had no room, in a record without cells. Dismissing the record must not hide what other members drop later.
+	By crdt.ReplicaID `cbor:"7,keyasint,omitzero"`
 }
 
 // droppedCell is a cell in a droppedRecord. The value may be a secret.
@@ -119,7 +122,12 @@ func isKeptAside(r ref, c *cell) bool {
 	case kindGateway:
 		by := c.Stamp.Replica.Node()
 		return hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:])
+	case string(GrantEnrolKey): // the key is void, but a configuration file could add it again unless it is deleted for good
+		return isDeletion(*c) && len(c.Value) > 0
 	case kindSetting:
+		if isLoginDirectory(string(r.ID())) {
+			return len(c.Value) == 0
+		}
 		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
 	case kindRemoval, kindToken, string(GrantAPIToken), string(GrantInvitation):
 		return false
@@ -214,12 +222,12 @@ func putDropped(t *crdt.Tx, renewal epoch.ID, all []droppedRecord) error {
 		if err != nil {
 			return err
 		}
-		if stored.Get(fieldValue) != nil || (stored.Generation() > 0 && !stored.Alive()) {
+		if bytes.Equal(stored.Value(fieldValue), value) || (stored.Generation() > 0 && !stored.Alive()) {
 			continue
 		}
 		size += len(value) + droppedRecordSize
-		if count >= maxDropped || size > maxDroppedOfOne || len(value) > MaxValue {
-			value = droppedRecord{Renewal: renewal, Revokes: d.Revokes}.encode()
+		if count >= maxDropped || size > maxDroppedOfOne || len(value) > MaxValue || hasFields(stored) {
+			value = droppedRecord{Renewal: renewal, Revokes: d.Revokes, By: t.Replica}.encode()
 		}
 		if err := putDroppedValue(t, value); err != nil {
 			return err
@@ -228,12 +236,16 @@ func putDropped(t *crdt.Tx, renewal epoch.ID, all []droppedRecord) error {
 	return nil
 }
 
-// putDroppedValue writes a record, unless the record exists or has been resolved. It overwrites no cell, so a forged cell cannot make
-// the write fail, and keep the member out of the renewal.
+func hasFields(e *entity) bool {
+	return slices.ContainsFunc(e.Cells, func(c cell) bool { return c.Field != existence })
+}
+
+// putDroppedValue writes a record, unless the record exists or has been resolved. It writes to no entity that has fields, because forged
+// cells could make the write fail, and keep the member out of the renewal.
 func putDroppedValue(t *crdt.Tx, value []byte) error {
 	at := crdt.RefOf(kindDropped, droppedID(value))
 	e, err := t.Entity(at)
-	if err != nil {
+	if err != nil || hasFields(e) {
 		return err
 	}
 	if e.Generation() == 0 {
@@ -241,7 +253,7 @@ func putDroppedValue(t *crdt.Tx, value []byte) error {
 			return err
 		}
 	}
-	if !e.Alive() || e.Get(fieldValue) != nil {
+	if !e.Alive() {
 		return nil
 	}
 	return t.Put(at, fieldValue, value)
@@ -290,21 +302,44 @@ func (d *droppedRecord) unsent(from reader) (all []cell, err error) {
 	return all, nil
 }
 
-// ForgetResentWrites deletes the records of dropped writes that their authors have sent again. Call it regularly.
+// isObsolete reports whether the authors have sent all writes of a record again, or applying the record would change nothing. The latter
+// counts only if the record is stable, that is, if all members have acknowledged it. Until then a member may have a write that makes the
+// record matter, such as the addition of the device that the record removes.
+func (d *droppedRecord) isObsolete(txn snapshot, stable bool) (bool, error) {
+	unsent, err := d.unsent(txn)
+	if err != nil || len(unsent) == 0 || !stable {
+		return len(unsent) == 0, err
+	}
+	e, err := txn.Entity(ref(d.Ref))
+	if err != nil {
+		return false, err
+	}
+	var c Conflict
+	cells, err := d.missing(txn, e)
+	d.describe(&c, e, cells)
+	return len(c.Changes) == 0, err
+}
+
+// ForgetResentWrites deletes the records of dropped writes that their authors have sent again, or that would change nothing at any
+// member. Call it regularly.
 func (s *Store) ForgetResentWrites(ctx context.Context) error {
-	var resent []ref
+	var obsolete []ref
 	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		if len(v.awaited) > 0 { // the version vector may be a thief's, or cover cells that have just been dropped
 			return nil
+		}
+		stable, _, err := s.AcknowledgedByAll(txn)
+		if err != nil {
+			return err
 		}
 		return crdt.EachOf(txn, kindDropped, func(id []byte, e *entity) error {
 			d, ok := decodeDropped(id, e)
 			if !ok || len(d.Cells) == 0 {
 				return nil
 			}
-			unsent, err := d.unsent(txn)
-			if len(unsent) == 0 {
-				resent = append(resent, crdt.RefOf(kindDropped, id))
+			is, err := d.isObsolete(txn, stable.Has(e.Get(fieldValue)))
+			if is {
+				obsolete = append(obsolete, crdt.RefOf(kindDropped, id))
 			}
 			return err
 		})
@@ -312,7 +347,7 @@ func (s *Store) ForgetResentWrites(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for some := range slices.Chunk(resent, undoBatch) {
+	for some := range slices.Chunk(obsolete, undoBatch) {
 		err := s.submit(ctx, s.unlessReadOnly(func(t *tx) error {
 			for _, r := range some {
 				if err := t.Delete(r); err != nil {

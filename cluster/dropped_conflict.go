@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"gatemesh/cluster/crdt"
@@ -14,6 +15,7 @@ import (
 )
 
 // A record of dropped writes (see dropped.go) is listed as a conflict for as long as applying the record would change something.
+// A record may be forged, so applying must write only what the list shows. Both take their cells from droppedRecord.missing.
 
 // droppedConflicts returns the conflicts whose reason is Dropped, unsorted.
 func droppedConflicts(txn snapshot) (all []Conflict, err error) {
@@ -52,15 +54,44 @@ func (d *droppedRecord) missing(from reader, e *entity) ([]cell, error) {
 	switch first := cells[0]; {
 	case first.Field != existence:
 	case isCreation(first) && first.Generation > e.Generation():
-		return filter(d.cells(), func(c cell) bool { return !c.IsRemoval() || (c.IsLasting() && d.lacks(e, &c)) }), nil
+		return append(cells[:1], filter(d.cells(), func(c cell) bool {
+			return c.Field != existence && (!c.IsRemoval() || (c.IsLasting() && d.lacks(e, &c)))
+		})...), nil
 	case isCreation(first):
 		cells = cells[1:]
 	case first.Generation > e.Generation() && e.Alive():
-		return cells[:1], nil
-	default: // a deletion may leave a restriction behind
-		cells = filter(cells, func(c cell) bool { return c.IsLasting() && c.IsAddition() })
+		return slices.Concat(cells[:1], d.suspended(e, cells), d.leftBehind(e, cells)), nil
+	default:
+		return d.leftBehind(e, cells), nil
 	}
 	return filter(cells, func(c cell) bool { return d.lacks(e, &c) }), nil
+}
+
+// leftBehind returns the restrictions that the cells of a deletion leave behind, and that the entity e lacks.
+func (d *droppedRecord) leftBehind(e *entity, cells []cell) []cell {
+	return filter(cells, func(c cell) bool {
+		return c.IsLasting() && c.IsAddition() && hasFlag(ref(d.Ref), c.Field, narrows) && d.lacks(e, &c)
+	})
+}
+
+// suspended returns the restrictions that a device had when the given cells removed it, and that the device e lacks. A restore must
+// bring those back.
+func (d *droppedRecord) suspended(e *entity, cells []cell) []cell {
+	r := ref(d.Ref)
+	return filter(cells, func(c cell) bool {
+		return isDevice(r) && c.IsSuspended() && hasFlag(r, c.Field, narrows) && !e.Has(crdt.BaseField(c.Field), string(c.Value))
+	})
+}
+
+func isDeletion(c cell) bool { return c.Field == existence && !isCreation(c) }
+
+// replacedBy returns the addition that applying the cell c removes from the entity e, nil if there is none. In a forged record, the
+// addition can have another element than c.
+func replacedBy(e *entity, c *cell) *cell {
+	if now := e.Get(c.Field); now != nil && now.IsAddition() {
+		return now
+	}
+	return nil
 }
 
 // lacks reports whether a dropped field is neither in effect in the entity e, nor replaced by a write that has seen the field.
@@ -73,6 +104,10 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 		return len(e.Cells) > 0 && !hasRemoval(e)
 	case kind == kindKey:
 		return now == nil || now.Rank == 0
+	case kind == kindUser && c.Field == fieldPassword: // it lacks the mark of the renewal that has dropped it
+		return false
+	case kind == directoryAccountKind.name && c.Field == fieldTOTP && len(c.Value) > 0 && len(e.Value(fieldTOTP)) > 0:
+		return false // likewise; but where the person has no secret, the stale secret prevents logins without a code
 	case !c.IsLasting() && c.Generation < e.Generation() && !e.Alive():
 		return false
 	case c.IsRemoval():
@@ -88,19 +123,22 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 // describe completes a conflict from the missing cells of a record. The conflict gets no Changes if there is nothing to show.
 func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	r, after := ref(d.Ref), e.Clone()
+	if !slices.ContainsFunc(cells, func(x cell) bool { return !hasFlag(r, x.Field, unreviewed) }) {
+		return
+	}
 	var labels []string
 	for _, x := range cells {
 		after.Merge(x)
 	}
-	creates := len(cells) > 0 && isCreation(cells[0])
 	for _, x := range cells {
-		if hasFlag(r, x.Field, unreviewed) || (creates && x.Field != existence && len(x.Value) == 0 && !d.Omitted) {
+		lines := d.changeTexts(e, cells[0], x)
+		if len(lines) == 0 {
 			continue
 		}
 		if len(c.Changes) == 0 {
 			c.order, c.Other = x.Stamp, ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
 		}
-		c.Changes, labels = append(c.Changes, d.changeText(&x)), append(labels, shortLine(labelOf(r, x.Field)))
+		c.Changes, labels = append(c.Changes, lines...), append(labels, shortLine(labelOf(r, x.Field)))
 		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if there is an entity.
 		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || crdt.BaseField(x.Field) == fieldBlocked
 		c.Revokes = c.Revokes || (exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
@@ -108,33 +146,55 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	if len(c.Changes) == 0 {
 		return
 	}
-	c.Ref, c.Name, c.Other.Text = currentRef(r, e, after), shortLine(cmp.Or(titleOf(r, e), titleOf(r, after))), c.Changes[0]
+	c.Ref, c.Name, c.Other.Text = currentRef(r, e, after), shortLine(cmp.Or(titleOf(r, e), titleOf(r, after))), brief(c.Changes[0])
 	c.Changes = slices.Compact(c.Changes)
 	if cells[0].Field != existence && r.Kind() != kindAdmission {
 		c.Field = strings.Join(slices.Compact(labels), " ")
 	}
 }
 
-// changeText describes a dropped cell in one line, without a secret.
+// changeTexts describes what applying the cell c does to the entity e. The parameter first is the first of the missing cells.
+func (d *droppedRecord) changeTexts(e *entity, first, c cell) (lines []string) {
+	switch {
+	case isCreation(first) && c.Field != existence && !c.InSet() && len(c.Value) == 0 && !d.Omitted:
+		return nil // the field is empty anyway
+	case isDeletion(first) && c.IsSuspended():
+		c.Rank++ // an addition
+		return []string{d.changeText(&c) + " (if restored)"}
+	}
+	if now := replacedBy(e, &c); now != nil && !isDeletion(first) && !bytes.Equal(now.Value, c.Value) {
+		lines = append(lines, d.changeText(&cell{Field: now.Field, Value: now.Value}))
+		if c.IsRemoval() {
+			return lines
+		}
+	}
+	return append(lines, d.changeText(&c))
+}
+
+// changeText describes a dropped cell in one line, with the whole value unless that is a secret.
 func (d *droppedRecord) changeText(c *cell) string {
 	r := ref(d.Ref)
 	label := shortLine(labelOf(r, c.Field))
-	text, public := publicText(r, c)
+	text, printable := publicText(r, c)
+	if !printable {
+		text = strconv.Quote(string(c.Value))
+	}
+	if !hasFlag(r, c.Field, public) {
+		text = "(secret)"
+	}
 	switch {
+	case isDeletion(*c), r.Kind() == kindAdmission, r.Kind() == kindKey:
+		return ChangeRemoved
 	case isCreation(*c):
 		return ChangeAdded
-	case c.Field == existence, r.Kind() == kindAdmission, r.Kind() == kindKey:
-		return ChangeRemoved
 	case d.Omitted:
 		return label + ": (too large)"
-	case !public:
-		return label + ": (secret)"
 	case !c.InSet() || crdt.BaseField(c.Field) == fieldOff:
-		return label + ": " + brief(text)
+		return label + ": " + text
 	case c.IsAddition():
-		return label + ": add " + brief(text)
+		return label + ": add " + text
 	}
-	return label + ": remove " + brief(text)
+	return label + ": remove " + text
 }
 
 // droppedBy sets the fields Dropped and MoreDropped of the review of a renewal.
@@ -197,13 +257,8 @@ func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
 		return s.removeGateway(t, gateway.ID(r.ID()))
 	case r.Kind() == kindKey:
 		return t.retireDropped(c, KeyID(r.ID()))
-	case first.Field == existence && !isCreation(first):
-		if err := t.repeatDeletion(r, d.cells()); err != nil {
-			return err
-		}
-		if cells, err = d.missing(t, e); err != nil || len(cells) == 0 {
-			return err
-		}
+	case isDeletion(first):
+		return t.repeatDeletion(r, cells)
 	case !isCreation(first) && !e.Alive() && slices.ContainsFunc(cells, func(c cell) bool { return c.Generation > 0 }):
 		return &ChoiceError{c, "the object does not exist", "add or restore the object first, or keep the current state"}
 	}
@@ -223,23 +278,37 @@ func (t *tx) retireDropped(c Conflict, id KeyID) error {
 	return t.removeKeys(filter(keys, func(k SharedKey) bool { return k.ID == id }))
 }
 
-// repeatDeletion deletes an entity that the transaction has read, as the given cells did.
+// repeatDeletion deletes an entity that the transaction has read, with the restrictions among the given cells.
 func (t *tx) repeatDeletion(r ref, cells []cell) error {
-	key := keyOf(t.Stored(r))
-	switch {
-	case len(cells[0].Value) > 0:
-		return t.DeleteForGood(r)
-	case !isDevice(r) || key == (Key{}):
-		return t.Delete(r)
+	err := t.addElements(r, cells, (*cell).IsSuspended)
+	if err != nil {
+		return err
 	}
-	for _, c := range cells { // a restore must bring back the restrictions that the device had at its removal
-		if c.IsSuspended() && hasFlag(r, c.Field, narrows) {
-			if err := t.Add(r, crdt.BaseField(c.Field), string(c.Value)); err != nil {
-				return err
-			}
+	switch key := keyOf(t.Stored(r)); {
+	case r.Kind() == string(GrantEnrolKey): // see isKeptAside
+		err = t.DeleteForGood(r)
+	case isDevice(r) && key != (Key{}):
+		err = t.removeDevice(key)
+	default:
+		err = t.Delete(r)
+	}
+	if err != nil {
+		return err
+	}
+	return t.addElements(r, cells, (*cell).IsAddition)
+}
+
+// addElements adds the values of the cells that match to their sets.
+func (t *tx) addElements(r ref, cells []cell, match func(*cell) bool) error {
+	for _, c := range cells {
+		if !match(&c) {
+			continue
+		}
+		if err := t.Add(r, crdt.BaseField(c.Field), string(c.Value)); err != nil {
+			return err
 		}
 	}
-	return t.removeDevice(key)
+	return nil
 }
 
 // repeatWrites writes the values of cells to an entity that the transaction has read. Only the first cell may be a creation.
@@ -256,7 +325,7 @@ func (t *tx) repeatWrites(r ref, cells []cell) error {
 		}
 	}
 	for _, c := range cells { // first the removals, because another cell may add the same element
-		if now := e.Get(c.Field); now != nil && now.IsAddition() {
+		if now := replacedBy(e, &c); now != nil {
 			if err := t.Remove(r, crdt.BaseField(c.Field), string(now.Value)); err != nil {
 				return err
 			}
@@ -267,7 +336,7 @@ func (t *tx) repeatWrites(r ref, cells []cell) error {
 		if c.IsAddition() {
 			err = t.Add(r, crdt.BaseField(c.Field), string(c.Value))
 		} else if c.Field != existence && !c.InSet() {
-			err = t.Write(r, cell{Field: c.Field, Value: c.Value, Supersedes: []crdt.Stamp{c.Stamp}})
+			err = t.Put(r, c.Field, c.Value)
 		}
 		if err != nil {
 			return err

@@ -265,6 +265,162 @@ func TestDroppedWritesAreBounded(t *testing.T) {
 	}
 }
 
+// plantRecord stores a forged record of the given cells, and returns its conflict.
+func plantRecord(t *testing.T, s *Store, r ref, cells ...cell) Conflict {
+	t.Helper()
+	d := droppedRecord{Ref: []byte(r), Final: true}
+	for _, c := range cells {
+		d.add(c)
+	}
+	check(t, s.Submit(t.Context(), func(t *crdt.Tx) error { return putDroppedValue(t, d.encode()) }))
+	return must(s.FindConflict(fmt.Sprintf("%x", droppedID(d.encode()))))
+}
+
+func storedEntity(t *testing.T, s *Store, r ref) (e *entity) {
+	t.Helper()
+	check(t, s.View(func(txn snapshot) (err error) { e, err = txn.Entity(r); return err }))
+	return e
+}
+
+func TestApplyingWritesWhatIsListed(t *testing.T) {
+	ctx, k, long := t.Context(), testKey(0), strings.Repeat("a", 300)+"z"
+	r := DeviceID(k).ref()
+	element := func(set, value string) cell { return cell{Field: set + "#1", Rank: 1, Value: []byte(value)} }
+	for name, x := range map[string]struct {
+		cells   func(e *entity) []cell
+		listed  string
+		applied func(e *entity) bool
+	}{
+		"deletion with additions": {
+			func(e *entity) []cell {
+				off := cell{Field: fieldOff + "#1", Rank: 2, Value: []byte(offDisabled), Suspended: true}
+				return []cell{{Generation: e.Generation() + 1}, element(fieldBlocked, blockMark), off, element(DetailTags, "admin")}
+			},
+			"removed; enabled: false (if restored); blocked: add yes",
+			func(e *entity) bool {
+				return !e.Alive() && isBlocked(e) && !e.Has(DetailTags, "admin") && len(e.SuspendedElements(fieldOff)) == 1
+			},
+		},
+		"deletion with a value": {
+			func(e *entity) []cell { return []cell{{Generation: e.Generation() + 1, Value: []byte("for good")}} },
+			"removed",
+			func(e *entity) bool { return len(e.Value(existence)) == 0 && len(e.SuspendedElements(DetailTags)) == 1 },
+		},
+		"removal of another element": {
+			func(e *entity) []cell {
+				ops := slices.Collect(e.Additions(DetailTags))[0]
+				return []cell{{Field: ops.Field, Rank: ops.Rank + 1, Value: []byte("other")}}
+			},
+			"tags: remove ops",
+			func(e *entity) bool { return e.Elements(DetailTags) == nil },
+		},
+		"addition over another element": {
+			func(e *entity) []cell {
+				ops := slices.Collect(e.Additions(DetailTags))[0]
+				return []cell{{Field: ops.Field, Rank: ops.Rank + 2, Value: []byte("other")}}
+			},
+			"tags: remove ops; tags: add other",
+			func(e *entity) bool { return slices.Equal(e.Elements(DetailTags), []string{"other"}) },
+		},
+		"unreviewed, long and unprintable values": {
+			func(*entity) []cell {
+				return []cell{element(fieldReplacedKeys, "x"), element(fieldEnrolKeys, long), element(fieldIdentity, "a\nb")}
+			},
+			"replaced-keys: add (secret); " + fieldEnrolKeys + ": add " + long + "; " + fieldIdentity + `: add "a\nb"`,
+			func(e *entity) bool { return e.Has(fieldReplacedKeys, "x") && e.Has(fieldEnrolKeys, long) },
+		},
+		"future time": {
+			func(e *entity) []cell {
+				return []cell{{Field: fieldName, Generation: e.Generation(), Stamp: crdt.Stamp{Time: 1 << 61}, Value: []byte("other")}}
+			},
+			"name: other",
+			func(e *entity) bool { return !e.Get(fieldName).Saw(&cell{Stamp: crdt.Stamp{Time: 1 << 61}}) },
+		},
+	} {
+		s := newCrew(t, 1).all[0]
+		add(t, s, "laptop", k)
+		check(t, s.ChangeTags(ctx, []Key{k}, []string{"ops"}, nil))
+		c := plantRecord(t, s, r, x.cells(storedEntity(t, s, r))...)
+		if got := strings.Join(c.Changes, "; "); got != x.listed {
+			t.Errorf("%s: listed: %s", name, got)
+		}
+		if check(t, second(s.ResolveConflict(ctx, c.ID, true))); !x.applied(storedEntity(t, s, r)) {
+			t.Errorf("%s: the device is not as listed", name)
+		}
+	}
+}
+
+// The entity of a record is occupied. Each member reports that, even after an earlier report was dismissed.
+func TestOccupiedRecordIsReportedByEachMember(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	d := droppedRecord{Ref: []byte(settingRef("x")), Final: true}
+	d.add(cell{Field: fieldValue, Value: []byte("y")})
+	at := crdt.RefOf(kindDropped, droppedID(d.encode()))
+	check(t, c.all[0].Submit(ctx, func(t *crdt.Tx) error { return t.Put(at, "other", []byte{1}) }))
+	for _, s := range c.all {
+		converge(t, c.all...)
+		check(t, s.Submit(ctx, func(t *crdt.Tx) error { return putDropped(t, epoch.ID{1}, []droppedRecord{d}) }))
+		if got := droppedList(s); !strings.HasPrefix(got, kindEpoch) || len(storedEntity(t, s, at).Cells) != 1 {
+			t.Errorf("listed: %q", got)
+		}
+		resolveAll(t, s, false)
+	}
+}
+
+func TestEndedCredentialsAreNotListed(t *testing.T) {
+	ctx, person := t.Context(), Account{Name: "bob", Person: memberNode(9).String()}
+	setCodes := func(s *Store, secret string) error {
+		return s.update(ctx, func(t *tx) error {
+			return t.changeAccount(person, must(person.read(t)), UserChange{TOTP: &secret})
+		})
+	}
+	before := func(s *Store) { check(t, errors.Join(s.AddUser(ctx, "anna", RoleAdmin, "v"), setCodes(s, "first"))) }
+	a := renewalWithout(t, 3, before, func(s *Store) {
+		verifier := "dropped"
+		check(t, errors.Join(s.ChangeUser(ctx, "anna", UserChange{Verifier: &verifier}), setCodes(s, "dropped"),
+			s.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("x")}}),
+			s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: GrantID{1}, Name: "fleet"})))
+	}).all[0]
+	if got := droppedList(a); got != "" {
+		t.Errorf("listed: %s", got)
+	}
+}
+
+// A record that changes nothing is deleted, but not while an absent member may have a write that makes the record matter.
+func TestHiddenRecordIsDeletedOnceAcknowledged(t *testing.T) {
+	c, ctx := newCrew(t, 4), t.Context()
+	a, b, absent, author := c.all[0], c.all[1], c.all[2], c.all[3]
+	add(t, a, "twice", testKey(0))
+	add(t, a, "tombstone", testKey(1))
+	converge(t, c.all...)
+	add(t, absent, "late", testKey(2))
+	converge(t, absent, author)
+	check(t, errors.Join(author.RemoveDevice(ctx, testKey(2)), author.EnableDevice(ctx, testKey(0), false)))
+	converge(t, b, author)
+	check(t, errors.Join(a.EnableDevice(ctx, testKey(0), false), a.RemoveGateway(ctx, author.node)))
+	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	cleanUp := func(all ...*Store) {
+		for range 2 {
+			converge(t, all...)
+			for _, s := range all {
+				check(t, s.AcknowledgeTombstones(ctx, DefaultMaxAbsence))
+			}
+		}
+		converge(t, all...)
+		check(t, a.ForgetResentWrites(ctx))
+	}
+	if cleanUp(a, b); droppedList(a) != "" || contents(t, a)[string(droppedCountKey(true))] == nil {
+		t.Fatalf("want only hidden records; listed: %s", droppedList(a))
+	}
+	converge(t, a, b, absent)
+	check(t, a.RemoveDevice(ctx, testKey(1)))
+	cleanUp(a, b, absent)
+	check(t, a.EnableDevice(ctx, testKey(0), true))
+	if got := droppedList(a); got != "device late removed!" {
+		t.Errorf("listed: %s", got)
+	}
+}
+
 // A record may be forged. Listing and applying it must be safe.
 func FuzzDroppedRecord(f *testing.F) {
 	for _, r := range []ref{DeviceID{1}.ref(), settingRef("x"), userRef("anna"), admissionRef(memberNode(1))} {

@@ -109,8 +109,26 @@ func (w *world) resolveDropped(g *testGateway) {
 	if all := must(g.store.Conflicts()); len(all) > 0 {
 		w.resolve(g, pick(w, all...), w.chance(0.7))
 	}
+	w.forgetRecords(g)
+}
+
+// forgetRecords deletes the obsolete records. A write that is in effect when its record is deleted counts as resolved.
+func (w *world) forgetRecords(g *testGateway) {
+	records := map[ref]droppedRecord{}
+	w.check(g.store.Each(kindDropped, func(id []byte, e *entity) error {
+		records[crdt.RefOf(kindDropped, id)], _ = decodeDropped(id, e)
+		return nil
+	}))
+	g.look()
 	w.check(g.store.ForgetResentWrites(context.Background()))
 	g.look()
+	for at, d := range records {
+		for _, x := range must(d.unsent(g.disk)) {
+			if !g.entity(at).Alive() && inEffect(g.entity(ref(d.Ref)), &x) {
+				w.custody.resolved = append(w.custody.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
+			}
+		}
+	}
 }
 
 // resolve applies or dismisses a conflict if it is a dropped write. Applying must leave nothing of the write missing.

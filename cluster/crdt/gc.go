@@ -253,25 +253,34 @@ func (s *Store) purgeTombstones() error {
 	return err
 }
 
-// purgeable returns the vector that all members have acknowledged. To use a member's acknowledgement, this replica must have all
-// writes that the member made before it. A missing write might admit a new member, whose acknowledgement would be needed too. While
-// such a write is missing, the result is empty and purgeDue stays set. Missing writes of departed members are ignored.
+// purgeable returns the vector that all members have acknowledged. While that is unknown, the result is empty and purgeDue stays set.
 func (s *Store) purgeable() (cut Vector, err error) {
 	err = s.read(func(txn Snapshot) error {
-		t := s.NewTx(txn)
-		all, err := s.members(t)
-		if err != nil {
-			return err
+		var known bool
+		if cut, known, err = s.AcknowledgedByAll(txn); known {
+			s.purgeDue = false
 		}
-		for _, n := range all.awaited() {
-			if a := all[n]; a.seq > 0 && s.heads[a.replica].Seq < a.seq && !a.departed {
-				return nil
-			}
-		}
-		cut, s.purgeDue = all.acknowledgedByAll(), false
-		return nil
+		return err
 	})
 	return cut, err
+}
+
+// AcknowledgedByAll returns the vector that all members have acknowledged. To use a member's acknowledgement, this replica must have all
+// writes that the member made before it. A missing write might admit a new member, whose acknowledgement would be needed too. While
+// such a write is missing, the vector is empty and known is false. Missing writes of departed members are ignored.
+func (s *Store) AcknowledgedByAll(txn Snapshot) (cut Vector, known bool, err error) {
+	t := s.NewTx(txn)
+	all, err := s.members(t)
+	if err != nil {
+		return nil, false, err
+	}
+	for _, n := range all.awaited() {
+		a := all[n]
+		if h, err := t.head(a.replica); err != nil || (h.Seq < a.seq && !a.departed) {
+			return nil, false, err
+		}
+	}
+	return all.acknowledgedByAll(), true, nil
 }
 
 // drop deletes a cell without replacing it, because other replicas say that nobody needs it any more.
