@@ -231,7 +231,7 @@ func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
 	case !apply:
 	case len(d.Cells) == 0 || d.Omitted:
-		return &ChoiceError{c, "there was no room to keep the dropped values", "repeat the changes yourself, then resolve without --take"}
+		return &ChoiceError{c, "there was no room to keep the dropped values", "repeat the changes yourself, then dismiss this entry"}
 	default:
 		if err := s.applyDropped(t, c, &d); err != nil {
 			return err
