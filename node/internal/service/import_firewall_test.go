@@ -38,7 +38,7 @@ func TestImportComparesFirewall(t *testing.T) {
 	onUplink, everywhere := rules{{From: pool, Out: "eth0"}}, rules{{From: pool}}
 	one, two := ImportHost{Interfaces: interfaces{testUplink}}, ImportHost{Interfaces: interfaces{testUplink, testLAN}}
 	running := ImportHost{Interfaces: interfaces{testUplink, testLAN, testTunnel}}
-	const routed, added = "eth1 [10.50.0.0/16 10.99.0.0/24]", ": adds the routed network eth1"
+	const routed, added = "eth1 [10.50.0.0/16 10.99.0.0/24]", "forward: adds the routed network eth1"
 	const addCommand = "nat: `gatemesh network add eth1 10.50.0.0/16,10.99.0.0/24 --via NAME --routed`"
 	const noNATCommand = "`gatemesh gateway set NAME --no-nat 10.8.0.0/24`"
 	branch := []api.WireGuardPeer{{Networks: []netip.Prefix{netip.MustParsePrefix("192.168.7.0/24")}}}

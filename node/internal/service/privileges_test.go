@@ -231,6 +231,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		}
 
 		key := must(s.ShowDevice(admin, "named")).ID
+		must(s.ChangeDevice(admin, "named", api.DeviceChange{Enabled: new(true)})) // or its key would be blocked
 		noError(t, s.RemoveDevice(admin, "named"))
 		time.Sleep(time.Millisecond) // for the same creation time, see TestOperatorCannotInheritRules
 		must(s.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
