@@ -366,9 +366,11 @@ func TestNATAddressKeepsPortsReserved(t *testing.T) {
 		server := n.listen(at)
 		for _, port := range []int{123, 900, 1023, 1024} {
 			service := n.listenAt(n.gw, addresses[i].String(), port)
-			want := conntrack.ReservedPorts
-			if port >= 1024 {
-				want = conntrack.OrdinaryPorts
+			rangeFor := func(firstReserved int) conntrack.PortRange {
+				if port < firstReserved || port >= 1024 {
+					return conntrack.OrdinaryPorts
+				}
+				return conntrack.ReservedPorts
 			}
 			for _, device := range devices {
 				var tcp connection
@@ -382,11 +384,13 @@ func TestNATAddressKeepsPortsReserved(t *testing.T) {
 				defer tcp.device.Close()
 				udp := n.listenAt(n.device, device, port)
 				from := datagramFrom(t, udp, server, "?")
-				for _, seen := range []netip.AddrPort{from, netip.MustParseAddrPort(tcp.server.RemoteAddr().String())} {
+				expect := func(seen netip.AddrPort, want conntrack.PortRange) {
 					if seen.Addr() != addresses[i] || !want.Contains(seen.Port()) {
 						t.Errorf("port %d of %s arrives as %s", port, device, seen)
 					}
 				}
+				expect(from, rangeFor(512))
+				expect(netip.MustParseAddrPort(tcp.server.RemoteAddr().String()), rangeFor(1))
 				carry(t, tcp.server, tcp.device)
 				carry(t, udpServer{server, net.UDPAddrFromAddrPort(from)}, udp)
 			}
