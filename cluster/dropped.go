@@ -125,9 +125,6 @@ func isKeptAside(r ref, c *cell) bool {
 	case string(GrantEnrolKey): // the key is void, but a configuration file could add it again unless it is deleted for good
 		return isDeletion(*c) && len(c.Value) > 0
 	case kindSetting:
-		if isLoginDirectory(string(r.ID())) {
-			return len(c.Value) == 0
-		}
 		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
 	case kindRemoval, kindToken, string(GrantAPIToken), string(GrantInvitation):
 		return false

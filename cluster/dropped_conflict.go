@@ -257,6 +257,8 @@ func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
 		return s.removeGateway(t, gateway.ID(r.ID()))
 	case r.Kind() == kindKey:
 		return t.retireDropped(c, KeyID(r.ID()))
+	case r.Kind() == kindSetting && isLoginDirectory(string(r.ID())) && len(first.Value) > 0:
+		return &ChoiceError{c, "the new keys have ended these settings", "set the directory again, and dismiss this entry"}
 	case isDeletion(first):
 		return t.repeatDeletion(r, cells)
 	case !isCreation(first) && !e.Alive() && slices.ContainsFunc(cells, func(c cell) bool { return c.Generation > 0 }):

@@ -378,11 +378,25 @@ func TestEndedCredentialsAreNotListed(t *testing.T) {
 	a := renewalWithout(t, 3, before, func(s *Store) {
 		verifier := "dropped"
 		check(t, errors.Join(s.ChangeUser(ctx, "anna", UserChange{Verifier: &verifier}), setCodes(s, "dropped"),
-			s.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("x")}}),
 			s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: GrantID{1}, Name: "fleet"})))
 	}).all[0]
 	if got := droppedList(a); got != "" {
 		t.Errorf("listed: %s", got)
+	}
+}
+
+// The settings lack the renewal's mark, so they would replace working settings by void ones.
+func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
+	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
+		check(t, s.SetDirectories(t.Context(), map[string]Directory{SettingLDAP: {Settings: []byte("x")}}))
+	}).all[0]
+	conflicts := must(a.Conflicts())
+	if len(conflicts) != 1 {
+		t.Fatalf("conflicts %+v", conflicts)
+	}
+	err := a.update(t.Context(), func(t *tx) error { return a.resolveDropped(t, conflicts[0], true) })
+	if _, refused := errors.AsType[*ChoiceError](err); !refused {
+		t.Errorf("applying the settings: %v", err)
 	}
 }
 

@@ -61,8 +61,7 @@ func TestLateWritesOfTheEvicted(t *testing.T) {
 	}
 }
 
-// A member that has missed an eviction may be in the thief's hands. Its removals are reported, not kept. Its directories lack the mark,
-// so they are not even offered.
+// A member that has missed an eviction may be in the thief's hands. Its removals and directories are reported, not kept.
 func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
@@ -76,7 +75,7 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	converge(t, a, away)
 	admittedAt(t, map[int]bool{0: true, 1: true}, a, away)
 	d, conflicts := a.Directory(SettingLDAP), must(a.Conflicts())
-	if string(d.Settings) != "ours" || len(conflicts) != 1 || conflicts[0].Ref.Kind != kindAdmission {
+	if string(d.Settings) != "ours" || len(conflicts) != 2 {
 		t.Errorf("%q, conflicts %+v", d.Settings, conflicts)
 	}
 }
