@@ -14,7 +14,8 @@ const reasons: Record<string, string> = {
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
   "same key": "Two devices got one key. The key is refused until you choose a device, which removes the other.",
-  dropped: "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
+  dropped:
+    "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {

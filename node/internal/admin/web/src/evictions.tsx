@@ -76,7 +76,11 @@ function Review({ eviction: e }: { eviction: Eviction }) {
     `these gateways may have joined with a stolen key: ${names(e.suspended?.map(s => s.name || s.id))}`,
     "they are suspended until you admit them",
   )
-  warn(e.not_in_sync, `these members were not in sync: ${names(e.not_in_sync)}`, "look for dropped changes under Settings, Conflicts")
+  warn(
+    e.not_in_sync,
+    `these members were not in sync: ${names(e.not_in_sync)}`,
+    "look for dropped changes under Settings, Conflicts",
+  )
   if (e.more_dropped) warn([e], "more changes were dropped than can be listed", "check all revocations of that time")
   return (
     <div class="stack">
@@ -90,7 +94,10 @@ function Review({ eviction: e }: { eviction: Eviction }) {
       )}
       <Changes all={e.written} label={`Review its ${count(e.written?.length ?? 0, "recent change")}`} />
       <Changes all={e.late} label={`Review ${count(e.late?.length ?? 0, "change")} at gateways that had not heard of it`} />
-      <Changes all={e.dropped} label={`Apply or dismiss ${count(e.dropped?.length ?? 0, "dropped change")} under Settings, Conflicts`} />
+      <Changes
+        all={e.dropped}
+        label={`Apply or dismiss ${count(e.dropped?.length ?? 0, "dropped change")} under Settings, Conflicts`}
+      />
     </div>
   )
 }
