@@ -302,7 +302,7 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		at := func(g *nodetest.Gateway) func(*node.Config) {
 			return func(cfg *node.Config) { cfg.Join = g.Addr.String() }
 		}
-		x.Start(at(a), func(cfg *node.Config) { cfg.Network = &shortNet{Network: cfg.Network, bytes: 300 << 10} })
+		x.Start(at(a), func(cfg *node.Config) { cfg.Network = &shortNet{Network: cfg.Network, bytes: 150 << 10} })
 		time.Sleep(5 * time.Second)
 		x.Stop()
 		b, err := os.ReadFile(filepath.Join(x.Dir(), "state.json"))
