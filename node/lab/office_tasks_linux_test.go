@@ -93,8 +93,8 @@ type officeTask struct {
 	open func(ctx context.Context, o *officeSite, p officePath) (use func() error, err error)
 }
 
-// anew returns a task that keeps nothing open between its uses.
-func anew(name string, use func(officePath) error) officeTask {
+// statelessTask returns a task that keeps nothing open between its uses.
+func statelessTask(name string, use func(officePath) error) officeTask {
 	return officeTask{name, func(_ context.Context, _ *officeSite, p officePath) (func() error, error) {
 		return func() error { return use(p) }, nil
 	}}
@@ -227,7 +227,7 @@ func (s *ftpSession) retrieve(connect func() (net.Conn, error)) error {
 
 var taskSeconds = strconv.Itoa(int(taskLimit.Seconds()))
 
-var fetchByTFTP = anew("curl", func(p officePath) error {
+var fetchByTFTP = statelessTask("curl", func(p officePath) error {
 	url := fmt.Sprintf("tftp://%v/file", netip.AddrPortFrom(p.to, tftpPort))
 	content, err := p.run("curl", "-sS", "--max-time", taskSeconds, url)
 	if err != nil {
@@ -237,7 +237,7 @@ var fetchByTFTP = anew("curl", func(p officePath) error {
 })
 
 // listByNFS lists an export that admits only source ports below 1024.
-var listByNFS = anew("nfs-ls", func(p officePath) error {
+var listByNFS = statelessTask("nfs-ls", func(p officePath) error {
 	out, err := p.run("timeout", taskSeconds, "nfs-ls", fmt.Sprintf("nfs://%v/home?version=4", p.to))
 	if err != nil {
 		return fmt.Errorf("%w%s", err, strings.TrimSpace(out))
@@ -426,7 +426,7 @@ var sendFragments = officeTask{"UDP", func(ctx context.Context, o *officeSite, p
 	}, nil
 }}
 
-var connectToDevice = anew("TCP", func(p officePath) error {
+var connectToDevice = statelessTask("TCP", func(p officePath) error {
 	c, err := p.streams.Open(p.from.Node, p.to, labtest.Idle, taskLimit)
 	if err != nil {
 		return err
@@ -459,7 +459,7 @@ var queryDevice = officeTask{"UDP", func(ctx context.Context, o *officeSite, p o
 }}
 
 // pingDevice also checks the reply's source, because ping accepts a reply from any address.
-var pingDevice = anew("ping", func(p officePath) error {
+var pingDevice = statelessTask("ping", func(p officePath) error {
 	out, err := p.run("ping", "-n", "-c", "1", "-w", taskSeconds, p.to.String())
 	if !strings.Contains(out, fmt.Sprintf("bytes from %v: ", p.to)) {
 		return fmt.Errorf("no reply from that address: %q, %v", out, err)

@@ -93,7 +93,12 @@ type sourceHistory struct {
 func (h sourceHistory) afterProbe(err error, began time.Time, mayGiveUp bool) sourceHistory {
 	h.state = max(h.state, peers.ProbeUnknown)
 	h.probeHistory = h.after(sourceRules, err == nil, began)
-	h.err, h.proven, h.relief = cmp.Or(err, h.err), h.proven || err == nil, time.Time{}
+	h.relief = time.Time{}
+	if err != nil {
+		h.err = err
+	} else {
+		h.proven = true
+	}
 	h.givesUp = mayGiveUp && !h.proven && h.state == peers.ProbeFailing
 	return h
 }
