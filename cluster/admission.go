@@ -31,6 +31,7 @@ var _ = declare(kind{
 	fields: []field{
 		{name: fieldAdmission},
 		{name: fieldLeft},
+		{name: fieldPresumedDead, flags: unreviewed},
 		{name: fieldEvicted, flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
 		{name: "*", flags: revokes},
 	},
@@ -49,6 +50,8 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 		rec.Action = "remove"
 	case was.Get(fieldLeft) == nil && is.Get(fieldLeft) != nil:
 		rec.Action, rec.Object = "leave", "the cluster as "+rec.Object
+	case was.Get(fieldAdmission) != nil && !presumedDeadSince(was).Equal(presumedDeadSince(is)):
+		auditPresumedDead(rec, is)
 	default:
 		rec.Action = "admit"
 	}
@@ -62,6 +65,9 @@ type Admission struct {
 	At        time.Time // to the millisecond
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // the setting max-instances, as known to the admitting gateway; 0: no limit
+	Ephemeral bool      // as the gateway said when it joined; its record takes precedence
+
+	PresumedDead time.Time // since when it is marked as presumed dead, or zero; see [Store.SetPresumedDead]. Admit ignores it
 
 	marks [][]byte // of the renewals that the admitting gateway had entered, see membership
 }
@@ -75,6 +81,7 @@ type wireAdmission struct {
 	Statement []byte   `cbor:"5,keyasint,omitempty"`
 	Limit     int      `cbor:"6,keyasint,omitempty"`
 	Marks     [][]byte `cbor:"7,keyasint,omitempty"`
+	Ephemeral bool     `cbor:"9,keyasint,omitempty"`
 }
 
 func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
@@ -90,7 +97,7 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	}
 	n, w := gateway.IDOf(a.Key), wireAdmission{
 		Key: a.Key, Name: a.Name, Sponsor: a.Sponsor[:], At: a.At.UnixMilli(), Statement: a.Statement,
-		Limit: max(a.Limit, 0),
+		Limit: max(a.Limit, 0), Ephemeral: a.Ephemeral,
 	}
 	return s.update(ctx, func(t *tx) error {
 		v, err := t.membership()
@@ -216,7 +223,7 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	return Admission{
 		Key: w.Key, Name: w.Name, Sponsor: gateway.ID(w.Sponsor),
 		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
-		marks: w.Marks,
+		Ephemeral: w.Ephemeral, PresumedDead: presumedDeadSince(e), marks: w.Marks,
 	}, true
 }
 

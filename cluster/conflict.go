@@ -210,7 +210,7 @@ func (s *Store) FindConflict(id string) (Conflict, error) {
 		return found[0], nil
 	}
 	e := &AmbiguousError{Name: id}
-	for _, c := range found[:min(len(found), 16)] {
+	for _, c := range found[:min(len(found), maxAmbiguous)] {
 		e.IDs = append(e.IDs, c.ID)
 	}
 	slices.Sort(e.IDs)

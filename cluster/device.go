@@ -232,6 +232,7 @@ func (s *Store) FindDevice(nameOrKey string) (Device, error) {
 		e.IDs = append(e.IDs, KeyString(k))
 	}
 	slices.Sort(e.IDs)
+	e.IDs = e.IDs[:min(len(e.IDs), maxAmbiguous)]
 	return Device{}, e
 }
 

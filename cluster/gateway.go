@@ -338,6 +338,9 @@ func (s *Store) CurrentGateways() (all []Gateway) {
 
 func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) Gateway {
 	g := gatewayOf(n, c.entity(gatewayRef(n)))
+	if g.Started.IsZero() { // it has not written its record
+		g.Ephemeral = a.Ephemeral
+	}
 	g.Name, g.Left = cmp.Or(g.Name, a.Name), must(c.departed(c, n))
 	return g
 }
@@ -400,6 +403,7 @@ func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 		e.IDs = append(e.IDs, g.Node.String())
 	}
 	slices.Sort(e.IDs)
+	e.IDs = e.IDs[:min(len(e.IDs), maxAmbiguous)]
 	return Gateway{}, e
 }
 

@@ -292,7 +292,8 @@ func (e *OldFormatError) Hint() string {
 	return "update these gateways first, or remove those that are gone for good"
 }
 
-// WithoutFormat returns the admitted gateways that do not understand a format yet.
+// WithoutFormat returns the admitted gateways that do not understand a format yet. A gateway that is presumed dead does not count:
+// if it returns, it is like an older gateway that joins.
 func (s *Store) WithoutFormat(format int) []Admission {
 	if format <= 1 {
 		return nil
@@ -302,7 +303,9 @@ func (s *Store) WithoutFormat(format int) []Admission {
 	for _, g := range c.gateways() {
 		understood[g.Node] = g.Format
 	}
-	return filter(c.admitted(), func(a Admission) bool { return understood[gateway.IDOf(a.Key)] < format })
+	return filter(c.admitted(), func(a Admission) bool {
+		return understood[gateway.IDOf(a.Key)] < format && a.PresumedDead.IsZero()
+	})
 }
 
 // mayWrite returns an *OldFormatError if a kind may not be written yet.

@@ -482,6 +482,9 @@ func (e *NameError) Refusal() (code, hint string) {
 	return "invalid", "use letters, digits, '-', '_' and '.', 63 at most"
 }
 
+// maxAmbiguous is the number of IDs that an AmbiguousError lists at most.
+const maxAmbiguous = 16
+
 // AmbiguousError says that several entities match a name or prefix.
 type AmbiguousError struct {
 	Name string

@@ -50,6 +50,7 @@ type JoinConfig struct {
 	Name       string
 	Version    string
 	Format     int              // the newest data format that this gateway understands; passed to the member's Config.Accept
+	Ephemeral  bool             // this gateway's data is not persistent; passed to the member's Config.Accept
 	Now        func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
 	Network    Network          // nil means System
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an error,
@@ -70,6 +71,8 @@ type joinHello struct {
 	ID       []byte `cbor:"7,keyasint,omitempty"` // the ID of the credential
 	Time     int64  `cbor:"8,keyasint,omitempty"` // the newcomer's clock in Unix milliseconds; 0 if not sent
 	Format   int    `cbor:"9,keyasint,omitempty"`
+
+	Ephemeral bool `cbor:"10,keyasint,omitempty"`
 }
 
 // joinProof is the body of kindProof that the member sends.
@@ -194,7 +197,7 @@ func (cfg JoinConfig) authenticate(w *wire, self identity) error {
 	}
 	ours := joinHello{
 		ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version), Proof: proof,
-		ID: c.ID, Time: cfg.Now().UnixMilli(), Format: cfg.Format,
+		ID: c.ID, Time: cfg.Now().UnixMilli(), Format: cfg.Format, Ephemeral: cfg.Ephemeral,
 	}
 	if c.Kind != CredentialKey {
 		ours.Kind = c.Kind
@@ -367,7 +370,7 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	s.authenticated()
 	n := Newcomer{
 		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
-		Format: theirs.Format,
+		Format: theirs.Format, Ephemeral: theirs.Ephemeral,
 	}
 	if theirs.Time != 0 {
 		n.Time = time.UnixMilli(theirs.Time).UTC()

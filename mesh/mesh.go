@@ -171,6 +171,7 @@ type Newcomer struct {
 	Secret        [32]byte       // the result of Config.Secrets that the newcomer has proven
 	Time          time.Time      // the newcomer's clock at the time of the request; zero if not sent
 	Format        int            // see JoinConfig; 0 if not sent
+	Ephemeral     bool           // see JoinConfig
 }
 
 func (c Config) withDefaults() (Config, error) {

@@ -119,7 +119,7 @@ type Status struct {
 	Format    int    `json:"format"`   // newest supported data format
 	// Virtual lists the virtual addresses of the live gateways.
 	Virtual []VirtualAddress `json:"virtual_addresses"`
-	// Failed names the members that are neither alive nor Stopped.
+	// Failed names the members that are neither alive, Stopped nor PresumedDead.
 	Failed []string `json:"failed"`
 	// Stopped names the members that shut down cleanly.
 	Stopped []string `json:"stopped"`
@@ -179,13 +179,15 @@ const (
 	Stopped = "stopped"
 	// Suspended is the state of a gateway that gets no new keys after an eviction, until it is admitted again.
 	Suspended = "suspended"
+	// PresumedDead is the state of an ephemeral gateway that is unreachable, and that no majority could remove. It may return.
+	PresumedDead = "presumed-dead"
 )
 
 // Gateway is one gateway of the cluster.
 type Gateway struct {
 	Name      string    `json:"name"`
 	ID        string    `json:"id"`
-	State     string    `json:"state"` // Alive, Failed, Stopped, Left or Suspended
+	State     string    `json:"state"` // Alive, Failed, Stopped, Left, Suspended or PresumedDead
 	Serving   bool      `json:"serving"`
 	Draining  bool      `json:"draining"`
 	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes

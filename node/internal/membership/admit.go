@@ -105,20 +105,18 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if valid, err := m.Secrets(c.Kind, c.ID); err != nil || !slices.Contains(valid, c.Secret) {
 		return cmp.Or(err, errors.New("the cluster key was replaced during the join"))
 	}
-	if err := m.admit(ctx, c.Key, c.Name, limit); err != nil {
+	if err := m.admit(ctx, cluster.Admission{Key: c.Key, Name: c.Name, Limit: limit, Ephemeral: c.Ephemeral}); err != nil {
 		return fmt.Errorf("record admission: %w", err)
 	}
 	m.log.Info("gateway admitted", "gateway", c.Name, "id", id, "addr", c.Addr, "by", c.Kind)
 	return nil
 }
 
-// admit records that a gateway is a member. limit is the current max-instances setting, or 0 if there is no limit.
-func (m *Manager) admit(ctx context.Context, key ed25519.PublicKey, name string, limit int) error {
-	now := m.cfg.Now()
-	return m.store.Admit(ctx, cluster.Admission{
-		Key: key, Name: name, Sponsor: m.self, At: now, Limit: limit,
-		Statement: cluster.SignAdmission(m.cfg.Identity, m.cluster.ID, key, now),
-	})
+// admit records that a gateway is a member. It fills in the sponsor, the time and the statement.
+func (m *Manager) admit(ctx context.Context, a cluster.Admission) error {
+	a.Sponsor, a.At = m.self, m.cfg.Now()
+	a.Statement = cluster.SignAdmission(m.cfg.Identity, m.cluster.ID, a.Key, a.At)
+	return m.store.Admit(ctx, a)
 }
 
 // checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there is no
@@ -335,7 +333,7 @@ func (m *Manager) Pending() []cluster.Admission {
 
 // Approve admits a gateway that Pending returned, with this gateway as the sponsor.
 func (m *Manager) Approve(ctx context.Context, a cluster.Admission) error {
-	return m.admit(ctx, a.Key, a.Name, 0)
+	return m.admit(ctx, cluster.Admission{Key: a.Key, Name: a.Name, Ephemeral: a.Ephemeral})
 }
 
 // The uses of a join token are counted at the gateway that issued it, because two members that cannot reach each other

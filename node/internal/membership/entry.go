@@ -193,7 +193,8 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 		defer timeout.Stop()
 		cfg := mesh.JoinConfig{
 			Key: req.identity, Credential: req.secret.credential(targets[i]), Name: m.Self().Name, Version: m.cfg.Version,
-			Now: m.cfg.Now, Format: cluster.Format, Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
+			Now: m.cfg.Now, Format: cluster.Format, Ephemeral: m.cfg.Ephemeral,
+			Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
 		}
 		if req.store != nil {
 			cfg.State = durableStore{req.store}

@@ -1,62 +1,99 @@
 package membership
 
 import (
-	"crypto/ed25519"
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
-	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
 )
 
-func TestEphemeralOverdue(t *testing.T) {
-	type other struct {
-		absent                time.Duration // 0: alive
-		exited, late, unknown bool          // late: admitted a minute ago; unknown: never linked
+func TestFateOfEphemeralGateway(t *testing.T) {
+	const minute, hour = time.Minute, time.Hour
+	type members = []memberState
+	alive := func(since time.Duration) memberState {
+		return memberState{ephemeral: true, alive: true, since: since, markSeen: since}
 	}
-	now, alive, late, silent := time.Now(), other{}, other{late: true}, other{absent: time.Hour}
-	exited := other{absent: time.Hour, exited: true}
+	lost := func(since time.Duration) memberState {
+		return memberState{ephemeral: true, since: since, lost: true, settled: true, markSeen: 90 * day}
+	}
+	marked := func(m memberState, since time.Duration) memberState {
+		m.marked, m.markSeen, m.markedFor = true, since, since
+		return m
+	}
+	with := func(m memberState, change func(*memberState)) memberState { change(&m); return m }
+	old, silent, dead := alive(90*day), lost(hour), marked(lost(2*day), day)
+	neverLinked := with(silent, func(m *memberState) { m.lost, m.settled = false, false })
 	for name, c := range map[string]struct {
-		others []other // the first is the ephemeral gateway
-		want   bool
+		members members // the first is decided on, and the last is this gateway
+		want    fate
 	}{
-		"alive":                          {[]other{alive, alive}, false},
-		"too early":                      {[]other{{absent: 9 * time.Minute, exited: true}, alive}, false},
-		"larger side":                    {[]other{silent, alive}, true},
-		"tie":                            {[]other{silent}, false},
-		"tie of four":                    {[]other{silent, silent, alive}, false},
-		"smaller side, days later":       {[]other{{absent: 3 * day}, {absent: 3 * day}}, false},
-		"smaller side, exited":           {[]other{exited, silent, silent}, false},
-		"others have exited":             {[]other{silent, exited, exited, alive}, false},
-		"lost at different times":        {[]other{silent, {absent: 2 * time.Hour}, {absent: 3 * time.Hour}, alive}, false},
-		"admitted during the split":      {[]other{silent, late, late}, false},
-		"absent since before this start": {[]other{{absent: time.Hour, unknown: true}, alive, alive}, false},
+		"alive":       {members{old, old}, keep},
+		"too early":   {members{lost(9 * minute), old, old}, keep},
+		"permanent":   {members{with(silent, func(m *memberState) { m.ephemeral = false }), old, old}, keep},
+		"larger side": {members{silent, old, old}, remove},
+		"suspended gateways do not vote": {
+			members{silent, with(silent, func(m *memberState) { m.suspended = true }), old, old}, remove,
+		},
+
+		"tie":                            {members{silent, old}, mark},
+		"tie of four":                    {members{silent, silent, old, old}, mark},
+		"two of three":                   {members{silent, silent, old}, mark},
+		"lost at different times":        {members{silent, lost(2 * hour), lost(3 * hour), old, old}, mark},
+		"connected during the split":     {members{silent, alive(50 * minute), alive(50 * minute), old}, mark},
+		"connected just before":          {members{silent, alive(hour + time.Second), old}, mark},
+		"never linked":                   {members{neverLinked, old, old}, mark},
+		"mark was cleared a moment ago":  {members{with(silent, func(m *memberState) { m.markSeen = minute }), old}, keep},
+		"smaller side with replacements": {members{dead, dead, alive(day), alive(day), alive(day), old}, keep},
+
+		"earlier deaths do not vote":        {members{silent, dead, dead, old, old}, remove},
+		"marked since the failure, it does": {members{silent, marked(silent, 50*minute), old, old}, mark},
+		"after a brief link, they do": {
+			members{with(silent, func(m *memberState) { m.settled = false }), dead, dead, old, old}, mark,
+		},
+
+		"returned":      {members{marked(alive(time.Second), day), old}, unmark},
+		"after 29 days": {members{marked(lost(40*day), 29*day), old}, keep},
+		"after 30 days": {members{marked(lost(40*day), 30*day), old}, remove},
+		"after 30 days, never linked": {
+			members{with(marked(neverLinked, hour), func(m *memberState) { m.markedFor = 30 * day }), alive(hour)}, remove,
+		},
+		"an old mark has just arrived": {
+			members{with(marked(neverLinked, minute), func(m *memberState) { m.markedFor = 40 * day }), old}, keep,
+		},
+		"the trusted date lags": {
+			members{with(marked(lost(50*day), 40*day), func(m *memberState) { m.markedFor = -day }), old}, keep,
+		},
 	} {
-		var members []cluster.Admission
-		var view peers.View
-		for i, o := range append(c.others, alive) { // the last is this gateway
-			key := ed25519.PublicKey(append(make([]byte, 31), byte(i)))
-			a := cluster.Admission{Key: key, At: now.Add(-30 * day)}
-			p := mesh.Member{ID: gateway.IDOf(key), Key: key, Status: mesh.Alive, Exited: o.exited, Since: now.Add(-o.absent)}
-			if o.absent > 0 {
-				p.Status = mesh.Failed
-			}
-			if o.late {
-				a.At = now.Add(-time.Minute)
-			}
-			if o.unknown {
-				p.Key = nil
-			}
-			members = append(members, a)
-			if i < len(c.others) {
-				view = view.After(now, peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: p}})
-			}
+		if got := fateOf(c.members[0], c.members); got != c.want {
+			t.Errorf("%s: got %d, want %d", name, got, c.want)
 		}
-		first, self := gateway.IDOf(members[0].Key), gateway.IDOf(members[len(c.others)].Key)
-		if got := overdue(first, self, members, view, now); got != c.want {
-			t.Errorf("%s: got %v", name, got)
+	}
+}
+
+func TestMemberHistory(t *testing.T) {
+	start := time.Now()
+	at := func(minutes int) time.Time { return start.Add(time.Duration(minutes) * time.Minute) }
+	var h memberHistory
+	for _, c := range []struct {
+		what       string
+		now, since int // minutes
+		presence   peers.Presence
+		marked     bool
+		want       memberState // durations in minutes
+	}{
+		{"never linked", 0, 0, peers.Absent, false, memberState{}},
+		{"gossip proves nothing", 5, 4, peers.Discovered, false, memberState{since: 5, markSeen: 5}},
+		{"linked", 7, 6, peers.Up, true, memberState{alive: true, since: 1, marked: true}},
+		{"lost early", 9, 8, peers.Silent, true, memberState{since: 1, lost: true, marked: true, markSeen: 2}},
+		{"linked for long", 30, 10, peers.Up, false, memberState{alive: true, since: 20}},
+		{"lost", 32, 31, peers.Silent, false, memberState{since: 1, lost: true, settled: true, markSeen: 2}},
+		{"forgotten by the mesh", 40, 0, peers.Absent, false, memberState{since: 9, lost: true, settled: true, markSeen: 10}},
+		{"linked between two checks", 50, 49, peers.Silent, false, memberState{since: 1, lost: true, markSeen: 20}},
+	} {
+		h.observe(peers.Contact{Presence: c.presence, Since: at(c.since)}, c.marked, at(c.now))
+		c.want.since, c.want.markSeen = c.want.since*time.Minute, c.want.markSeen*time.Minute
+		if got := h.state(at(c.now)); got != c.want {
+			t.Errorf("%s: got %+v, want %+v", c.what, got, c.want)
 		}
 	}
 }

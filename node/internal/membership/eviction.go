@@ -16,7 +16,6 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
-	"gatemesh/node/internal/peers"
 )
 
 // No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it
@@ -353,57 +352,4 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 		hint += "; if those members are wrong, start this gateway once with --forget-eviction"
 	}
 	return api.Hintf(hint, "%s", text)
-}
-
-// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. A removal needs a majority of the
-// members, which at most one side of a network partition can have. Without that rule, a gateway that still runs on the other side
-// could be removed, and the changes that it has acknowledged would be lost. A refused connection does not prove that the gateway is
-// dead: a firewall may have rejected it, or the gateway may have restarted since.
-const (
-	ephemeralTimeout = 10 * time.Minute
-	ephemeralCheck   = time.Minute
-)
-
-// overdue reports whether the ephemeral member n has been absent for so long that this gateway (self) should remove it.
-func overdue(n, self gateway.ID, members []cluster.Admission, view peers.View, now time.Time) bool {
-	absent := view.Of(n)
-	// If n has not been linked since this gateway started, the length of its absence is unknown, so it is not overdue.
-	if !absent.Down() || now.Sub(absent.Since) < ephemeralTimeout {
-		return false
-	}
-	alive, silent := 0, 0
-	for _, a := range members {
-		switch id := gateway.IDOf(a.Key); {
-		case id != self && !view.Of(id).Alive():
-			silent++
-		case a.At.Add(maxClockSkew).Before(absent.Since): // skip newer members: the other side of a partition cannot count them
-			alive++
-		}
-	}
-	return alive > silent
-}
-
-// removeEphemeral removes the ephemeral gateways that have left or are overdue, until ctx ends.
-func (m *Manager) removeEphemeral(ctx context.Context) error {
-	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
-	for loop.Sleep(ctx, loop.Until(ephemeralCheck)) == nil {
-		gateways := m.store.Gateways()
-		members := m.store.Admissions()
-		view := m.cfg.Peers.View()
-		for _, g := range gateways {
-			if !g.Ephemeral || g.Node == m.self || view.Of(g.Node).Alive() || m.Silenced() || m.store.Refusal() != nil {
-				continue
-			}
-			left := m.store.Departed(g.Node)
-			if !left && !overdue(g.Node, m.self, members, view, time.Now()) {
-				continue
-			}
-			if err := m.store.RemoveGateway(ctx, g.Node); err == nil {
-				m.log.Info("ephemeral gateway removed", "gateway", g.Name, "id", g.Node)
-			} else if ctx.Err() == nil {
-				m.log.Warn("ephemeral gateway not removed", "gateway", g.Name, "err", err)
-			}
-		}
-	}
-	return nil
 }

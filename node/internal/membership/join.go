@@ -210,7 +210,7 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 		return Cluster{}, api.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
 	}
 	m.cluster = newCluster(pool)
-	err := m.admit(ctx, m.publicKey(), m.name, 0)
+	err := m.admit(ctx, cluster.Admission{Key: m.publicKey(), Name: m.name, Ephemeral: m.cfg.Ephemeral})
 	if err == nil {
 		err = m.store.CreateCluster(ctx, m.cluster.settings(key))
 	}

@@ -122,7 +122,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 // rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
 // case any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
-	members := m.Members()
+	members := slices.DeleteFunc(m.Members(), m.PresumedDead) // links need none of these keys, so nobody is locked out
 	if !slices.Contains(members, m.self) {
 		return nil
 	}

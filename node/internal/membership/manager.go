@@ -215,7 +215,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
 		m.readmitAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
-		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.removeEphemeral, m.redialMembers,
+		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}

@@ -16,6 +16,10 @@ var (
 		Code: "gateway-absent", Scope: Cluster, Category: "cluster", AlertAfter: 10 * time.Minute,
 		Summary: "a gateway that was stopped has not come back",
 	})
+	GatewaysPresumedDead = declare(Kind{
+		Code: "gateways-presumed-dead", Scope: Cluster, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "ephemeral gateways have been unreachable for 10 minutes, and no majority could remove them",
+	})
 	GatewayUnknown = declare(Kind{
 		Code: "gateway-unknown", Scope: Cluster, Category: "cluster", AlertAfter: 5 * time.Minute,
 		Summary: "a gateway is running, but its problems are not known",

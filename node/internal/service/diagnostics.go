@@ -73,7 +73,7 @@ func partAfterStart[T any](s *Service, name string, read func(context.Context) (
 func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.Archive, error) {
 	gateways := []diagnostics.Gateway{{Name: s.ownName()}}
 	if r := s.running.Load(); r != nil {
-		for _, g := range s.store.CurrentGateways() {
+		for _, g := range s.awaitedGateways() {
 			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
 				return diagnostics.Kind.Call(ctx, r.Mesh, g.Node, q)
 			}

@@ -38,7 +38,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	if err != nil {
 		return api.Flows{}, err
 	}
-	gateways := s.store.CurrentGateways()
+	gateways := s.awaitedGateways()
 	on := s.store.AdminSetting(cluster.SettingFlowLog)
 	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
 
@@ -73,6 +73,9 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	slices.Sort(out.Missing)
 	if out.On || len(all) > 0 {
 		out.Warnings = append(out.Warnings, s.formerFlowWarnings(want)...)
+		if dead := s.presumedDead(); len(dead) > 0 {
+			out.Warnings = append(out.Warnings, "the flows recorded at gateways that are presumed dead are missing: "+api.NameFew(dead))
+		}
 	}
 	return out, nil
 }

@@ -42,6 +42,9 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 		if a, ok := admitted[g.Node]; ok {
 			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
 		}
+		if s.membership.PresumedDead(g.Node) {
+			l.State = api.PresumedDead
+		}
 		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node }) {
 			l.State, l.Serving = api.Suspended, false
 		}

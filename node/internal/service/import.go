@@ -112,7 +112,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 	if err := s.store.CheckImport(im); err != nil {
 		return importError(err)
 	}
-	offline := s.offlineMembers()
+	offline := append(s.offlineMembers(), s.presumedDead()...)
 	if len(offline) > 0 {
 		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))

@@ -19,7 +19,7 @@ import (
 func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 	r := s.store.Keyring()
 	names := s.store.GatewayNames()
-	members := s.membership.Members()
+	members := slices.DeleteFunc(s.membership.Members(), s.membership.PresumedDead)
 	view := s.peers.View()
 	online := func(id gateway.ID) bool { return id == s.self || view.Of(id).Alive() }
 	out := api.KeyRing{Gateway: s.membership.Self().Name, Keys: []api.Key{}, Status: []api.KeyStatus{}}

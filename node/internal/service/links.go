@@ -50,7 +50,7 @@ func (s *Service) onLinks(context.Context, gateway.ID, struct{}) ([]linkEnd, err
 // ListLinks implements [api.ListLinks].
 func (s *Service) ListLinks(ctx context.Context) ([]api.GatewayLink, error) {
 	r := s.running.Load()
-	gateways := s.store.Gateways()
+	gateways := s.awaitedGateways()
 	answers := s.askLinks(ctx, r)
 	reports := map[gateway.ID]linkReport{s.self: reportOf(s.ownLinks(r))}
 	for id, answer := range answers {

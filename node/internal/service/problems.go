@@ -60,6 +60,12 @@ func (s *Service) checkGateways() (all []api.Check) {
 	for _, g := range s.absentGateways(living) {
 		all = append(all, absentProblem(g, s.membership.Self().Name))
 	}
+	if dead := s.presumedDead(); len(dead) > 0 {
+		all = append(all, problem.GatewaysPresumedDead.New(
+			fmt.Sprintf("ephemeral gateways that are presumed dead (%d): %s", len(dead), api.NameFew(dead)),
+			"if they still run, reconnect them: they miss all changes, and are removed after 30 days; "+
+				"otherwise wait, or run `gatemesh gateway remove NAME`"))
+	}
 	for _, g := range living {
 		if _, known := others[g.Node]; !known && g.Node != s.self {
 			all = append(all, unknownProblems(gatewayName(g.Node, names)))

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"gatemesh/cluster"
@@ -76,12 +77,12 @@ func (s *Service) privateEndpoint() string {
 	return s.membership.PrivateEndpoint()
 }
 
-// missingMembers returns the other members that are not alive, with the names from the store.
+// missingMembers returns the other members that are neither alive nor presumed dead, with the names from the store.
 func (s *Service) missingMembers(view peers.View) (missing []peers.Gateway) {
 	admissions := s.store.Admissions()
 	names := s.store.GatewayNames()
 	for _, a := range admissions {
-		if g := view.Of(gateway.IDOf(a.Key)); g.ID != s.self && !g.Alive() {
+		if g := view.Of(gateway.IDOf(a.Key)); g.ID != s.self && !g.Alive() && a.PresumedDead.IsZero() {
 			g.Name = gatewayName(g.ID, names)
 			missing = append(missing, g)
 		}
@@ -95,6 +96,20 @@ func (s *Service) offlineMembers() (names []string) {
 		names = append(names, g.Name)
 	}
 	return names
+}
+
+// presumedDead returns the sorted names of the members that are presumed dead.
+func (s *Service) presumedDead() []string {
+	dead := slices.DeleteFunc(s.membership.Members(), func(n gateway.ID) bool { return !s.membership.PresumedDead(n) })
+	if len(dead) == 0 {
+		return nil
+	}
+	return gatewayNames(dead, s.store.GatewayNames())
+}
+
+// awaitedGateways returns the current gateways that are not presumed dead.
+func (s *Service) awaitedGateways() []cluster.Gateway {
+	return slices.DeleteFunc(s.store.CurrentGateways(), func(g cluster.Gateway) bool { return s.membership.PresumedDead(g.Node) })
 }
 
 // ClusterKey implements [api.ShowClusterKey].

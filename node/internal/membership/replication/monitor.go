@@ -76,8 +76,9 @@ func (m *Monitor) watch(ctx context.Context) {
 		for peer, l := range m.measure() {
 			now := time.Now()
 			diverged := l.hasDiverged(m.cfg.Store.Digest(), now)
-			m.alert(alertLag, peer, l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
-			m.alert(alertRevocation, peer, l.revocations > 0, l.revocationText())
+			awaited := l.linked || !m.cfg.Store.PresumedDead(peer) // one problem names all that are presumed dead
+			m.alert(alertLag, peer, awaited && l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
+			m.alert(alertRevocation, peer, awaited && l.revocations > 0, l.revocationText())
 			m.alert(alertPush, peer, l.keepsFailing(), "changes cannot be exchanged with it")
 			m.alert(alertDivergence, peer, diverged, "its data differs although it has received the same changes")
 			if diverged && now.Sub(repaired[peer]) > repairPause {

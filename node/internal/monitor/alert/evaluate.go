@@ -172,13 +172,13 @@ func (m *Manager) evaluate(next *alarmClock) {
 	m.gone = gone
 }
 
-// departed reports whether a gateway is a former member. Absence from the member list does not prove that, because the store may
-// not know a new member yet.
+// departed reports whether a gateway is a former member, or presumed dead. Absence from the member list does not prove that,
+// because the store may not know a new member yet.
 func (m *Manager) departed(id gateway.ID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
 	}
-	return m.cfg.Store.Departed(id)
+	return m.cfg.Store.Departed(id) || m.cfg.Store.PresumedDead(id)
 }
 
 // othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's own host. If

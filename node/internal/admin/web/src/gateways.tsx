@@ -19,6 +19,7 @@ const isOwn = (g: Gateway) => g.id == overview.value.data?.status.id
 export function GatewayState({ gateway: g }: { gateway: Gateway }) {
   if (g.state == "failed") return <State tone="fail">Not reachable</State>
   if (g.state == "suspended") return <State tone="warn">Suspended</State>
+  if (g.state == "presumed-dead") return <State tone="warn">Presumed dead</State>
   if (g.state != "alive") return <State tone="idle">Stopped</State>
   if (g.draining) return <State tone="warn">{g.sessions ? "Draining" : "Drained"}</State>
   if (g.probe_state == "failing") return <State tone="warn">Probe fails</State>

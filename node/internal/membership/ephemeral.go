@@ -1,0 +1,207 @@
+package membership
+
+import (
+	"context"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/peers"
+)
+
+// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. But it may be running behind a
+// network split, and a removal loses the changes that only it has. A refused connection proves nothing: a firewall may have rejected
+// it. So a removal needs a majority, which at most one side of a split has. Without a majority the gateway is only marked as presumed
+// dead, until it returns or cluster.DefaultMaxAbsence has passed. docs/design/membership.md has the argument.
+const (
+	ephemeralTimeout = 10 * time.Minute
+	ephemeralCheck   = time.Minute
+	// voterLead is for how long before a failure a member must have been connected to vote for a removal. It exceeds the time by which
+	// two gateways may differ in noticing a split.
+	voterLead = time.Minute
+)
+
+// A memberState is what this gateway has seen of a member or a suspended gateway, which may be this gateway itself.
+type memberState struct {
+	ephemeral, suspended bool
+
+	alive bool
+	since time.Duration // for how long it has been alive, or absent, without interruption
+	// lost is set if it is absent and was linked to this process. settled is set if that link had lasted for ephemeralTimeout, so that
+	// both gateways knew the same members and marks.
+	lost, settled bool
+
+	marked    bool          // as presumed dead
+	markSeen  time.Duration // for how long this gateway has seen the present value of marked
+	markedFor time.Duration // age of the mark by the trusted date
+}
+
+// A fate is what this gateway does about a member.
+type fate uint8
+
+const (
+	keep fate = iota
+	mark
+	unmark
+	remove
+)
+
+// fateOf decides what to do about n. members includes n and this gateway.
+func fateOf(n memberState, members []memberState) fate {
+	switch {
+	case n.alive && n.marked:
+		return unmark
+	case n.alive || !n.ephemeral || n.since < ephemeralTimeout:
+		return keep
+	case n.lost && hasMajority(n, members):
+		return remove
+	case n.markSeen < ephemeralTimeout: // another gateway that reaches n may have cleared the mark, or be about to
+		return keep
+	case !n.marked:
+		return mark
+	case n.markedFor >= cluster.DefaultMaxAbsence:
+		return remove
+	}
+	return keep
+}
+
+// hasMajority reports whether the members that have stayed connected since before n failed outnumber the absent members. A member that
+// has connected since does not count, because it may have been on n's side. Nor does a member that n, too, knew as presumed dead.
+func hasMajority(n memberState, members []memberState) bool {
+	stayed, absent := 0, 0
+	for _, m := range members {
+		longDead := n.settled && m.marked && m.markSeen >= n.since+voterLead
+		switch {
+		case m.suspended:
+		case m.alive && m.since >= n.since+voterLead:
+			stayed++
+		case !m.alive && !longDead:
+			absent++
+		}
+	}
+	return stayed > absent
+}
+
+// A memberHistory is what the periodic checks remember of one gateway. Its times are on the monotonic clock.
+type memberHistory struct {
+	alive, lost bool
+	since       time.Time
+	settledAt   time.Time // the last check at which it had been alive for ephemeralTimeout
+	marked      bool
+	markSince   time.Time
+}
+
+// observe updates the history from the view of the gateway. The zero history begins at now.
+func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
+	first := h.since.IsZero()
+	switch {
+	case p.Alive() || p.Down():
+		h.alive, h.lost, h.since = p.Alive(), p.Down(), p.Since
+	case first || h.alive: // never linked, or forgotten by the mesh
+		h.alive, h.since = false, now
+	}
+	if h.alive && now.Sub(h.since) >= ephemeralTimeout {
+		h.settledAt = now
+	}
+	if first || marked != h.marked {
+		h.marked, h.markSince = marked, now
+	}
+}
+
+// state returns the fields of a memberState that follow from the history.
+func (h *memberHistory) state(now time.Time) memberState {
+	return memberState{
+		alive: h.alive, since: now.Sub(h.since), lost: h.lost, marked: h.marked, markSeen: now.Sub(h.markSince),
+		settled: h.lost && h.since.Sub(h.settledAt) <= 2*ephemeralCheck,
+	}
+}
+
+// An ephemeralWatch marks and removes absent ephemeral gateways. Only one goroutine uses it.
+type ephemeralWatch struct {
+	*Manager
+	running   time.Time // since when
+	histories map[gateway.ID]*memberHistory
+}
+
+// watchEphemeral looks after the ephemeral gateways that have left or are absent, until ctx ends.
+func (m *Manager) watchEphemeral(ctx context.Context) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
+	w := &ephemeralWatch{Manager: m, running: time.Now()}
+	for {
+		w.check(ctx)
+		if loop.Sleep(ctx, loop.Until(ephemeralCheck)) != nil {
+			return nil
+		}
+	}
+}
+
+func (w *ephemeralWatch) check(ctx context.Context) {
+	gateways, view := w.store.CurrentGateways(), w.cfg.Peers.View()
+	members := w.observe(gateways, view, time.Now())
+	if w.Silenced() || w.store.Refusal() != nil {
+		return
+	}
+	for i, g := range gateways {
+		w.apply(ctx, g, fateOf(members[i], members))
+	}
+	for _, g := range w.store.Gateways() {
+		if g.Left && g.Ephemeral && g.Node != w.self && !view.Of(g.Node).Alive() {
+			w.apply(ctx, g, remove)
+		}
+	}
+}
+
+// observe updates the histories, and returns the state of each of the gateways.
+func (w *ephemeralWatch) observe(gateways []cluster.Gateway, view peers.View, now time.Time) []memberState {
+	members, histories := make([]memberState, len(gateways)), map[gateway.ID]*memberHistory{}
+	for i, g := range gateways {
+		h, p := w.histories[g.Node], view.Of(g.Node).Contact
+		if h == nil {
+			h = &memberHistory{}
+		}
+		if g.Node == w.self {
+			p.Presence, p.Since = peers.Up, w.running
+		}
+		a, valid := w.store.Admitted(g.Node)
+		h.observe(p, !a.PresumedDead.IsZero(), now)
+		s := h.state(now)
+		s.ephemeral, s.suspended = g.Ephemeral, !valid
+		if s.marked {
+			s.markedFor = w.store.EarliestNow().Sub(a.PresumedDead)
+		}
+		members[i], histories[g.Node] = s, h
+	}
+	w.histories = histories
+	return members
+}
+
+func (w *ephemeralWatch) apply(ctx context.Context, g cluster.Gateway, f fate) {
+	var err error
+	switch f {
+	case keep:
+		return
+	case mark, unmark:
+		err = w.store.SetPresumedDead(ctx, g.Node, f == mark)
+	case remove:
+		err = w.store.RemoveGateway(ctx, g.Node)
+	}
+	switch {
+	case ctx.Err() != nil:
+	case err != nil:
+		w.log.Warn("cannot record the state of an ephemeral gateway", "gateway", g.Name, "err", err)
+	case f == mark:
+		h := w.histories[g.Node]
+		h.marked, h.markSince = true, time.Now() // the mark may be cleared before the next check sees it
+		w.log.Warn("ephemeral gateway presumed dead", "gateway", g.Name, "id", g.Node)
+	case f == unmark:
+		w.log.Info("gateway no longer presumed dead", "gateway", g.Name, "id", g.Node)
+	default:
+		w.log.Info("ephemeral gateway removed", "gateway", g.Name, "id", g.Node)
+	}
+}
+
+// PresumedDead reports whether a gateway is marked as presumed dead, and has not returned.
+func (m *Manager) PresumedDead(id gateway.ID) bool {
+	return id != m.self && m.store.PresumedDead(id) && !m.cfg.Peers.Of(id).Alive()
+}
