@@ -27,8 +27,13 @@ const (
 const kindAdmission = "admission" // the ID is the gateway's
 
 var _ = declare(kind{
-	name: kindAdmission, Kind: crdt.Kind{Membership: true, Rejects: isUnauthorized, NeedsEpoch: func(_ []byte, c *cell) bool { return isRemoval(c) }}, automatic: true,
+	name: kindAdmission, automatic: true,
+	Kind: crdt.Kind{
+		Membership: true, Rejects: isUnauthorized,
+		NeedsEpoch: func(id []byte, c *cell) bool { return isRemoval(c) || isFinalDeletion(id, c) },
+	},
 	fields: []field{
+		{name: existence, flags: unreviewed}, // see ForgetDeparted
 		{name: fieldAdmission},
 		{name: fieldLeft},
 		{name: fieldPresumedDead, flags: unreviewed},
@@ -87,7 +92,7 @@ type wireAdmission struct {
 func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
 // Admit records an admission and replaces an earlier one of the same key. It returns ErrEvicted if the gateway was
-// evicted, or ErrAwaitingEpoch.
+// evicted, ErrForgotten, or ErrAwaitingEpoch.
 func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), ErrInvalidKey)
@@ -110,6 +115,11 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 		if len(v.awaited) > 0 {
 			return ErrAwaitingEpoch
 		}
+		if e, err := t.Entity(admissionRef(n)); err != nil {
+			return err
+		} else if v.isForgotten(n) || e.Generation() > 0 {
+			return ErrForgotten
+		}
 		w.Marks = v.allMarks()
 		value, err := encoder.Marshal(w)
 		if err != nil {
@@ -123,6 +133,9 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 func (t *tx) indexAdmission(r ref) error {
 	if t.Before(r).Get(fieldAdmission) == nil && t.Stored(r).Get(fieldAdmission) != nil {
 		t.SetNumber(crdt.KeyAt(atFirstSeen, r.ID()), t.Time>>16)
+	}
+	if t.Stored(r).Generation() > 0 {
+		t.DeleteKey(crdt.KeyAt(atFirstSeen, r.ID()))
 	}
 	return nil
 }
@@ -153,6 +166,7 @@ func (s *Store) Departed(n gateway.ID) bool {
 }
 
 // CountDeparted returns the number of former gateways that were members at some time in a period. A zero until means no end.
+// The number may be too high if it includes forgotten gateways.
 func (s *Store) CountDeparted(since, until time.Time) (count int) {
 	c := s.config.Load()
 	evicted := map[gateway.ID]time.Time{}
@@ -162,7 +176,7 @@ func (s *Store) CountDeparted(since, until time.Time) (count int) {
 	for _, n := range admissionNodes(c) {
 		e := c.entity(admissionRef(n))
 		a, ok := decodeAdmission(n[:], e)
-		if !ok || !must(c.departed(c, n)) || (!until.IsZero() && a.At.After(until)) {
+		if !ok || !must(c.departed(c, n)) || c.isForgotten(n) || (!until.IsZero() && a.At.After(until)) {
 			continue
 		}
 		endedBefore := func(x cell) bool { return (x.Field == fieldLeft || isRemoval(&x)) && x.Stamp.WallTime().Before(since) }
@@ -170,7 +184,7 @@ func (s *Store) CountDeparted(since, until time.Time) (count int) {
 			count++
 		}
 	}
-	return count
+	return count + c.countForgotten(since)
 }
 
 // Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps ErrNotFound if the
@@ -273,8 +287,11 @@ func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25
 
 // isUnauthorized reports whether a cell of an admission must be dropped. It drops a cell from the wrong writer: only the admitted
 // gateway may write fieldLeft, and only the gateway in the field's name may write a removal. It also drops every cell
-// with a nonzero generation, because a new generation would delete what other gateways wrote.
+// with a nonzero generation, because a new generation would undo a departure. The exception is the deletion of the whole admission.
 func isUnauthorized(id []byte, c *cell) bool {
+	if isFinalDeletion(id, c) {
+		return false
+	}
 	by := c.Stamp.Replica.Node()
 	if c.Field == fieldLeft {
 		return c.Generation > 0 || string(id) != string(by[:])
@@ -314,13 +331,23 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
-// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted. The caller owns the map.
+// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted, and may omit those that are
+// forgotten. The caller owns the map.
 func (s *Store) Removals() map[gateway.ID]time.Time {
 	all := map[gateway.ID]time.Time{}
 	for n, at := range s.config.Load().removed {
 		all[n] = at.WallTime()
 	}
 	return all
+}
+
+// Removed reports whether a gateway was removed or is forgotten, and was not evicted. The time is zero if it is no longer known.
+func (s *Store) Removed(n gateway.ID) (at time.Time, removed bool) {
+	c := s.config.Load()
+	if stamp, ok := c.removed[n]; ok {
+		return stamp.WallTime(), true
+	}
+	return time.Time{}, c.isForgotten(n) && c.evicted[n] == nil
 }
 
 // ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy

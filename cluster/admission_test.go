@@ -40,7 +40,7 @@ func TestLeave(t *testing.T) {
 	}
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is none", 0, 0, 1)
+	c.want("it is none", 0, 0, 0)
 	if a.Departed(a.node) {
 		t.Errorf("the other has left, too")
 	}

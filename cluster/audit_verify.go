@@ -117,7 +117,7 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 // earlyCuts returns a fault for each chain that was cut by a date in the future, sorted by chain.
 func earlyCuts(cuts map[chain]cutPoint, now time.Time) (faults []AuditFault) {
 	for c, cut := range cuts {
-		if cut.date.Sub(now) > crdt.MaxDateStep {
+		if cut.isEarly(now) {
 			reason := "was deleted early" + upTo(1, cut.seq) + ", by a gateway whose clock showed " + cut.date.Format(time.RFC3339)
 			faults = append(faults, AuditFault{c.origin, c.run, 1, reason})
 		}
@@ -130,14 +130,33 @@ func earlyCuts(cuts map[chain]cutPoint, now time.Time) (faults []AuditFault) {
 func (s *Store) cuts() (map[chain]cutPoint, error) {
 	cuts := map[chain]cutPoint{}
 	err := s.Each(kindAuditCut, func(id []byte, e *entity) error {
-		c := e.Get(fieldCut)
-		if len(id) == len(crdt.ReplicaID{}) && c != nil && len(c.Value) == 32 {
-			ms, _ := binary.Varint(e.Value(fieldCutDate))
-			cuts[chainOf(crdt.ReplicaID(id))] = cutPoint{c.Rank, [32]byte(c.Value), time.UnixMilli(ms).UTC()}
+		if cut, ok := decodeCut(id, e); ok {
+			cuts[chainOf(crdt.ReplicaID(id))] = cut
 		}
 		return nil
 	})
 	return cuts, err
+}
+
+func decodeCut(id []byte, e *entity) (cut cutPoint, ok bool) {
+	c := e.Get(fieldCut)
+	if len(id) != len(crdt.ReplicaID{}) || c == nil || len(c.Value) != len(cut.hash) {
+		return cut, false
+	}
+	ms, _ := binary.Varint(e.Value(fieldCutDate))
+	return cutPoint{c.Rank, [32]byte(c.Value), time.UnixMilli(ms).UTC()}, true
+}
+
+// isEarly reports whether the chain was cut by a date in the future.
+func (cut cutPoint) isEarly(now time.Time) bool { return cut.date.Sub(now) > crdt.MaxDateStep }
+
+// hasAuditRecords reports whether a record of a gateway, or its tombstone, is stored.
+func hasAuditRecords(txn snapshot, n gateway.ID) bool {
+	prefix := slices.Concat(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), []byte{byte(auditIDSize)}, n[:])
+	it := txn.NewIterator(crdt.Prefixed(prefix))
+	defer it.Close()
+	it.Rewind()
+	return it.Valid()
 }
 
 func chainOf(a crdt.ReplicaID) chain { return chain{a.Node(), a.Incarnation()} }
@@ -248,7 +267,7 @@ func (t *tx) cut(rs []AuditRecord, now time.Time) error {
 			return err
 		}
 		if gone.Generation() == 0 {
-			if err := t.Write(auditRef(a, r.Seq), cell{Generation: 2}); err != nil {
+			if err := t.Write(auditRef(a, r.Seq), cell{Generation: deletedGeneration}); err != nil {
 				return err
 			}
 		}

@@ -53,13 +53,9 @@ func shortLine(text string) string {
 // Differences returns the objects with changes that a replica with the given digest lacks: first the revocations, and then the newest.
 // The result omits the gateways' own records, such as the audit log and logins. At most 10,000 cells of objects are examined.
 func (s *Store) Differences(digest []byte) (all []Difference, err error) {
-	theirs, err := s.ExpandDigest(digest)
-	if err != nil {
-		return nil, err
-	}
 	err = s.View(func(txn snapshot) error {
 		missing, cells := map[ref][]string{}, 0
-		err := crdt.EachDot(txn, nil, theirs, func(r ref, _ *entity, c *cell) bool {
+		err := s.EachMissing(txn, digest, func(r ref, _ *entity, c *cell) bool {
 			if isObject(r, c.Field) {
 				missing[r] = append(missing[r], c.Field)
 				cells++

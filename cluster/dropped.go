@@ -121,7 +121,7 @@ func isKeptAside(r ref, c *cell) bool {
 		return gone && key.Kind == WireGuardKey
 	case kindGateway:
 		by := c.Stamp.Replica.Node()
-		return hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:])
+		return c.Field != existence && (hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:]))
 	case string(GrantEnrolKey): // the key is void, but a configuration file could add it again unless it is deleted for good
 		return isDeletion(*c) && len(c.Value) > 0
 	case kindSetting:

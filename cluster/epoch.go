@@ -202,7 +202,7 @@ func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 	if _, evicted := v.evicted[r.Evict]; evicted {
 		return ErrEvicted
 	}
-	if a, _, err := v.admissionOf(from, r.Evict); err != nil || a.Key == nil || r.Evict == s.node {
+	if a, _, err := v.admissionOf(from, r.Evict); err != nil || (a.Key == nil && !v.isForgotten(r.Evict)) || r.Evict == s.node {
 		return cmp.Or(err, fmt.Errorf("gateway %s: %w", r.Evict, ErrNotFound))
 	}
 	return nil

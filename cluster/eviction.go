@@ -70,6 +70,11 @@ func (s *Store) Renewals() (all []Eviction) {
 // noteEviction writes fieldEvicted for the gateways that an epoch evicts.
 func (t *tx) noteEviction(e *epoch.Epoch) error {
 	for _, n := range e.Evicts {
+		if admission, err := t.Entity(admissionRef(n)); err != nil {
+			return err
+		} else if admission.Generation() > 0 {
+			continue // deleted by ForgetDeparted
+		}
 		if err := t.Put(admissionRef(n), fieldEvicted, nil); err != nil {
 			return err
 		}

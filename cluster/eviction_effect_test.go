@@ -442,7 +442,7 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 	check(t, <-ran)
 }
 
-// A member whose eviction is ignored is still waited for, and not excluded.
+// A member whose eviction is ignored is still waited for.
 func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
@@ -456,17 +456,10 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 	converge(t, a, b)
 	c.remove(b, 0)
 	check(t, b.AcknowledgeTombstones(t.Context(), DefaultMaxAbsence)) // a has not acknowledged it
-	check(t, b.View(func(txn snapshot) error {
-		absent, err1 := hooks(b).Excludes(txn, memberNode(1), memberNode(0))
-		if absent {
-			t.Error("called absent")
-		}
-		absent, err2 := hooks(b).Excludes(txn, memberNode(1), memberNode(2))
-		if !absent {
-			t.Error("the evicted one is waited for")
-		}
-		return errors.Join(err1, err2)
-	}))
+	c.want("the member is waited for", 0, 1, 0)
+	c.round(a, b)
+	c.round(a, b)
+	c.want("the evicted gateway is not", 0, 0, 0)
 }
 
 // Gateways that the founder admitted stay members when it has left and another gateway is evicted.

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -117,8 +118,9 @@ func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
 
 var gatewayTable = declareTable(
 	kind{
-		name: kindGateway, Kind: crdt.Kind{IDSize: len(gateway.ID{})}, automatic: true, fields: []field{{name: fieldReserved, flags: public}},
-		audit: auditGateway,
+		name: kindGateway, Kind: crdt.Kind{IDSize: len(gateway.ID{}), NeedsEpoch: isFinalDeletion}, automatic: true,
+		fields: []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
+		audit:  auditGateway,
 	},
 	columnOf(fieldName, public|conflicts, asText, func(g *Gateway) *string { return &g.Name }),
 	columnOf("public", public|conflicts, asText, func(g *Gateway) *string { return &g.Public }),
@@ -280,7 +282,7 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
 func (s *Store) Gateway(n gateway.ID) (Gateway, error) {
 	e := s.config.Load().entity(gatewayRef(n))
-	if len(e.Cells) == 0 {
+	if len(e.Cells) == 0 || e.IsTombstone() {
 		return Gateway{}, fmt.Errorf("gateway %s: %w", n, ErrNotFound)
 	}
 	return gatewayOf(n, e), nil
@@ -301,11 +303,11 @@ func cloneGateways(all []Gateway) []Gateway {
 
 func (c *configSnapshot) decodeGateways() (all []Gateway) {
 	for r, e := range c.entities {
-		if r.Kind() != kindGateway || !gatewayTable.Fits(r) {
+		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || e.IsTombstone() {
 			continue
 		}
 		n := gateway.ID(r.ID())
-		if _, removed := c.removed[n]; removed || c.evicted[n] != nil {
+		if _, removed := c.removed[n]; removed || c.evicted[n] != nil || c.isForgotten(n) {
 			continue
 		}
 		g := gatewayOf(n, e)
@@ -345,26 +347,34 @@ func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) Gateway {
 	return g
 }
 
-// AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed, and sorts by ID. It is for looking
-// up a former gateway.
+// AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed and are not forgotten yet, and sorts
+// by ID. It is for looking up a former gateway.
 func (s *Store) AdmittedGateways() (all []Gateway) {
 	c := s.config.Load()
 	for _, n := range admissionNodes(c) {
-		if a, ok := decodeAdmission(n[:], c.entity(admissionRef(n))); ok && c.evicted[n] == nil {
+		if a, ok := decodeAdmission(n[:], c.entity(admissionRef(n))); ok && c.evicted[n] == nil && !c.isForgotten(n) {
 			all = append(all, c.admittedGateway(n, a))
 		}
 	}
 	return all
 }
 
-// GatewayNames returns the names of all gateways, including removed and evicted ones.
+// GatewayNames returns the names of all gateways that have an admission, including departed ones. The caller owns the map.
 func (s *Store) GatewayNames() map[gateway.ID]string {
+	return maps.Clone(s.config.Load().gatewayNames())
+}
+
+func (c *configSnapshot) decodeGatewayNames() map[gateway.ID]string {
 	names := map[gateway.ID]string{}
-	for _, g := range s.AdmittedGateways() {
-		names[g.Node] = g.Name
-	}
-	for _, x := range s.Evictions() {
-		names[x.Node] = x.Name
+	for _, n := range admissionNodes(c) {
+		a, ok := decodeAdmission(n[:], c.entity(admissionRef(n)))
+		switch {
+		case !ok:
+		case c.evicted[n] != nil:
+			names[n] = a.Name
+		default:
+			names[n] = c.admittedGateway(n, a).Name
+		}
 	}
 	return names
 }

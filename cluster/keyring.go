@@ -200,7 +200,7 @@ var (
 		name: kindKey, Kind: crdt.Kind{NotSetAside: true}, automatic: true, audit: auditKey,
 		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
 	})
-	_ = declare(kind{name: kindKeyStatus, flags: unaudited | unreviewed, automatic: true})
+	_ = declare(kind{name: kindKeyStatus, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed, automatic: true})
 )
 
 func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
@@ -338,7 +338,7 @@ func readKeyring(s source, v *membership) (Keyring, error) {
 	}
 	r.order()
 	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
-		if len(id) == len(gateway.ID{}) {
+		if len(id) == len(gateway.ID{}) && !e.IsTombstone() {
 			r.Status[gateway.ID(id)] = decodeKeyStatus(e)
 		}
 		return nil

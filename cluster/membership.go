@@ -19,8 +19,9 @@ import (
 // passwords and grants name the renewals under which they were written.
 type membership struct {
 	crdt.Epochs
-	evicted map[gateway.ID]*epoch.Epoch
-	removed map[gateway.ID]crdt.Stamp // without the gateways that were also evicted
+	evicted   map[gateway.ID]*epoch.Epoch
+	removed   map[gateway.ID]crdt.Stamp // without the gateways that were also evicted
+	forgotten map[gateway.ID]gateway.ID // see readForgotten and isForgotten
 
 	renewals         []*epoch.Epoch // in force, except the cluster's first epoch, which ends nothing
 	entered, awaited []*epoch.Epoch // see EpochStatus
@@ -45,6 +46,9 @@ func readMembership(s source) (v membership, err error) {
 			mark := secret.Derive("mark")
 			v.marks[r.ID] = mark[:16]
 		}
+	}
+	if v.forgotten, err = readForgotten(s); err != nil {
+		return v, err
 	}
 	return v, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
 		for i := range e.Cells {
@@ -148,7 +152,7 @@ func (s *Store) Expects(n gateway.ID) bool {
 
 // departed reports whether a gateway was a member and has left, or was removed or evicted.
 func (v *membership) departed(s source, n gateway.ID) (bool, error) {
-	if _, removed := v.removed[n]; removed || v.evicted[n] != nil {
+	if _, removed := v.removed[n]; removed || v.evicted[n] != nil || v.isForgotten(n) {
 		return true, nil
 	}
 	e, err := s.Entity(admissionRef(n))
@@ -201,15 +205,15 @@ func admissionNodes(s source) (all []gateway.ID) {
 }
 
 // admittedNodes implements [crdt.Schema.Members].
-func admittedNodes(s source) (departed map[gateway.ID]bool, err error) {
-	v, err := readMembership(s)
+func (s *Store) admittedNodes(from source) (departed map[gateway.ID]bool, err error) {
+	v, err := s.config.Load().membershipOf(from)
 	if err != nil {
 		return nil, err
 	}
 	departed = map[gateway.ID]bool{}
-	return departed, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) (err error) {
+	return departed, crdt.EachIn(from, kindAdmission, func(id []byte, e *entity) (err error) {
 		if _, ok := decodeAdmission(id, e); ok {
-			departed[gateway.ID(id)], err = v.departed(s, gateway.ID(id))
+			departed[gateway.ID(id)], err = v.departed(from, gateway.ID(id))
 		}
 		return err
 	})
@@ -243,6 +247,9 @@ func (s *Store) ExclusionOf(n gateway.ID) (x Exclusion, ok bool) {
 	by := c.evicted[n]
 	if i := slices.IndexFunc(c.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) }); by == nil && i >= 0 && !c.lists(n, a.marks) {
 		by = c.renewals[i]
+	}
+	if c.evicted[n] == nil && c.isForgotten(n) {
+		return Exclusion{By: c.forgotten[n]}, true
 	}
 	if by == nil {
 		return Exclusion{}, false

@@ -1,8 +1,6 @@
 package cluster
 
 import (
-	"cmp"
-
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
 )
@@ -12,15 +10,14 @@ import (
 // first digest describes what the gateway has. A change is counted only if the second digest (upTo) covers it, and if the gateway
 // did not write the change itself. At most 10,000 cells are examined.
 func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int, error) {
-	theirs, err1 := s.ExpandDigest(digest)
-	limit, err2 := s.ExpandDigest(upTo)
-	if err := cmp.Or(err1, err2); err != nil {
+	limit, err := s.ExpandDigest(upTo)
+	if err != nil {
 		return 0, err
 	}
 	found := map[ref]struct{}{}
-	err := s.View(func(txn snapshot) error {
+	err = s.View(func(txn snapshot) error {
 		cells := 0
-		return crdt.EachDot(txn, nil, theirs, func(r ref, e *entity, c *cell) bool {
+		return s.EachMissing(txn, digest, func(r ref, e *entity, c *cell) bool {
 			if !hasFlag(r, c.Field, revokes) {
 				return true
 			}

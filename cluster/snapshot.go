@@ -27,6 +27,7 @@ type configSnapshot struct {
 
 	// These are decoded at their first use. Their results are shared.
 	gateways      func() []Gateway
+	gatewayNames  func() map[gateway.ID]string
 	admissions    func() map[gateway.ID]currentAdmission
 	admitted      func() []Admission
 	networks      func() []Network
@@ -35,7 +36,7 @@ type configSnapshot struct {
 }
 
 // snapshotKinds are the kinds that a configSnapshot has. A change of the epochs counts as a change of an admission; see epochsChanged.
-var snapshotKinds = []string{kindGateway, kindAdmission, kindSetting, KindNetwork, kindKey, kindKeyStatus}
+var snapshotKinds = []string{kindGateway, kindAdmission, kindForgotten, kindSetting, KindNetwork, kindKey, kindKeyStatus}
 
 func isInSnapshot(r ref) bool { return slices.Contains(snapshotKinds, r.Kind()) }
 
@@ -90,6 +91,7 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	}
 	next.version = must(crdt.ReadNumber(next, metaConfigVersion))
 	next.gateways = sync.OnceValue(next.decodeGateways)
+	next.gatewayNames = sync.OnceValue(next.decodeGatewayNames)
 	next.admissions = sync.OnceValue(next.decodeAdmissions)
 	next.admitted = sync.OnceValue(next.validAdmissions)
 	next.networks = sync.OnceValue(func() []Network { return must(next.membership.networks(next)) })

@@ -168,7 +168,8 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.branches.claims = map[Key]branchClaim{}
 	s.config.Store(must(new(configSnapshot).with(nil, nil)))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
-		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes, EpochsChanged: s.epochsChanged, Entered: s.entered,
+		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: s.admittedNodes, Departed: s.Departed,
+		EpochsChanged: s.epochsChanged, Entered: s.entered,
 		Dropped: keepDropped, Reading: s.catchUpConfig,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
 		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
@@ -433,6 +434,8 @@ var (
 	ErrReadOnly = disk.ErrReadOnly
 	// ErrEvicted says that a gateway was evicted; its key is never admitted again.
 	ErrEvicted = errors.New("gateway was evicted")
+	// ErrForgotten says that a gateway has departed long ago; its key is never admitted again.
+	ErrForgotten = errors.New("gateway was removed")
 )
 
 // Errors of opening a store and of a full disk.

@@ -44,8 +44,12 @@ func reasonOf(err error) reason {
 // discarded. Each call replaces the previous list, so a member that is no longer listed may reconnect. Block does not wait and
 // may be called before Run.
 func (m *Mesh) Block(ids ...gateway.ID) {
+	listed := make(map[gateway.ID]bool, len(ids))
+	for _, id := range ids {
+		listed[id] = true
+	}
 	m.mu.Lock()
-	maps.DeleteFunc(m.blocked, func(id gateway.ID, _ struct{}) bool { return !slices.Contains(ids, id) })
+	maps.DeleteFunc(m.blocked, func(id gateway.ID, _ struct{}) bool { return !listed[id] })
 	m.mu.Unlock()
 	for _, id := range ids {
 		m.mu.Lock()

@@ -75,8 +75,7 @@ func (n *Node) resetRemovedEphemeral() error {
 	if !n.cfg.Ephemeral || state.Reset != nil {
 		return nil
 	}
-	removals := n.store.Removals()
-	if _, stored := removals[n.self]; !stored && (state.Eviction == nil || !state.Eviction.Removed) {
+	if _, stored := n.store.Removed(n.self); !stored && (state.Eviction == nil || !state.Eviction.Removed) {
 		return nil
 	}
 	seed, _ := datadir.NewSeed()

@@ -33,6 +33,7 @@ type base struct {
 	secrets  []epoch.Secret
 	entities map[Ref]*Entity
 	vector   Vector
+	purged   Vector // see Head.Purged
 	size     int64  // bytes of the cells
 	next     uint64 // next part expected
 	refused  int    // bases turned away since the last part
@@ -59,7 +60,7 @@ func (in *incomingBases) begin(delta uint64, secrets []epoch.Secret) {
 		maps.DeleteFunc(in.byDelta, func(_ uint64, b *base) bool { b.refused++; return b.refused > basePatience })
 	}
 	if len(in.byDelta) < maxBases {
-		in.byDelta[delta] = &base{secrets: secrets, entities: map[Ref]*Entity{}, vector: Vector{}}
+		in.byDelta[delta] = &base{secrets: secrets, entities: map[Ref]*Entity{}, vector: Vector{}, purged: Vector{}}
 	}
 }
 
@@ -78,6 +79,7 @@ func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err
 	}
 	b.next, b.refused = b.next+1, 0
 	maps.Copy(b.vector, p.to)
+	maps.Copy(b.purged, p.purged)
 	for _, c := range p.cells {
 		b.size += int64(len(c.Ref) + len(c.Cell.Raw) + cellOverhead)
 		if b.entities[c.Ref] == nil {
@@ -388,13 +390,21 @@ func isOwnConflict(e *Entity, self ReplicaID) bool {
 // resetHead sets the vector's entry of a replica to what the cells now cover.
 func (x *replacement) resetHead(t *Tx, a ReplicaID) error {
 	h, err := t.head(a)
+	if err != nil {
+		return err
+	}
+	if len(x.onlyOurs) == 0 {
+		h.Purged = 0
+	}
 	ours, theirs := x.ours[a], x.theirs[a]
 	switch {
 	case a == t.Replica: // no number may be used twice
 		if theirs > h.Seq {
 			x.store.suspectClone(a)
 		}
-		return err
+		h.Purged = min(max(h.Purged, x.purged[a]), h.Seq)
+		t.SetHead(a, h)
+		return nil
 	case len(x.onlyOurs) == 0:
 		ours = 0
 	case !listed(a, x.onlyOurs):
@@ -404,8 +414,9 @@ func (x *replacement) resetHead(t *Tx, a ReplicaID) error {
 		ours = min(ours, x.theirs[a])
 	}
 	h.Seq = max(ours, theirs, x.kept[a])
+	h.Purged = min(max(h.Purged, x.purged[a]), h.Seq)
 	t.SetHead(a, h)
-	return err
+	return nil
 }
 
 // finish stores the secrets, which completes the replacement.

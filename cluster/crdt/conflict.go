@@ -43,7 +43,6 @@ func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 			t.losses = append(t.losses, PlacedCell{r, gone[i]})
 		}
 	}
-	t.noteRollback(r, e, c, taken, gone)
 	if taken && c.IsAddition() && e.Generation() > 0 && !e.Alive() && kind.has(c.Field, ListConflicts) {
 		t.losses = append(t.losses, PlacedCell{r, c})
 	}

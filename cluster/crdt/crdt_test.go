@@ -39,6 +39,7 @@ func testSchema() Schema {
 		Kinds:           Kinds{"setting": {NoFutureStamps: true, Flags: func(string) Flags { return ListConflicts }}},
 		MayWrite:        func(string) error { return nil },
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
+		Departed:        func(gateway.ID) bool { return false },
 		OwnWritesLost:   func(*Tx) error { return nil },
 		EpochsChanged:   func(*Tx, Epochs, Epochs) error { return nil },
 		Dropped:         func(*Tx, Drop) error { return nil },

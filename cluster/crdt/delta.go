@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"maps"
+	"slices"
 )
 
 const (
@@ -32,6 +34,7 @@ type wirePart struct {
 	To     *wireVector  `cbor:"6,keyasint,omitempty"`
 	Proof  []byte       `cbor:"7,keyasint,omitempty"` // see epochs.go
 	Epochs *wireEpochs  `cbor:"8,keyasint,omitempty"`
+	Purged []uint64     `cbor:"15,keyasint,omitempty"` // Head.Purged for each entry of To; empty if all are 0
 }
 
 // wireCells holds some cells of one entity.
@@ -135,23 +138,24 @@ func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yie
 
 // sendCells sends the cells that a vector does not cover, and the last part.
 func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
-	heads, err := ReadHeads(txn)
+	var missing difference
+	own, cloned := s.Replica(), false
+	err := s.runs.view(txn, func(ours runTable) {
+		missing, cloned = ours.differenceTo(theirs), theirs.listed[own] > ours.get(own).Seq
+	})
 	if err != nil {
 		return err
 	}
-	ours := vectorOf(heads)
-	from, confirmed := theirs.expand(ours)
-	if own := *s.replica.Load(); from[own] > heads[own].Seq {
+	if cloned {
 		s.suspectClone(own)
 	}
-	to := ours.above(from)
-	if err := p.addMissing(txn, from); err != nil {
+	if err := p.addMissing(txn, missing.cells); err != nil {
 		return err
 	}
-	if p.index == 0 && len(p.part) == 0 && len(to) == 0 {
+	if p.index == 0 && len(p.part) == 0 && len(missing.heads) == 0 {
 		return nil
 	}
-	return p.last(confirmed, to)
+	return p.last(missing.from, missing.heads)
 }
 
 // packer builds the parts of a delta. Cells of one transaction share a part, so that they become visible together.
@@ -166,10 +170,10 @@ type packer struct {
 	partSize, transactionSize int
 }
 
-// addMissing adds the cells that the given version vector does not cover, replica by replica.
-func (p *packer) addMissing(txn Snapshot, from Vector) error {
+// addMissing adds the cells of the given writes and of the later writes of their replicas.
+func (p *packer) addMissing(txn Snapshot, firsts []dot) error {
 	var packErr error
-	err := EachDot(txn, nil, from, func(r Ref, _ *Entity, c *Cell) bool {
+	err := eachDotFrom(txn, firsts, func(r Ref, _ *Entity, c *Cell) bool {
 		packErr = p.add(r, c)
 		return packErr == nil
 	})
@@ -213,20 +217,56 @@ func (p *packer) pack() error {
 }
 
 // last sends the vectors, which end the delta.
-func (p *packer) last(from vectorSummary, to Vector) error {
-	const entry = len(ReplicaID{}) + 2*9 // with a seq and a hash
-	if size := (len(from.listed) + len(to)) * entry; p.partSize+size > p.limit {
+func (p *packer) last(from vectorSummary, to map[ReplicaID]Head) error {
+	const entry = len(ReplicaID{}) + 2*9 // with two numbers
+	if size := (len(from.listed) + len(from.ranges) + len(to)) * entry; p.partSize+size > p.limit {
 		if err := p.send(wirePart{}); err != nil {
 			return err
 		}
 	}
-	rest := to.replicas()
+	rest := slices.SortedFunc(maps.Keys(to), compareReplicas)
 	for n := min(MaxReplicas, max(1, p.limit/entry)); len(rest) > n; rest = rest[n:] {
-		if err := p.send(wirePart{To: new(to.only(rest[:n]).wire())}); err != nil {
+		if err := p.send(partWithHeads(rest[:n], to)); err != nil {
 			return err
 		}
 	}
-	return p.send(wirePart{Last: true, From: new(from.wire()), To: new(to.only(rest).wire())})
+	w := partWithHeads(rest, to)
+	w.Last, w.From = true, new(from.wire())
+	return p.send(w)
+}
+
+// partWithHeads returns a part that advances the vector of the given replicas, which must be sorted.
+func partWithHeads(replicas []ReplicaID, heads map[ReplicaID]Head) wirePart {
+	w := wirePart{To: &wireVector{}}
+	for _, a := range replicas {
+		w.To.Replicas = append(w.To.Replicas, a[:]...)
+		w.To.Seqs = append(w.To.Seqs, heads[a].Seq)
+		w.Purged = append(w.Purged, heads[a].Purged)
+	}
+	if !slices.ContainsFunc(w.Purged, func(seq uint64) bool { return seq > 0 }) {
+		w.Purged = nil
+	}
+	return w
+}
+
+// heads returns the entries of To, and the nonzero entries of Purged. An error wraps ErrInvalidPart.
+func (w *wirePart) heads() (to, purged Vector, err error) {
+	if to, err = w.To.vector(); err != nil {
+		return nil, nil, err
+	}
+	if len(w.Purged) > 0 && len(w.Purged) != len(to) {
+		return nil, nil, fmt.Errorf("%w: vector of %d entries and %d purges", ErrInvalidPart, len(to), len(w.Purged))
+	}
+	purged = Vector{}
+	for i, seq := range w.Purged {
+		if seq > w.To.Seqs[i] {
+			return nil, nil, fmt.Errorf("%w: purge beyond the vector", ErrInvalidPart)
+		}
+		if seq > 0 {
+			purged[ReplicaID(w.To.Replicas[i*len(ReplicaID{}):])] = seq
+		}
+	}
+	return to, purged, nil
 }
 
 func (p *packer) send(w wirePart) error {

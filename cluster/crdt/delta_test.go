@@ -265,7 +265,7 @@ func TestCloneSeenByDigest(t *testing.T) {
 	s := openReplica(t, 0)
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	own := *s.replica.Load()
-	for range parts(t, s, encodeDigest(Vector{own: 9}.summary(), 0, epochSummary{})) {
+	for range parts(t, s, encodeDigest(vectorSummary{listed: Vector{own: 9}}, 0, epochSummary{})) {
 		continue
 	}
 	settled([]*Store{s})
@@ -275,7 +275,7 @@ func TestCloneSeenByDigest(t *testing.T) {
 	}
 	check(t, s.View(func(txn Snapshot) error {
 		heads, err := ReadHeads(txn)
-		if heads[own] != (Head{}) {
+		if h := heads[own]; h.Seq != 0 || h.Cells != 0 {
 			t.Errorf("the old incarnation's head is %+v: what its other copy wrote would not come in", heads[own])
 		}
 		return err
@@ -392,7 +392,7 @@ func FuzzDigest(f *testing.F) {
 	check(f, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	f.Add(s.Digest())
 	f.Add([]byte{})
-	f.Add(encodeDigest(vectorOfRuns(2, 5, 7).summary(), 1, epochSummary{}))
+	f.Add(encodeDigest(tableOf(vectorOfRuns(2, 5, 7)).summary(testSchema().Departed), 1, epochSummary{}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for p, err := range s.Delta(b) {
 			if err != nil && !errors.Is(err, ErrInvalidPart) {

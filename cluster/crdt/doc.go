@@ -15,7 +15,7 @@
 // associative and idempotent: the cells form a CRDT. A version vector records which writes a replica has, so a peer can compute
 // which cells it lacks.
 //
-// Read the files in this order. The first eleven are the core:
+// Read the files in this order. The first thirteen are the core:
 //
 //	cell.go          cells, entities, and the merge rule, [Entity.Merge]
 //	encoding.go      cells as bytes, on the disk and in deltas
@@ -24,7 +24,9 @@
 //	layout.go        keys in Badger, and reading them
 //	tx.go            a transaction: a local write becomes a cell, and every cell is applied
 //	commit.go        the committer, [Store.Run], which runs all transactions in groups; a full disk
-//	vector.go        version vectors, and their summaries in digests
+//	runs.go          how many writes of each replica the store has
+//	vector.go        version vectors and digests
+//	summary.go       the short form of a vector in a digest
 //	dot.go           the index that finds the cells which a vector does not cover
 //	delta.go         the cells that a peer lacks
 //	merge.go         received deltas, and when the vector advances; cloned machines

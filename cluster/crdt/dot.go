@@ -77,8 +77,7 @@ func (t *Tx) reindexDots(r Ref) {
 func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c *Cell) bool) error {
 	it := txn.NewIterator(Prefixed(KeyAt(AtDot, writer)))
 	defer it.Close()
-	var last Ref
-	var e *Entity // of last; successive writes often change one entity
+	reader := dotReader{txn: txn}
 	for it.Rewind(); it.Valid(); {
 		a, seq, r, ok := CutDot(it.Item().Key())
 		if ok && seq <= v[a] {
@@ -89,27 +88,64 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c 
 		if !ok {
 			continue
 		}
-		if r != last {
-			var err error
-			if e, err = ReadEntity(txn, r); err != nil {
-				return err
-			}
-			last = r
-		}
-		found := false
-		for i := range e.Cells {
-			c := &e.Cells[i]
-			if c.dot() != (dot{a, seq}) {
-				continue
-			}
-			found = true
-			if !fn(r, e, c) {
-				return nil
-			}
-		}
-		if !found {
-			return fmt.Errorf("index lists a missing cell of %s", r.Kind())
+		if more, err := reader.each(dot{a, seq}, r, fn); !more {
+			return err
 		}
 	}
 	return nil
+}
+
+// eachDotFrom is like EachDot for the given writes and the later writes of their replicas. It does not visit other replicas.
+func eachDotFrom(txn Snapshot, firsts []dot, fn func(r Ref, e *Entity, c *Cell) bool) error {
+	if len(firsts) == 0 {
+		return nil
+	}
+	it := txn.NewIterator(Prefixed([]byte{AtDot}))
+	defer it.Close()
+	reader := dotReader{txn: txn}
+	for _, first := range firsts {
+		prefix := KeyAt(AtDot, first.replica[:])
+		for it.Seek(first.key(AtDot, "")); it.ValidForPrefix(prefix); it.Next() {
+			a, seq, r, ok := CutDot(it.Item().Key())
+			if !ok {
+				continue
+			}
+			if more, err := reader.each(dot{a, seq}, r, fn); !more {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// dotReader reads the cells that keys of the index lead to.
+type dotReader struct {
+	txn    Snapshot
+	last   Ref
+	entity *Entity // of last; successive writes often change one entity
+}
+
+// each calls fn with the cells of one write and entity. The result more is false after an error, and if fn has returned false.
+func (d *dotReader) each(write dot, r Ref, fn func(r Ref, e *Entity, c *Cell) bool) (more bool, err error) {
+	if r != d.last {
+		if d.entity, err = ReadEntity(d.txn, r); err != nil {
+			return false, err
+		}
+		d.last = r
+	}
+	found := false
+	for i := range d.entity.Cells {
+		c := &d.entity.Cells[i]
+		if c.dot() != write {
+			continue
+		}
+		found = true
+		if !fn(r, d.entity, c) {
+			return false, nil
+		}
+	}
+	if !found {
+		return false, fmt.Errorf("index lists a missing cell of %s", r.Kind())
+	}
+	return true, nil
 }

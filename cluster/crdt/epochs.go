@@ -189,9 +189,7 @@ func (s *Store) Includes(digest []byte) (includes bool) {
 		if err != nil || !ours.public().matches(epochs.Proof) || !bytes.Equal(ours.Chain, epochs.Chain) {
 			return err
 		}
-		heads, err := ReadHeads(txn)
-		includes = theirs.isCoveredBy(vectorOf(heads))
-		return err
+		return s.runs.view(txn, func(table runTable) { includes = theirs.isCoveredBy(table, nil) })
 	})
 	return includes && err == nil
 }

@@ -11,6 +11,10 @@ import (
 // returns. A would then keep the entity forever. So A requests all cells from a peer B, by sending an empty digest. If B's version
 // vector covers a cell of A but B did not send that cell, the cell was deleted, and A drops it. The writes that A made while absent
 // stay, because B's vector does not cover them.
+//
+// A finds that out from any delta. With each entry of its vector, the sender states the last write of that replica of which a cell was
+// purged (Head.Purged). A receiver whose own entry is lower has never had that tombstone, and will never get it. The reason does not
+// matter: the members may have stopped waiting for the receiver or never heard of it, or its disk may have been rolled back.
 
 // maxFullDeltas limits how many incoming deltas are tracked at once.
 const maxFullDeltas = 8
@@ -21,6 +25,8 @@ type fullSync struct {
 	restoredFromBackup bool       // the cells came from a backup, so a full sync is needed anyway
 	requested          bool
 	seen               map[uint64]*fullDelta
+	filled             bool   // cells have arrived since the store was opened
+	filledBy           uint64 // the delta from which all cells of other replicas have come; 0: none
 }
 
 // fullDelta is an incoming delta that has been received without gaps so far.
@@ -50,15 +56,37 @@ func (w *fullSync) isRequested() bool {
 func (w *fullSync) request() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.requestLocked()
+}
+
+func (w *fullSync) requestLocked() {
 	if !w.requested {
 		w.requested, w.seen = true, map[uint64]*fullDelta{}
 	}
 }
 
-// observe records the cell hashes of a part, if all earlier parts of its delta were received.
-func (w *fullSync) observe(p part) {
+// hasOnly reports whether a delta has filled an empty store, which then has no cell that the delta's sender has purged.
+func (w *fullSync) hasOnly(delta uint64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	return !w.filled || (w.filledBy == delta && delta != 0)
+}
+
+// observe records the cell hashes of a part, if all earlier parts of its delta were received. The other parameters describe the store
+// before the part is merged.
+func (w *fullSync) observe(p part, hasCells, hasVector bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch w.filled = w.filled || hasCells; {
+	case !w.filled && len(p.cells) > 0:
+		w.filled, w.filledBy = true, p.delta
+	case !w.filled || p.delta == w.filledBy:
+	case !hasVector && p.index == 0: // a join begins again, and this delta has all cells anyway
+		w.filledBy = 0
+		w.requestLocked()
+	case len(p.cells) > 0:
+		w.filledBy = 0
+	}
 	if !w.requested {
 		return
 	}
@@ -126,39 +154,22 @@ func (s *Store) markRestored(t *Tx) {
 	s.fullSync.restoredFromBackup = true
 }
 
-// needsFullSync reports whether members may have purged tombstones that this replica lacks. That can happen if the members stopped
-// waiting for this replica (see the type exclusion), or if this replica acknowledged tombstones and then lost them in a disk
-// rollback. The members' acknowledgements reveal both cases.
-//
-// needsFullSync is called for the last part of a delta, before the vector advances. By then, the delta has delivered the
-// acknowledgements behind any purge that its sender has made.
-func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
+// needsFullSync reports whether this replica may have cells whose tombstones it will never get. It is called for the last part of a
+// delta, before the vector advances.
+func (s *Store) needsFullSync(t *Tx, p *part) bool {
 	if s.fullSync.isRestored() || s.fullSync.isRequested() {
-		return true, nil
+		return true
 	}
-	if !s.newAcks && !slices.ContainsFunc(p.cells, func(r PlacedCell) bool { return r.Ref.Kind() == KindAck }) {
-		return false, nil
+	if len(p.purged) == 0 || !p.received || s.fullSync.hasOnly(p.delta) { // MarkRestored follows the parts of a backup
+		return false
 	}
-	all, err := s.members(t)
-	if err != nil {
-		return false, err
-	}
-	for n, a := range all {
-		said := slices.Concat(a.excluded, a.rolledBack)
-		if n == s.node {
-			said = []exclusion{{node: n, replica: a.replica, seq: a.seq}}
-		}
-		for _, o := range said {
-			if o.node != s.node {
-				continue
-			}
-			if h, err := t.head(o.replica); err != nil || h.Seq < o.seq {
-				return true, err
-			}
+	pending := t.pendingHeads()
+	for a, seq := range p.purged {
+		if s.runs.table.head(a, pending).Seq < seq {
+			return true
 		}
 	}
-	s.newAcks = false
-	return false, nil
+	return false
 }
 
 // endFullSync completes the full sync. t is the transaction that advances the vector.
@@ -208,17 +219,27 @@ func (s *Store) dropPurged(received map[uint64]struct{}, last *part) error {
 	return nil
 }
 
-// DropAll drops the given cells, except those that have been replaced meanwhile.
+// DropAll purges the given cells, except those that have been replaced meanwhile.
 func (t *Tx) DropAll(gone []PlacedCell) error {
 	for _, g := range gone {
 		e, err := t.Entity(g.Ref)
 		if err != nil {
 			return err
 		}
-		if i, ok := e.find(g.Cell.Field); ok && e.Cells[i].Compare(&g.Cell) == 0 {
-			if err := t.drop(g.Ref, e, i); err != nil {
-				return err
-			}
+		i, ok := e.find(g.Cell.Field)
+		if !ok || e.Cells[i].Compare(&g.Cell) != 0 {
+			continue
+		}
+		if err := t.drop(g.Ref, e, i); err != nil {
+			return err
+		}
+		h, err := t.head(g.Cell.Stamp.Replica)
+		if err != nil {
+			return err
+		}
+		if g.Cell.Seq <= h.Seq {
+			h.Purged = max(h.Purged, g.Cell.Seq)
+			t.SetHead(g.Cell.Stamp.Replica, h)
 		}
 	}
 	return nil

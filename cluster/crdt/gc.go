@@ -21,45 +21,42 @@ const (
 	purgeBytes = maxEntity // total size of their entities
 )
 
-// members maps every gateway that was admitted to its last acknowledgement.
+// members maps the gateways that have an admission to their last acknowledgements.
 type members map[gateway.ID]ack
 
-// awaited returns the members whose acknowledgement is needed: those that no other member has excluded.
+// awaited returns the members whose acknowledgement is needed: those that have not departed, and that no other member has excluded.
 func (m members) awaited() (nodes []gateway.ID) {
-	for n, own := range m {
-		out := false
-		for by, a := range m {
-			o, absent := a.exclusionOf(n)
-			out = out || (absent && by != n && !own.ends(o))
-		}
-		if !out {
+	excluded := m.exclusions()
+	for n, a := range m {
+		if _, absent := excluded[n]; !absent && !a.departed {
 			nodes = append(nodes, n)
 		}
 	}
 	return nodes
 }
 
-// unended returns those of the exclusions that their members have not acknowledged yet.
-func (m members) unended(exclusions []exclusion) map[gateway.ID]exclusion {
-	rest := map[gateway.ID]exclusion{}
-	for _, o := range exclusions {
-		if a, ok := m[o.node]; ok && !a.ends(o) {
-			rest[o.node] = o
-		}
-	}
-	return rest
-}
-
-// excluders returns the replicas that have written exclusions of a member.
-func (m members) excluders(n gateway.ID) (replicas []ReplicaID) {
-	for _, a := range m {
-		for _, o := range slices.Concat(a.excluded, a.rolledBack) {
-			if o.node == n {
-				replicas = append(replicas, o.replica)
+// exclusions returns the exclusions that their members have not acknowledged yet. Members that have departed need none.
+func (m members) exclusions() map[gateway.ID][]exclusion {
+	all := map[gateway.ID][]exclusion{}
+	for by, a := range m {
+		for _, o := range a.excluded {
+			if own, ok := m[o.node]; ok && by != o.node && !own.departed && !own.ends(o) {
+				all[o.node] = append(all[o.node], o)
 			}
 		}
 	}
-	return replicas
+	return all
+}
+
+// excluders returns the replicas that have written exclusions of a member, sorted.
+func (m members) excluders(n gateway.ID) (replicas []ReplicaID) {
+	for _, a := range m {
+		if o, ok := a.exclusionOf(n); ok {
+			replicas = append(replicas, o.replica)
+		}
+	}
+	slices.SortFunc(replicas, compareReplicas)
+	return slices.Compact(replicas)
 }
 
 // acknowledgedByAll returns the vector that all awaited members acknowledged, empty if there are none.
@@ -267,7 +264,7 @@ func (s *Store) purgeable() (cut Vector, err error) {
 
 // AcknowledgedByAll returns the vector that all members have acknowledged. To use a member's acknowledgement, this replica must have all
 // writes that the member made before it. A missing write might admit a new member, whose acknowledgement would be needed too. While
-// such a write is missing, the vector is empty and known is false. Missing writes of departed members are ignored.
+// such a write is missing, the vector is empty and known is false.
 func (s *Store) AcknowledgedByAll(txn Snapshot) (cut Vector, known bool, err error) {
 	t := s.NewTx(txn)
 	all, err := s.members(t)
@@ -276,7 +273,7 @@ func (s *Store) AcknowledgedByAll(txn Snapshot) (cut Vector, known bool, err err
 	}
 	for _, n := range all.awaited() {
 		a := all[n]
-		if h, err := t.head(a.replica); err != nil || (h.Seq < a.seq && !a.departed) {
+		if h, err := t.head(a.replica); err != nil || h.Seq < a.seq {
 			return nil, false, err
 		}
 	}
@@ -304,14 +301,12 @@ type ack struct {
 	time         uint64 // hybrid time of the cell
 	acknowledged Vector // the member has every write that this vector covers, or a write that supersedes it
 	excluded     []exclusion
-	rolledBack   []exclusion // members that are still awaited, but must do a full sync
-	departed     bool        // left, removed or evicted
+	departed     bool // left, removed or evicted
 }
 
-// exclusion records that tombstones are purged without waiting for a certain member, because that member has departed or was absent
-// for too long. Another member stores the exclusion in its own acknowledgement cell. The exclusion ends when the excluded member
-// acknowledges a vector that covers this cell. The excluded member has then seen the exclusion, and so knows that it needs a full
-// sync.
+// exclusion records that tombstones are purged without waiting for a member that was absent for too long. Other members store the
+// exclusion in their own acknowledgements. The exclusion ends when the excluded member acknowledges a vector that covers the cell in
+// which the exclusion first appeared.
 type exclusion struct {
 	node    gateway.ID
 	replica ReplicaID
@@ -334,7 +329,6 @@ func (a ack) exclusionOf(n gateway.ID) (exclusion, bool) {
 type wireAck struct {
 	Acknowledged wireVector      `cbor:"1,keyasint"`
 	Excluded     []wireExclusion `cbor:"2,keyasint,omitempty"` // sorted by node
-	RolledBack   []wireExclusion `cbor:"3,keyasint,omitempty"` // sorted by node
 }
 
 type wireExclusion struct {
@@ -361,7 +355,7 @@ func decodeAck(e *Entity) ack {
 	if err != nil {
 		return a
 	}
-	a.acknowledged, a.excluded, a.rolledBack = v, a.decodeExclusions(w.Excluded), a.decodeExclusions(w.RolledBack)
+	a.acknowledged, a.excluded = v, a.decodeExclusions(w.Excluded)
 	return a
 }
 
@@ -379,7 +373,7 @@ func (a ack) decodeExclusions(all []wireExclusion) (out []exclusion) {
 }
 
 func (a ack) encode() ([]byte, error) {
-	w := wireAck{Acknowledged: a.acknowledged.wire(), Excluded: encodeExclusions(a.excluded), RolledBack: encodeExclusions(a.rolledBack)}
+	w := wireAck{Acknowledged: a.acknowledged.wire(), Excluded: encodeExclusions(a.excluded)}
 	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return nil, fmt.Errorf("encode acknowledgement: %w", err)
@@ -421,20 +415,15 @@ func (s *Store) members(t *Tx) (members, error) {
 // acknowledge writes this replica's acknowledgement if it has none yet, if there are unacknowledged tombstones, if a
 // member is to be excluded, or if force is set. A maxAbsence of zero excludes nobody.
 func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
-	return s.acknowledgeWith(t, nil, maxAbsence, force)
-}
-
-// acknowledgeWith is like acknowledge, but also marks members as rolled back.
-func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAbsence time.Duration, force bool) error {
 	all, err := s.members(t)
 	if err != nil {
 		return err
 	}
 	own, admitted := all[s.node]
-	if !admitted {
+	if !admitted || own.departed {
 		return nil
 	}
-	have, awaited := vectorOf(s.heads), all.awaited()
+	have, awaited := s.runs.table.vector(), all.awaited()
 	writers := map[ReplicaID]bool{} // of tombstones
 	old := uint64(0)
 	if maxAbsence > 0 {
@@ -451,8 +440,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
 		for _, n := range awaited {
-			late := all[n].departed || m.cells[0].Stamp.Time < old
-			if n != s.node && late && !m.covered(all[n].acknowledged) {
+			if n != s.node && m.cells[0].Stamp.Time < old && !m.covered(all[n].acknowledged) {
 				out[n], wanted = exclusion{node: n}, true
 			}
 		}
@@ -462,64 +450,26 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAb
 		return err
 	}
 	for _, n := range awaited { // exclude members whose last writes never arrived
-		if a := all[n]; n != s.node && a.seq > 0 && s.heads[a.replica].Seq < a.seq && a.time < old {
+		if a := all[n]; n != s.node && a.seq > 0 && s.runs.table.get(a.replica).Seq < a.seq && a.time < old {
 			out[n], wanted = exclusion{node: n}, true
 		}
 	}
 	if !wanted {
 		return nil
 	}
-	maps.Copy(out, all.unended(own.excluded))
-	toSync := all.unended(own.rolledBack)
-	for n := range rolledBack {
-		toSync[n] = exclusion{node: n}
+	for n, exclusions := range all.exclusions() { // an exclusion must outlast the gateway that has written it
+		first := slices.MinFunc(exclusions, func(a, b exclusion) int { return dot{a.replica, a.seq}.compare(dot{b.replica, b.seq}) })
+		if n != s.node && s.runs.table.get(first.replica).Seq >= first.seq {
+			out[n] = first
+		}
 	}
-	have = acknowledgedPart(have, slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas)))
-	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
+	needed := slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas))
+	return s.writeAck(t, ack{acknowledged: acknowledgedPart(have, s.vector.listed, needed), excluded: slices.Collect(maps.Values(out))})
 }
 
 // needs reports whether a tombstone must not be purged yet, because this replica's clock could create the entity again with a lower
 // generation.
 func (t *Tx) needs(m tombstone) bool { return m.whole && m.cells[0].Generation >= t.Time }
-
-// noteRollback adds a member to t.rolledBack if the member's disk was rolled back. The sign of a rollback is two concurrent
-// acknowledgements from one member: the member wrote the second after losing the first. Other members may have purged tombstones
-// because of the first acknowledgement. The rollback must be recorded now, because the member's next acknowledgement may hide it.
-func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
-	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(gateway.ID{}) {
-		return
-	}
-	unseen := slices.ContainsFunc(gone, func(g Cell) bool { return !c.Saw(&g) })
-	if by := e.Get(fieldAck); !taken && by != nil {
-		unseen = !bytes.Equal(by.Raw, c.Raw) && !by.Saw(&c)
-	}
-	if !unseen {
-		return
-	}
-	if t.rolledBack == nil {
-		t.rolledBack = map[gateway.ID]struct{}{}
-	}
-	t.rolledBack[gateway.ID(r.ID())] = struct{}{}
-}
-
-// syncRolledBack triggers a full sync of each member whose disk was rolled back. If that member is this replica, it marks itself
-// as restored. Any other member is listed as rolled back in this replica's acknowledgement.
-func (s *Store) syncRolledBack(t *Tx) error {
-	if len(t.rolledBack) == 0 {
-		return nil
-	}
-	nodes := t.rolledBack
-	t.rolledBack = nil
-	if _, ok := nodes[s.node]; ok {
-		s.markRestored(t)
-		delete(nodes, s.node)
-	}
-	if len(nodes) == 0 {
-		return nil
-	}
-	s.log.Warn("peers were restored from an older copy of their data; sending a full sync", "gateways", len(nodes))
-	return s.acknowledgeWith(t, nodes, 0, true)
-}
 
 func (s *Store) writeAck(t *Tx, a ack) error {
 	value, err := a.encode()
@@ -529,13 +479,24 @@ func (s *Store) writeAck(t *Tx, a ack) error {
 	return t.Put(ackRef(s.node), fieldAck, value)
 }
 
-// maxAcknowledged limits each of the two kinds of entries in an acknowledgement; see acknowledgedPart.
-const maxAcknowledged = 384
+// LastAcknowledged returns the time of a gateway's last acknowledgement, by that gateway's clock. It is zero if there is none.
+func LastAcknowledged(s Source, n gateway.ID) (time.Time, error) {
+	e, err := s.Entity(ackRef(n))
+	if err != nil || e.Get(fieldAck) == nil {
+		return time.Time{}, err
+	}
+	return e.Get(fieldAck).Stamp.WallTime(), nil
+}
+
+// maxAcknowledged limits each of the three kinds of entries in an acknowledgement; see acknowledgedPart.
+const maxAcknowledged = 256
 
 // acknowledgedPart returns the entries of v that an acknowledgement holds. Those are the first of the needed replicas; the others
-// follow after a purge. It adds the latest runs, because other members may still store tombstones that this replica no longer has.
-func acknowledgedPart(v Vector, needed []ReplicaID) Vector {
-	part := v.latest(maxAcknowledged, maxAcknowledged)
+// follow after a purge. It adds the runs that a digest lists and the newest runs, because other members may still store tombstones
+// that this replica no longer has.
+func acknowledgedPart(v, listed Vector, needed []ReplicaID) Vector {
+	part := v.newest(maxAcknowledged)
+	maps.Copy(part, v.only(listed.latest(listedRuns, maxAcknowledged).replicas()))
 	maps.Copy(part, v.only(needed[:min(len(needed), maxAcknowledged)]))
 	return part
 }

@@ -16,7 +16,7 @@ import (
 //
 //	e ref                      an entity: its cells
 //	d replica seq ref          the entity has cells of that write, see dot.go
-//	h replica                  the head of a replica: seq (8), number of its stored cells (8)
+//	h replica                  the head of a replica, see runs.go
 //	g ref                      a tombstone, see gc.go
 //	W ref field                a cell of this gateway that another replica has displaced, see displaced.go
 //	R replica seq ref field    a cell that names this gateway as its writer, but came from another replica
@@ -39,6 +39,7 @@ var (
 	MetaEpochs       = []byte("mepochs") // see epochs.go
 	MetaEpochSummary = []byte("msummary")
 	MetaRestored     = []byte("mforeign")   // the cells came from a backup, see fullsync.go
+	MetaHeadsVersion = []byte("mheads")     // raised by each transaction that changes a head
 	metaAdvancing    = []byte("madvancing") // the vector is partly advanced, see Store.advanceVector
 )
 
@@ -50,23 +51,6 @@ func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
 
 func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
-
-// Head records how many of a replica's writes this store has.
-type Head struct {
-	Seq   uint64 // every cell up to Seq is stored or superseded
-	Cells uint64 // number of stored cells
-}
-
-func DecodeHead(b []byte) Head {
-	if len(b) != 16 {
-		return Head{}
-	}
-	return Head{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])}
-}
-
-func (h Head) encode() []byte {
-	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), h.Seq), h.Cells)
-}
 
 // Reader reads one state of the store. Get returns nil for a missing key. The returned slice is valid as long as that state is.
 type Reader interface {

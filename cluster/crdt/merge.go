@@ -26,6 +26,7 @@ type part struct {
 	cells     []PlacedCell
 	from      vectorSummary // only in the last part
 	to        Vector        // entries to advance
+	purged    Vector        // Head.Purged of the sender, for the entries of to
 	proof     []byte
 	epochs    *wireEpochs // nil in most parts
 	received  bool        // the part came from another gateway, not from a backup
@@ -34,7 +35,7 @@ type part struct {
 	complete  bool        // set by merge in the last part if all parts were merged; to then has the entries of all parts
 	advancing bool        // set by merge if entries of to are left for another transaction
 	fullSync  bool        // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
-	purged    bool        // the missing cells have been dropped
+	dropped   bool        // the cells that the full sync lacks have been dropped
 }
 
 // DecodePart decodes a part. An error wraps ErrInvalidPart.
@@ -59,7 +60,7 @@ func DecodePart(b []byte) (part, error) {
 		p.from, err = w.From.summary()
 	}
 	if err == nil && w.To != nil {
-		p.to, err = w.To.vector()
+		p.to, p.purged, err = w.heads()
 	}
 	return p, err
 }
@@ -102,7 +103,8 @@ func (s *Store) takePart(p part) (behind bool, err error) {
 	} else if ok {
 		return false, err
 	}
-	s.fullSync.observe(p)
+	hasCells, hasVector := s.runs.state()
+	s.fullSync.observe(p, hasCells, hasVector)
 	gap, err := s.mergePart(p)
 	if errors.Is(err, disk.ErrReadOnly) { // retry: a local change in the same group may have caused the refusal
 		gap, err = s.mergePart(p)
@@ -133,7 +135,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	if err == nil && p.advancing {
 		return s.mergePart(p)
 	}
-	if err == nil && p.fullSync && !p.purged {
+	if err == nil && p.fullSync && !p.dropped {
 		kept := s.fullSync.hashesOf(&p)
 		if kept == nil {
 			return true, nil // another delta completed the full sync meanwhile
@@ -141,7 +143,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 		if err := s.dropPurged(kept, &p); err != nil {
 			return false, err
 		}
-		p.purged = true
+		p.dropped = true
 		if behind, err = s.mergePart(p); err == nil && !behind {
 			err = s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
 		}
@@ -179,7 +181,7 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if err := s.detectClone(t, p); err != nil {
 		return false, err
 	}
-	if err := errors.Join(s.syncRolledBack(t), t.listConflicts()); err != nil {
+	if err := t.listConflicts(); err != nil {
 		return false, err
 	}
 	if p.cellsOnly {
@@ -199,17 +201,20 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 
 // advanceVector raises up to MaxReplicas entries of the vector after a complete delta, and sets p.advancing if more are left.
 func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
-	ours := t.vector(s.heads)
-	if !p.from.isCoveredBy(ours) { // the sender has omitted every cell that p.from covers
+	ours, pending := s.runs.table, t.pendingHeads()
+	if !p.from.isCoveredBy(ours, pending) { // the sender has omitted every cell that p.from covers
 		return true, nil
 	}
-	due := p.to.above(ours).replicas()
-	for _, a := range due[:min(len(due), MaxReplicas)] {
-		h, err := t.head(a)
-		if err != nil {
-			return false, err
+	var due []ReplicaID
+	for a, seq := range p.to {
+		if seq > ours.head(a, pending).Seq {
+			due = append(due, a)
 		}
-		h.Seq = p.to[a]
+	}
+	slices.SortFunc(due, compareRuns)
+	for _, a := range due[:min(len(due), MaxReplicas)] {
+		h := ours.head(a, pending)
+		h.Seq, h.Purged = p.to[a], max(h.Purged, p.purged[a])
 		t.SetHead(a, h)
 	}
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must cause a full sync.
@@ -230,13 +235,10 @@ func (t *Tx) isCovered(c *Cell) (bool, error) {
 // mayAdvance reports whether the vector may advance after a complete delta. It returns false while this replica needs a full
 // sync. If the delta is itself the full sync, mayAdvance sets p.fullSync.
 func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
-	if p.purged {
+	if p.dropped {
 		return true, s.endFullSync(t)
 	}
-	forgot, err := s.needsFullSync(t, p)
-	if err != nil {
-		return false, err
-	}
+	forgot := s.needsFullSync(t, p)
 	if p.fullSync = s.fullSync.hashesOf(p) != nil; p.fullSync {
 		return false, nil
 	}
@@ -281,8 +283,8 @@ type incomingDeltas struct {
 }
 
 type incomingDelta struct {
-	next uint64 // next part expected
-	to   Vector // entries from the parts before the last
+	next       uint64 // next part expected
+	to, purged Vector // entries from the parts before the last
 }
 
 // advance reports whether all parts up to p were received. Parts may be repeated. If p is the last part, advance completes it.
@@ -297,8 +299,10 @@ func (in *incomingDeltas) advance(p *part) bool {
 	d.next, p.complete = max(d.next, p.index+1), p.last
 	if !p.last {
 		maps.Copy(d.to, p.to)
+		maps.Copy(d.purged, p.purged)
 	} else if len(d.to) > 0 {
 		maps.Copy(p.to, d.to)
+		maps.Copy(p.purged, d.purged)
 		in.drop(p.delta) // frees the entries
 	}
 	return true
@@ -324,7 +328,7 @@ func (in *incomingDeltas) begin(id uint64) *incomingDelta {
 	if len(in.order) == maxDeltas {
 		in.drop(in.order[0])
 	}
-	in.byID[id], in.order = &incomingDelta{to: Vector{}}, append(in.order, id)
+	in.byID[id], in.order = &incomingDelta{to: Vector{}, purged: Vector{}}, append(in.order, id)
 	return in.byID[id]
 }
 
@@ -417,7 +421,7 @@ func (s *Store) renewIncarnation() error {
 			if err != nil {
 				return err
 			}
-			h.Seq = 0
+			h.Seq, h.Purged = 0, 0
 			t.SetHead(old, h)
 			return t.rewrite(cells)
 		})

@@ -129,21 +129,16 @@ const MaxMissing = 10_000
 // Missing compares this replica with the replica that has the given digest. It returns the number of cells that the other
 // replica lacks, up to MaxMissing, and the number of writes by which the other replica is ahead.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
-	theirs, err := s.ExpandDigest(digest)
-	if err != nil {
-		return 0, 0, err
-	}
 	err = s.View(func(txn Snapshot) error {
-		heads, err := ReadHeads(txn)
+		err := s.compare(txn, digest, func(theirs vectorSummary, ours runTable) {
+			for a, seq := range theirs.listed {
+				ahead += seq - min(seq, ours.get(a).Seq)
+			}
+		})
 		if err != nil {
 			return err
 		}
-		for a, seq := range theirs {
-			if mine := heads[a].Seq; mine < seq {
-				ahead += seq - mine
-			}
-		}
-		return EachDot(txn, nil, theirs, func(Ref, *Entity, *Cell) bool {
+		return s.EachMissing(txn, digest, func(Ref, *Entity, *Cell) bool {
 			cells++
 			return cells < MaxMissing
 		})
@@ -179,7 +174,7 @@ func (s *Store) Mark() Mark { return *s.mark.Load() }
 func (m Mark) In(digest []byte) bool {
 	theirs, _, err := decodeDigest(digest)
 	v := theirs.listed
-	if m.seq > 0 && v[m.replica] == 0 && theirs.earlier[m.replica.Node()] != 0 {
+	if m.seq > 0 && v[m.replica] == 0 && theirs.rangeOf(m.replica) < len(theirs.ranges) {
 		v, err = m.store.ExpandDigest(digest)
 	}
 	return err == nil && v[m.replica] >= m.seq

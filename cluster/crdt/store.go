@@ -11,6 +11,7 @@ import (
 	"io"
 	"log/slog"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -23,8 +24,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 4 were never released.
-const Format = 5
+// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 5 were never released.
+const Format = 6
 
 var (
 	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
@@ -105,17 +106,16 @@ type Store struct {
 	gate    gate
 	volume  *disk.Volume
 	unsaved unsavedWrites
+	runs    publishedRuns
 
 	// The committer's state, loaded by Open.
-	heads     map[ReplicaID]Head
-	vector    vectorSummary // of heads
+	vector    vectorSummary // of runs
 	stateHash uint64
 	lastTime  uint64 // hybrid time of the last transaction
 	incoming  incomingDeltas
 	pipeline  pipeline
 	conflicts uint64 // number of listed conflicts
 	purgeDue  bool   // there may be tombstones to purge
-	newAcks   bool   // acknowledgements arrived since needsFullSync last checked them
 
 	summary epochSummary // as committed
 
@@ -138,7 +138,6 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		schema: schema, dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.Random, part: MaxPart,
 		requests: make(chan *request), raise: make(chan struct{}, 1), changed: make(chan struct{}, 1),
 		closing: make(chan struct{}), stopped: make(chan struct{}),
-		heads: map[ReplicaID]Head{},
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
 	if err := s.load(cfg.Now, cfg.Monotonic); err != nil {
@@ -149,33 +148,51 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 	return s, nil
 }
 
-// incarnationStep bounds the random amount by which an incarnation exceeds the one before.
-const incarnationStep = 1 << 40
+const (
+	incarnationStep = 1 << 40 // bounds the random amount by which an incarnation exceeds the one before
+	// forgedIncarnation is more than millions of starts reach. Greater incarnations of other gateways are not followed, so that a
+	// thief cannot make the number overflow.
+	forgedIncarnation = 1 << 63
+)
 
-// newIncarnation draws an incarnation above those of this gateway's known runs, so that digests list the new run. The step is random
-// because a disk that was rolled back has forgotten some runs.
+// newIncarnation draws an incarnation above those of all known runs. So digests list the new run, and the order of incarnations is
+// roughly the order of the starts. The step is random because a disk that was rolled back has forgotten some runs.
 func (s *Store) newIncarnation() {
 	var b [8]byte
 	_, _ = io.ReadFull(s.random, b[:]) // never fails, crypto/rand
 	s.replica.Store(new(NewReplicaID(s.node, s.lastIncarnation()+1+binary.BigEndian.Uint64(b[:])%incarnationStep)))
 }
 
-// lastIncarnation returns the greatest known incarnation of this gateway, or 0.
-func (s *Store) lastIncarnation() (last uint64) {
-	for a, h := range s.heads {
-		if a.Node() == s.node && h.Seq > 0 { // a base resets the heads that a thief has forged
-			last = max(last, a.Incarnation())
+// lastIncarnation returns the incarnation that the next one must exceed, or 0.
+func (s *Store) lastIncarnation() uint64 {
+	for _, r := range slices.Backward(s.runs.table) {
+		if r.Seq > 0 && (r.id.Node() == s.node || r.id.Incarnation() < forgedIncarnation) { // a base resets forged heads
+			return r.id.Incarnation()
 		}
 	}
-	return last
+	return 0
 }
 
-// needsGreaterIncarnation reports whether runs that the disk had forgotten have pushed the current run out of the digest. Each write
-// would then change the hash of this gateway's earlier runs, and all cells of those runs would be sent again.
+// needsGreaterIncarnation reports whether the current run would sort among old ones. A store that has just joined has drawn its
+// incarnation without knowing any. And runs that the disk had forgotten may push the current run out of the digest's list: each write
+// would then change the hash of a range, and all cells of that range would be sent again.
 func (s *Store) needsGreaterIncarnation() bool {
-	own := s.Replica()
-	unlisted := s.heads[own].Seq > 0 && s.vector.listed[own] == 0 && s.vector.earlier[s.node] != 0
-	return unlisted && s.lastIncarnation() < math.MaxUint64-incarnationStep // only a forged incarnation is that great
+	own, last := s.Replica(), s.lastIncarnation()
+	if last >= math.MaxUint64-incarnationStep || last <= own.Incarnation() { // only a forged incarnation is that great
+		return false
+	}
+	if s.runs.table.get(own).Seq == 0 {
+		return true
+	}
+	if s.vector.listed[own] > 0 {
+		return false
+	}
+	for a := range s.vector.listed {
+		if a.Node() == s.node && a.Incarnation() > own.Incarnation() {
+			return true
+		}
+	}
+	return false
 }
 
 // load initializes the in-memory state, and writes the format version to a new store.
@@ -207,9 +224,10 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 		if s.summary, err = readSummary(txn); err != nil {
 			return err
 		}
-		heads, err := ReadHeads(txn)
-		s.heads = heads
-		return err
+		if err := s.schema.Reading(txn); err != nil { // for Schema.Departed
+			return err
+		}
+		return s.runs.load(txn)
 	})
 	if err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)
@@ -222,8 +240,8 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 			return fmt.Errorf("open store %s: %w", s.dir, err)
 		}
 	}
-	s.purgeDue, s.newAcks = true, true
-	s.clock, s.vector = newClock(now, monotonic, ceiling), vectorOf(s.heads).summary()
+	s.purgeDue = true
+	s.clock, s.vector = newClock(now, monotonic, ceiling), s.runs.table.summary(s.schema.Departed)
 	s.clock.loadDates(dates)
 	s.newIncarnation()
 	s.mark.Store(&Mark{})
@@ -233,25 +251,29 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 
 // remember updates the in-memory state after a commit.
 func (s *Store) remember(group Overlay) {
-	summarize := false
-	for k, v := range group {
-		switch k[0] {
-		case AtHead:
-			a, h := ReplicaID([]byte(k[1:])), DecodeHead(v)
-			if s.vector.listed[a] > 0 && h.Seq > 0 {
-				s.vector.listed[a] = h.Seq
-			} else if h.Seq != s.heads[a].Seq {
-				summarize = true
-			}
-			s.heads[a] = h
-		case AtEntity:
-			if r := Ref(k[1:]); r.Kind() == KindAck || s.schema.Kinds.Of(r).Membership {
-				s.purgeDue, s.newAcks = true, true
-			}
+	summarize, heads := false, headsIn(group)
+	for a, h := range heads {
+		if s.vector.listed[a] > 0 && h.Seq > 0 {
+			s.vector.listed[a] = h.Seq
+		} else if h.Seq != s.runs.table.get(a).Seq {
+			summarize = true
+		}
+	}
+	if len(heads) > 0 {
+		s.runs.update(heads, binary.BigEndian.Uint64(group[string(MetaHeadsVersion)]))
+	}
+	for k := range group {
+		if k[0] != AtEntity {
+			continue
+		}
+		if r := Ref(k[1:]); s.schema.Kinds.Of(r).Membership {
+			s.purgeDue, summarize = true, true
+		} else if r.Kind() == KindAck {
+			s.purgeDue = true
 		}
 	}
 	if summarize {
-		s.vector = vectorOf(s.heads).summary()
+		s.vector = s.runs.table.summary(s.schema.Departed)
 	}
 	if v, ok := group[string(MetaStateHash)]; ok {
 		s.stateHash = binary.BigEndian.Uint64(v)
@@ -272,8 +294,8 @@ func (s *Store) publishState() {
 		v = vectorSummary{}
 	}
 	s.digest.Store(new(encodeDigest(v, s.stateHash, s.summary.public())))
-	if own := s.Replica(); s.heads[own].Seq > 0 { // else the last write is that of the previous incarnation, if any
-		s.mark.Store(&Mark{s, own, s.heads[own].Seq})
+	if own := s.runs.table.get(s.Replica()); own.Seq > 0 { // else the last write is that of the previous incarnation, if any
+		s.mark.Store(&Mark{s, own.id, own.Seq})
 	}
 }
 
@@ -363,8 +385,11 @@ type Schema struct {
 
 	// MayWrite returns an error if local writes of a kind are not allowed.
 	MayWrite func(kind string) error
-	// Members returns every gateway that was admitted, and whether it has departed. Tombstones are kept until the members have
-	// acknowledged them.
+	// Departed reports whether a gateway has departed, as of the last call of Committed or Reading. Digests list the runs of the other
+	// gateways. It is called for each run, so it must be fast.
+	Departed func(gateway.ID) bool
+	// Members returns the gateways that have an admission, and whether each has departed. Tombstones are kept until the members
+	// have acknowledged them.
 	Members func(Source) (departed map[gateway.ID]bool, err error)
 	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
@@ -408,7 +433,7 @@ type Kind struct {
 	NoFutureStamps bool // an edit does not inherit a stamp that is far in the future; see maxClockLead
 	NotSetAside    bool // a write that another replica displaces is not set aside: it is of no interest, or a secret
 	NotRestored    bool // RestorePart skips live entities, which may have been deleted since the backup
-	Membership     bool // a change may alter the result of Schema.Members
+	Membership     bool // a change may alter the results of Schema.Members and Schema.Departed
 
 	// Flags returns the flags of a field. If it is nil, no field has any.
 	Flags func(field string) Flags

@@ -1,9 +1,5 @@
 package crdt
 
-import (
-	"gatemesh/internal/gateway"
-)
-
 // TestHooks exposes store internals to simulators and fault injection in other packages.
 type TestHooks struct{ Store *Store }
 
@@ -46,16 +42,6 @@ func (TestHooks) Purge(t *Tx, gone ...Ref) error {
 		}
 	}
 	return nil
-}
-
-// Excludes reports whether the acknowledgement of one member excludes another member.
-func (TestHooks) Excludes(s Source, by, member gateway.ID) (bool, error) {
-	e, err := s.Entity(ackRef(by))
-	if err != nil {
-		return false, err
-	}
-	_, excluded := decodeAck(e).exclusionOf(member)
-	return excluded, nil
 }
 
 // TxAfter returns a transaction that sees the uncommitted writes of its own group and of the group being committed. It also

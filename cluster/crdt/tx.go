@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-
-	"gatemesh/internal/gateway"
 )
 
 // Tx is one transaction in the committer. It sees the writes of earlier transactions in its group.
@@ -20,16 +18,15 @@ type Tx struct {
 	Time       uint64 // hybrid time of local writes
 	stampLimit uint64 // maximum stamp of local writes; see maxClockLead
 
-	seq        uint64          // sequence number of this transaction's local writes; 0 before the first write
-	written    int             // bytes of local cells
-	before     map[Ref]*Entity // entities as they were before the transaction
-	entities   map[Ref]*Entity
-	refs       map[Ref]struct{}        // changed entities
-	heads      map[ReplicaID]txHead    // heads read so far; finish writes the changed ones
-	hashes     uint64                  // XOR of the hashes of added and removed cells
-	losses     []PlacedCell            // writes that lost to concurrent ones
-	applied    func()                  // see OnApplied; may be nil
-	rolledBack map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
+	seq      uint64          // sequence number of this transaction's local writes; 0 before the first write
+	written  int             // bytes of local cells
+	before   map[Ref]*Entity // entities as they were before the transaction
+	entities map[Ref]*Entity
+	refs     map[Ref]struct{}     // changed entities
+	heads    map[ReplicaID]txHead // heads read so far; finish writes the changed ones
+	hashes   uint64               // XOR of the hashes of added and removed cells
+	losses   []PlacedCell         // writes that lost to concurrent ones
+	applied  func()               // see OnApplied; may be nil
 
 	receiving bool // the cell that is being applied comes from another replica
 	dry       bool // in a dry run, cells are not hashed
@@ -186,7 +183,7 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	if err != nil {
 		return err
 	}
-	h.Cells += uint64(n)
+	h.Cells, h.Last = h.Cells+uint64(n), max(h.Last, c.Seq)
 	t.SetHead(c.Stamp.Replica, h)
 	if !t.dry {
 		t.hashes ^= c.Hash(r)
@@ -210,32 +207,23 @@ func (t *Tx) head(a ReplicaID) (Head, error) {
 	return DecodeHead(b), nil
 }
 
-// vector returns the version vector as t sees it, given the published heads.
-func (t *Tx) vector(published map[ReplicaID]Head) Vector {
-	v := vectorOf(published)
-	committing, _ := t.read.(layered)
-	for _, writes := range []Overlay{committing.over, t.group} {
-		for k, head := range writes {
-			if k[0] == AtHead {
-				v[ReplicaID([]byte(k[1:]))] = DecodeHead(head).Seq
-			}
-		}
-	}
-	for a, h := range t.heads {
-		v[a] = h.Seq
-	}
-	maps.DeleteFunc(v, func(_ ReplicaID, seq uint64) bool { return seq == 0 })
-	return v
-}
-
 func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }
 
 // storeAccounts writes the heads and the state hash.
 func (t *Tx) storeAccounts() error {
+	changed := false
 	for a, h := range t.heads {
 		if h.changed {
 			t.SetKey(HeadKey(a), h.encode())
+			changed = true
 		}
+	}
+	if changed {
+		version, err := ReadNumber(t, MetaHeadsVersion)
+		if err != nil {
+			return err
+		}
+		t.SetNumber(MetaHeadsVersion, version+1)
 	}
 	if t.hashes == 0 {
 		return nil

@@ -43,39 +43,73 @@ func cellsFor(t *testing.T, to, from *Store) (n int) {
 	return n
 }
 
+// tableOf returns the table of a vector.
+func tableOf(v Vector) runTable {
+	heads := map[ReplicaID]Head{}
+	for a, seq := range v {
+		heads[a] = Head{Seq: seq}
+	}
+	return runTable{}.with(heads)
+}
+
 func TestSummaryLaws(t *testing.T) {
 	replica := rapid.Custom(func(t *rapid.T) ReplicaID {
-		return NewReplicaID(testNode(rapid.IntRange(0, 1).Draw(t, "gateway")), rapid.Uint64Range(0, 9).Draw(t, "run"))
+		return NewReplicaID(testNode(rapid.IntRange(0, 3).Draw(t, "gateway")), rapid.Uint64Range(0, 12).Draw(t, "run"))
 	})
+	departed := func(n gateway.ID) bool { return n == testNode(0) || n == testNode(1) }
 	rapid.Check(t, func(t *rapid.T) {
-		sender := Vector(rapid.MapOfN(replica, rapid.Uint64Range(1, 3), 5, 14).Draw(t, "sender"))
-		reader := maps.Clone(sender)
-		maps.Copy(reader, rapid.MapOfN(replica, rapid.Uint64Range(0, 3), 0, 3).Draw(t, "differences"))
-		reader = reader.above(nil)
-		summary := must(sender.summary().wire().summary())
-		if v, _ := summary.expand(sender); !maps.Equal(v, sender) {
+		sender := Vector(rapid.MapOfN(replica, rapid.Uint64Range(1, 3), 5, 30).Draw(t, "sender"))
+		differences := rapid.MapOfN(replica, rapid.Uint64Range(0, 3), 0, 3).Draw(t, "differences")
+		reader, pending := maps.Clone(sender), map[ReplicaID]Head{}
+		for a, seq := range differences {
+			reader[a], pending[a] = seq, Head{Seq: seq}
+		}
+		summary := must(tableOf(sender).summary(departed).wire().summary())
+		if v := summary.expand(tableOf(sender)); !maps.Equal(v, sender) {
 			t.Fatalf("an equal reader gets %v", v)
 		}
-		v, confirmed := summary.expand(reader)
-		if len(v.above(sender)) > 0 || !confirmed.isCoveredBy(sender) {
+		v, difference := summary.expand(tableOf(reader)), tableOf(reader).differenceTo(summary)
+		if len(v.above(sender)) > 0 || !difference.from.isCoveredBy(tableOf(sender), nil) {
 			t.Fatalf("the reader assumes %v", v)
 		}
-		if summary.isCoveredBy(reader) && len(sender.above(reader)) > 0 {
+		for a := range reader.above(sender) {
+			if difference.heads[a].Seq != reader[a] {
+				t.Fatalf("the reader does not send %x", a)
+			}
+		}
+		covered := summary.isCoveredBy(tableOf(reader), nil)
+		if covered && len(sender.above(reader)) > 0 {
 			t.Fatal("the reader lacks writes, but covers the summary")
 		}
+		if summary.isCoveredBy(tableOf(sender), pending) != covered {
+			t.Fatal("pending heads count otherwise than committed ones")
+		}
 	})
+}
+
+// Departed gateways add next to nothing to a digest, and a disagreement on a recent one concerns few others.
+func TestSummaryOfDepartedGateways(t *testing.T) {
+	v := vectorOfRuns(10_000, 1, 7)
+	summary := tableOf(v).summary(func(n gateway.ID) bool { return n != testNode(0) })
+	if digest := encodeDigest(summary, 1, epochSummary{}); len(digest) > 200 {
+		t.Errorf("digest of %d bytes", len(digest))
+	}
+	v[NewReplicaID(testNode(9990), 9990)]++
+	if d := tableOf(v).differenceTo(summary); len(d.heads) != 16 {
+		t.Errorf("%d runs are sent again", len(d.heads))
+	}
 }
 
 func TestLargestVectorsFit(t *testing.T) {
 	v := vectorOfRuns(2*MaxReplicas, 4, MaxCount-1)
 	epochs := epochSummary{make([]byte, proofSize), make([]byte, proofSize), make([]epoch.ID, maxAwaited)}
-	_, _, err := decodeDigest(encodeDigest(v.summary(), math.MaxUint64, epochs))
+	_, _, err := decodeDigest(encodeDigest(tableOf(v).summary(testSchema().Departed), math.MaxUint64, epochs))
 	check(t, err)
 	if b := v.Encode(); len(b) > MaxValue || len(must(DecodeVector(b))) != MaxReplicas {
 		t.Errorf("vector of %d bytes", len(b))
 	}
-	a := ack{acknowledged: vectorOfRuns(2, maxAcknowledged, math.MaxUint32)}
-	for i := range 800 { // the limit in docs/design/replication.md
+	a := ack{acknowledged: vectorOfRuns(3, maxAcknowledged, math.MaxUint32)}
+	for i := range 800 { // absent members
 		a.excluded = append(a.excluded, exclusion{node: testNode(i), seq: math.MaxUint32})
 	}
 	if b := must(a.encode()); len(b) > MaxValue {
@@ -107,7 +141,7 @@ func TestManyRuns(t *testing.T) {
 
 		converge(t, a, b)
 		restart(t, a, 1)
-		if n := cellsFor(t, b, a); n != 1 || len(a.Digest()) > 200 {
+		if n := cellsFor(t, b, a); n != 1 || len(a.Digest()) > 300 {
 			t.Errorf("one write takes %d cells and a digest of %d bytes", n, len(a.Digest()))
 		}
 		converge(t, a, b, absent)

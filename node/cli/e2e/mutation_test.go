@@ -110,13 +110,18 @@ var mutations = []mutation{
 	}),
 	foundBySimulator("vector moved with the first part", []sourceEdit{
 		{"cluster/crdt/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
-		{"cluster/crdt/delta.go", "	to := ours.above(from)\n", "	to := ours.above(from)\n	f, o := confirmed.wire(), to.wire()\n	p.every = wirePart{Last: true, From: &f, To: &o}\n"},
+		{
+			"cluster/crdt/delta.go", "	if cloned {\n",
+			"	p.every = partWithHeads(slices.SortedFunc(maps.Keys(missing.heads), compareReplicas), missing.heads)\n" +
+				"	p.every.Last, p.every.From = true, new(missing.from.wire())\n	if cloned {\n",
+		},
 		{"cluster/crdt/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
 	}),
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
-		{"cluster/crdt/delta.go", "	if err := p.addMissing(txn, from); err != nil {", "	if err := p.addMissing(txn, from, heads); err != nil {"},
-		{"cluster/crdt/delta.go", "addMissing(txn Snapshot, from Vector) error {", "addMissing(txn Snapshot, from Vector, heads map[ReplicaID]Head) error {"},
-		{"cluster/crdt/delta.go", "		packErr = p.add(r, c)\n", "		if c.Seq <= heads[c.Stamp.Replica].Seq {\npackErr = p.add(r, c)\n}\n"},
+		{"cluster/crdt/summary.go", "r.Cells > 0 && r.Last > covered", "r.Cells > 0 && r.Seq > covered"},
+	}),
+	foundBySimulator("purges not announced", []sourceEdit{
+		{"cluster/crdt/fullsync.go", "		if g.Cell.Seq <= h.Seq {\n", "		if false {\n"},
 	}),
 	foundBySimulator("collection by time", []sourceEdit{
 		{"cluster/crdt/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},

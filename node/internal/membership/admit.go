@@ -40,8 +40,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if _, evicted := m.store.Evicted(id); evicted {
 		return mesh.ErrEvicted
 	}
-	removals := m.store.Removals()
-	if _, removed := removals[id]; removed {
+	if _, removed := m.store.Removed(id); removed {
 		return mesh.ErrRemoved
 	}
 	if m.store.Departed(id) {
@@ -55,7 +54,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return errors.New("not admitted, and its admission statement is about another gateway")
 	}
 	_, evicted := m.store.Evicted(gateway.IDOf(sponsor))
-	if _, removed := removals[gateway.IDOf(sponsor)]; evicted || removed {
+	if _, removed := m.store.Removed(gateway.IDOf(sponsor)); evicted || removed {
 		m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
 		return mesh.ErrSuspended
 	}

@@ -314,8 +314,7 @@ func (m *Manager) storedEviction() (datadir.Eviction, bool) {
 	if v, evicted := m.store.Evicted(m.self); evicted {
 		return datadir.Eviction{At: v.At}, true
 	}
-	removals := m.store.Removals()
-	at, removed := removals[m.self]
+	at, removed := m.store.Removed(m.self)
 	return datadir.Eviction{At: at, Removed: removed}, removed
 }
 

@@ -211,7 +211,7 @@ func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster
 	m.cfg.Publish(api.Event{Kind: api.EventRotated, GatewayID: m.self.String(), Text: fmt.Sprintf(format, kind, id)})
 }
 
-// blockEvicted disconnects the members that were evicted or removed.
+// blockEvicted disconnects the members that were evicted, removed or forgotten.
 func (m *Manager) blockEvicted() {
 	evictions := m.store.Evictions()
 	ids := make([]gateway.ID, len(evictions))
@@ -221,5 +221,5 @@ func (m *Manager) blockEvicted() {
 	for n := range m.store.Removals() {
 		ids = append(ids, n)
 	}
-	m.mesh.Block(ids...)
+	m.mesh.Block(append(ids, m.store.Forgotten()...)...)
 }

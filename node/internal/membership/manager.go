@@ -226,7 +226,7 @@ func (m *Manager) Run(ctx context.Context) error {
 func (m *Manager) OnChange(refs []cluster.Ref) {
 	members := false
 	for _, r := range refs {
-		members = members || slices.Contains([]string{"admission", "key", "ring"}, r.Kind)
+		members = members || slices.Contains([]string{"admission", "forgotten", "key", "ring"}, r.Kind)
 		if r.Kind == "gateway" && r.ID == m.self.String() {
 			loop.Wake(m.entryChanged)
 		}

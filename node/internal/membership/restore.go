@@ -264,10 +264,6 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 			"the store cannot be used with a new key: %w", err)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)
-	// Members may have purged tombstones without the old identity. Their records of that do not name the new identity.
-	if err := m.store.MarkRestored(ctx); err != nil {
-		return fmt.Errorf("request a full sync: %w", err)
-	}
 	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, c.ID, old.Name, m.cfg.Now()); err != nil {
 		return err
 	}

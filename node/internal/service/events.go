@@ -197,7 +197,7 @@ func (s *Service) completeEvent(e *api.Event) (ok bool) {
 			return true
 		}
 		e.Kind = api.EventReset
-		if removed := s.store.Removals(); !removed[id].IsZero() {
+		if _, removed := s.store.Removed(id); removed {
 			g, _ = s.store.Gateway(id) // on error, the name stays empty
 			e.Kind, e.Gateway = api.EventRemoved, g.Name
 		}

@@ -43,6 +43,9 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 		return g.Node, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
 			"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
 	}
+	if n, malformed := gateway.ParseID(ref); malformed == nil && errors.Is(err, cluster.ErrNotFound) && s.store.Departed(n) {
+		return n, nil // only the ID of a forgotten gateway is left
+	}
 	if err == nil && g.Node == s.self {
 		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
 		return g.Node, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)

@@ -132,14 +132,19 @@ func (m *Monitor) alert(kind alertKind, peer gateway.ID, active bool, text strin
 	m.cfg.Publish(event)
 }
 
-// acknowledge periodically records which tombstones this gateway has. A tombstone is deleted once all members have it.
+// acknowledge periodically deletes the records of departed gateways, and records which tombstones this gateway has. A tombstone is
+// purged once all members have it.
 func (m *Monitor) acknowledge(ctx context.Context) {
 	for {
 		period := min(acknowledgeInterval, m.cfg.Horizon/10)
 		if loop.Sleep(ctx, period/2+rand.N(period)) != nil {
 			return
 		}
-		err := m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon)
+		err := m.cfg.Store.ForgetDeparted(ctx)
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
+			m.cfg.Log.Warn("cannot forget departed gateways", "err", err)
+		}
+		err = m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon)
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
 			m.cfg.Log.Warn("cannot acknowledge deletions", "err", err)
 		}

@@ -1,0 +1,286 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
+)
+
+// pool ages a store as a pool does that replaces ten ephemeral gateways a day. A store for each would copy all data, so the one store
+// also writes what those gateways write, each under a run of its own.
+type pool struct {
+	t      testing.TB
+	store  *Store
+	move   func(time.Duration) // advances the store's clock
+	joined int
+}
+
+// poolNode returns the ID of the pool's i-th gateway.
+func poolNode(i int) gateway.ID { return memberNode(1000 + i) }
+
+// join admits the next gateway, which then writes its record, its key status and its acknowledgement.
+func (p *pool) join(sponsor gateway.ID) (n gateway.ID, run crdt.ReplicaID) {
+	ctx, s := WithActor(p.t.Context(), Actor{Name: "pool"}), p.store
+	key, name := testSigner(1000+p.joined).Public().(ed25519.PublicKey), fmt.Sprint("pool-", p.joined)
+	n = gateway.IDOf(key)
+	run = crdt.NewReplicaID(n, s.Replica().Incarnation()+1+uint64(p.joined))
+	p.joined++
+	check(p.t, s.Admit(ctx, Admission{Key: key, Name: name, Sponsor: sponsor, At: s.Now(), Statement: make([]byte, 170)}))
+	check(p.t, s.update(ctx, func(t *tx) error {
+		t.Replica = run
+		err := t.editGateway(n, func(g *Gateway) {
+			g.Name, g.Hostname, g.Public, g.Ephemeral, g.Started = name, name, "192.0.2.1:51820", true, s.Now()
+			g.Mesh, g.OS, g.Arch, g.Version = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7946")}, "linux", "amd64", "0.1.0"
+		})
+		return errors.Join(err, t.Put(keyStatusRef(n), fieldKeyStatus, make([]byte, 80)),
+			t.Put(crdt.RefOf(crdt.KindAck, n[:]), "have", make([]byte, 7000)))
+	}))
+	return n, run
+}
+
+// replace lets n gateways come and go: most leave, and each third is removed. The store does its periodic work once a day.
+func (p *pool) replace(n int) {
+	ctx := WithActor(p.t.Context(), Actor{Name: "pool"})
+	for range n {
+		node, run := p.join(p.store.node)
+		p.move(24 * time.Hour / 10)
+		if p.joined%3 == 0 {
+			check(p.t, p.store.RemoveGateway(ctx, node))
+		} else {
+			check(p.t, p.store.update(ctx, func(t *tx) error {
+				t.Replica = run
+				return t.Write(admissionRef(node), cell{Field: fieldLeft, Rank: 1})
+			}))
+		}
+		if p.joined%10 == 0 {
+			p.tidy()
+		}
+	}
+}
+
+// tidy does the store's periodic work.
+func (p *pool) tidy() {
+	const retention = 90 * 24 * time.Hour
+	ctx := p.t.Context()
+	_, err := p.store.CutAudit(ctx, retention, retention)
+	check(p.t, errors.Join(err, p.store.ForgetDeparted(ctx), p.store.AcknowledgeTombstones(ctx, DefaultMaxAbsence)))
+	settled([]*Store{p.store})
+}
+
+func (c *crew) pool(s *Store) *pool { return &pool{t: c.t, store: s, move: c.clock.move} }
+
+// countEntities returns the number of stored entities of a kind, tombstones included.
+func countEntities(t testing.TB, s *Store, kind string) (n int) {
+	check(t, s.Each(kind, func([]byte, *entity) error { n++; return nil }))
+	return n
+}
+
+func deltaSize(t testing.TB, from *Store, digest []byte) (n int) {
+	for _, p := range parts(t, storeState{from}, digest) {
+		n += len(p)
+	}
+	return n
+}
+
+// The records of departed gateways do not pile up, and a write takes about as many bytes as in a new cluster.
+func TestDepartedAreForgotten(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 1)
+	a, departed := c.all[0], testenv.Size(100, 2000)
+	p := c.pool(a)
+	p.replace(departed)
+	c.clock.move(100 * 24 * time.Hour)
+	p.tidy()
+	p.tidy()
+	for _, kind := range []string{kindAdmission, kindGateway, kindAuditCut} {
+		if n := countEntities(t, a, kind); n < keptDeparted || n > keptDeparted+forgottenBatch+2 {
+			t.Errorf("%d entities of the kind %s", n, kind)
+		}
+	}
+	if acks, statuses := countEntities(t, a, crdt.KindAck), countEntities(t, a, kindKeyStatus); acks != 1 || statuses != 0 {
+		t.Errorf("%d acknowledgements and %d key statuses", acks, statuses)
+	}
+	if _, faults, err := a.VerifyAudit(); err != nil || len(faults) > 0 {
+		t.Error(faults, err)
+	}
+	if names := a.GatewayNames(); names[poolNode(departed-1)] == "" || names[poolNode(0)] != "" {
+		t.Errorf("the names are %v", names)
+	}
+	if n := a.CountDeparted(wallStart, time.Time{}); n != departed {
+		t.Errorf("%d gateways count as departed", n)
+	}
+
+	check(t, a.Admit(ctx, memberAdmission(1)))
+	b := open(t, Config{Node: memberNode(1), Now: c.clock.now})
+	if pull(t, storeState{b}, storeState{a}) {
+		t.Error("a join takes a second delta")
+	}
+	c.all = append(c.all, b)
+	c.equal()
+	check(t, b.SetSettings(ctx, map[string][]byte{"x": []byte("y")}))
+	if n := deltaSize(t, b, a.Digest()); n > 400 || len(b.Digest()) > 300 {
+		t.Errorf("a write takes %d bytes, and a digest %d", n, len(b.Digest()))
+	}
+	if pull(t, storeState{a}, storeState{b}); !b.Mark().In(a.Digest()) {
+		t.Error("the write does not count as copied")
+	}
+}
+
+// A forgotten gateway is not admitted again, not even by a member that has not heard of its departure. It can still be evicted.
+func TestForgottenStaysOut(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 3)
+	a, away, gone := c.all[0], c.all[1], memberNode(2)
+	check(t, a.RemoveGateway(ctx, gone))
+	c.clock.move(time.Second)
+	p := c.pool(a)
+	p.replace(keptDeparted + forgottenBatch)
+	c.clock.move(2 * DefaultMaxAbsence)
+	p.tidy()
+	if _, known := a.GatewayNames()[gone]; known || c.counts()[0] > 0 {
+		t.Fatalf("the gateway is known: %t; tombstones: %v", known, c.counts())
+	}
+	check(t, away.Admit(ctx, memberAdmission(2)))
+	converge(t, a, away)
+	for _, s := range []*Store{a, away} {
+		_, member := s.Admitted(gone)
+		_, removed := s.Removed(gone)
+		_, excluded := s.ExclusionOf(gone)
+		if err := s.Admit(ctx, memberAdmission(2)); member || !removed || !excluded || !errors.Is(err, ErrForgotten) {
+			t.Errorf("member %t, removed %t, excluded %t, admitted again: %v", member, removed, excluded, err)
+		}
+	}
+	p.tidy()
+	check(t, a.Evict(ctx, gone))
+	converge(t, a, away)
+	if _, evicted := away.Evicted(gone); !evicted {
+		t.Error("the gateway is not evicted")
+	}
+}
+
+// The last write of a forgotten gateway arrives with the only member that had it.
+func TestLateWriteOfForgottenGateway(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 3)
+	a, away, gone := c.all[0], c.all[1], c.all[2]
+	add(t, gone, "laptop", testKey(0))
+	pull(t, storeState{away}, storeState{gone})
+	check(t, a.RemoveGateway(ctx, gone.node))
+	c.clock.move(time.Second)
+	c.pool(a).replace(100)
+	converge(t, a, away)
+	if _, err := a.FindDevice("laptop"); err != nil || !a.config.Load().isForgotten(gone.node) {
+		t.Errorf("the device: %v", err)
+	}
+}
+
+// The admissions that lead from a gateway that an absent member knows to the present members are kept until that member is back.
+func TestSponsorsAreKeptForAbsentMember(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 2)
+	a, p := c.all[0], c.pool(c.all[0])
+	const generations = 2 * (keptDeparted + forgottenBatch)
+	c.clock.move(2 * lineageMargin)
+	sponsor := a.node
+	for range generations {
+		n, _ := p.join(sponsor)
+		if sponsor != a.node {
+			check(t, a.RemoveGateway(ctx, sponsor))
+		}
+		sponsor = n
+		c.clock.move(time.Minute)
+	}
+	p.tidy()
+	if n := len(a.GatewayNames()); n != generations+2 || len(a.Forgotten()) == 0 {
+		t.Fatalf("%d admissions are kept, and %d gateways forgotten", n, len(a.Forgotten()))
+	}
+	check(t, a.RemoveGateway(ctx, memberNode(1)))
+	p.tidy()
+	if n := len(a.GatewayNames()); n > keptDeparted+forgottenBatch+2+int(lineageMargin/time.Minute) {
+		t.Errorf("%d admissions are kept for nobody", n)
+	}
+}
+
+// A member that has missed an eviction may have forgotten honest gateways, because the thief had forged their removals.
+func TestForgettingEndsWithRenewal(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 4)
+	issuer, misled, honest, thief := c.all[0], c.all[1], c.all[2], c.all[3]
+	check(t, issuer.Evict(ctx, thief.node))
+	check(t, thief.RemoveGateway(ctx, honest.node))
+	c.clock.move(time.Second)
+	for i := range keptDeparted + forgottenBatch {
+		check(t, errors.Join(thief.Admit(ctx, memberAdmission(100+i)), thief.RemoveGateway(ctx, memberNode(100+i))))
+	}
+	pull(t, storeState{misled}, storeState{thief})
+	check(t, misled.ForgetDeparted(ctx))
+	if !misled.config.Load().isForgotten(honest.node) {
+		t.Fatal("the member is not misled")
+	}
+	converge(t, issuer, misled, honest)
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: true, 3: false}, issuer, misled, honest)
+	if conflicts := must(issuer.Conflicts()); len(conflicts) > keptDeparted+forgottenBatch+1 {
+		t.Errorf("%d conflicts", len(conflicts))
+	}
+}
+
+// A gateway that has joined an absent member is unknown to the members that purge. It still drops what they have deleted.
+func TestNewcomerAtAbsentMember(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 2)
+	a, away := c.all[0], c.all[1]
+	add(t, a, "laptop", testKey(0))
+	c.equal()
+	c.remove(a, 0)
+	c.clock.move(2 * DefaultMaxAbsence)
+	c.round(a)
+	c.want("purged without the absent member", 0, 0)
+	check(t, away.Admit(ctx, memberAdmission(2)))
+	newcomer := open(t, Config{Node: memberNode(2), Now: c.clock.now})
+	pull(t, storeState{newcomer}, storeState{away})
+	c.all = []*Store{a, newcomer}
+	c.equal()
+	c.gone(0)
+}
+
+// A device that is deleted and purged between two attempts of a join does not stay, and the second attempt is the last.
+func TestPurgeDuringInterruptedJoin(t *testing.T) {
+	c := newCrew(t, 1)
+	a := c.all[0]
+	add(t, a, "laptop", testKey(0))
+	hooks(a).SetPartSize(1)
+	newcomer := open(t, Config{Node: memberNode(1), Now: c.clock.now})
+	first := parts(t, storeState{a}, nil)
+	for _, p := range first[:len(first)-1] {
+		must(newcomer.Merge(p))
+	}
+	c.remove(a, 0)
+	c.round(a)
+	c.want("purged", 0)
+	if pull(t, storeState{newcomer}, storeState{a}) || !bytes.Equal(newcomer.Digest(), a.Digest()) {
+		t.Error("the second attempt is not enough")
+	}
+	c.all = append(c.all, newcomer)
+	c.gone(0)
+}
+
+// BenchmarkAgedWrite measures one write and its replication after gateways have come and gone.
+func BenchmarkAgedWrite(b *testing.B) {
+	for _, departed := range []int{0, 1000, 10_000} {
+		ctx, clock := context.Background(), &fakeClock{at: wallStart}
+		from, to := open(b, Config{Node: memberNode(0), Now: clock.now}), open(b, Config{Node: memberNode(1), Now: clock.now})
+		check(b, errors.Join(from.Admit(ctx, memberAdmission(0)), from.CreateCluster(ctx, nil)))
+		(&pool{t: b, store: from, move: clock.move}).replace(departed)
+		check(b, from.Admit(ctx, memberAdmission(1)))
+		pull(b, storeState{to}, storeState{from})
+		b.Run(fmt.Sprint(departed), func(b *testing.B) {
+			for i := 0; b.Loop(); i++ {
+				check(b, from.RecordAudit(WithActor(ctx, Actor{Name: "admin"}), "show", fmt.Sprint(i)))
+				pull(b, storeState{to}, storeState{from})
+			}
+		})
+	}
+}
