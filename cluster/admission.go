@@ -29,14 +29,14 @@ const kindAdmission = "admission" // the ID is the gateway's
 var _ = declare(kind{
 	name: kindAdmission, automatic: true,
 	Kind: crdt.Kind{
-		Membership: true, Rejects: isUnauthorized,
+		Membership: true, NoFutureStamps: true, Rejects: isUnauthorized,
 		NeedsEpoch: func(id []byte, c *cell) bool { return isRemoval(c) || isFinalDeletion(id, c) },
 	},
 	fields: []field{
 		{name: existence, flags: unreviewed}, // see ForgetDeparted
 		{name: fieldAdmission},
 		{name: fieldLeft},
-		{name: fieldPresumedDead, flags: unreviewed},
+		{name: fieldPresumedDead},
 		{name: fieldEvicted, flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
 		{name: "*", flags: revokes},
 	},

@@ -644,7 +644,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile), EarliestNow: n.store.EarliestNow,
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
-		Checks: n.problems.Checks, Silenced: n.membership.Silenced,
+		Checks: n.problems.Checks, Silenced: n.membership.Silenced, PresumedDead: n.membership.PresumedDead,
 		Moves: func(names map[gateway.ID]string) []api.Move {
 			return n.stats.Moves(func(id gateway.ID) string { return names[id] })
 		},

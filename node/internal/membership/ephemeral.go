@@ -28,13 +28,16 @@ type memberState struct {
 
 	alive bool
 	since time.Duration // for how long it has been alive, or absent, without interruption
-	// lost is set if it is absent and was linked to this process. settled is set if that link had lasted for ephemeralTimeout, so that
-	// both gateways knew the same members and marks.
+	known time.Duration // for how long this gateway has known it as a member
+	// lost is set if it is absent and was in sync with this process until then, so that both gateways knew the same members. settled
+	// is set if that link had lasted for ephemeralTimeout, so that both also knew the same marks.
 	lost, settled bool
+	wasLinked     bool // to this process, at any time
 
-	marked    bool          // as presumed dead
-	markSeen  time.Duration // for how long this gateway has seen the present value of marked
-	markedFor time.Duration // age of the mark by the trusted date
+	marked      bool          // as presumed dead
+	markSeen    time.Duration // for how long this gateway has seen the present value of marked
+	markedFor   time.Duration // age of the mark by the trusted date
+	markedLater bool          // the mark is dated in the future, and would never become old
 }
 
 // A fate is what this gateway does about a member.
@@ -50,7 +53,7 @@ const (
 // fateOf decides what to do about n. members includes n and this gateway.
 func fateOf(n memberState, members []memberState) fate {
 	switch {
-	case n.alive && n.marked:
+	case n.marked && (n.alive || !n.ephemeral || n.markedLater):
 		return unmark
 	case n.alive || !n.ephemeral || n.since < ephemeralTimeout:
 		return keep
@@ -60,14 +63,15 @@ func fateOf(n memberState, members []memberState) fate {
 		return keep
 	case !n.marked:
 		return mark
-	case n.markedFor >= cluster.DefaultMaxAbsence:
+	case n.markedFor >= cluster.DefaultMaxAbsence && (!n.wasLinked || n.since >= cluster.DefaultMaxAbsence):
 		return remove
 	}
 	return keep
 }
 
 // hasMajority reports whether the members that have stayed connected since before n failed outnumber the absent members. A member that
-// has connected since does not count, because it may have been on n's side. Nor does a member that n, too, knew as presumed dead.
+// has come back since counts as absent, because it may have been on n's side. Newer members do not count, nor does a member that n,
+// too, knew as presumed dead.
 func hasMajority(n memberState, members []memberState) bool {
 	stayed, absent := 0, 0
 	for _, m := range members {
@@ -76,7 +80,7 @@ func hasMajority(n memberState, members []memberState) bool {
 		case m.suspended:
 		case m.alive && m.since >= n.since+voterLead:
 			stayed++
-		case !m.alive && !longDead:
+		case m.alive && m.known >= n.since+voterLead, !m.alive && !longDead:
 			absent++
 		}
 	}
@@ -85,23 +89,30 @@ func hasMajority(n memberState, members []memberState) bool {
 
 // A memberHistory is what the periodic checks remember of one gateway. Its times are on the monotonic clock.
 type memberHistory struct {
-	alive, lost bool
-	since       time.Time
-	settledAt   time.Time // the last check at which it had been alive for ephemeralTimeout
-	marked      bool
-	markSince   time.Time
+	alive, wasLinked bool
+	first, since     time.Time
+	syncedAt         time.Time // the last check at which it was in sync
+	settledAt        time.Time // the last check at which it had been alive for ephemeralTimeout
+	marked           bool
+	markSince        time.Time
 }
 
 // observe updates the history from the view of the gateway. The zero history begins at now.
 func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
-	first := h.since.IsZero()
+	first := h.first.IsZero()
+	if first {
+		h.first = now
+	}
 	switch {
 	case p.Alive() || p.Down():
-		h.alive, h.lost, h.since = p.Alive(), p.Down(), p.Since
+		h.alive, h.wasLinked, h.since = p.Alive(), true, p.Since
 	case first || h.alive: // never linked, or forgotten by the mesh
 		h.alive, h.since = false, now
 	}
-	if h.alive && now.Sub(h.since) >= ephemeralTimeout {
+	if p.Presence == peers.Up {
+		h.syncedAt = now
+	}
+	if p.Presence == peers.Up && now.Sub(h.since) >= ephemeralTimeout {
 		h.settledAt = now
 	}
 	if first || marked != h.marked {
@@ -111,9 +122,11 @@ func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
 
 // state returns the fields of a memberState that follow from the history.
 func (h *memberHistory) state(now time.Time) memberState {
+	endedAfter := func(check time.Time) bool { return !h.alive && h.since.Sub(check) <= ephemeralCheck+ephemeralCheck/4 }
 	return memberState{
-		alive: h.alive, since: now.Sub(h.since), lost: h.lost, marked: h.marked, markSeen: now.Sub(h.markSince),
-		settled: h.lost && h.since.Sub(h.settledAt) <= 2*ephemeralCheck,
+		alive: h.alive, since: now.Sub(h.since), known: now.Sub(h.first),
+		lost: endedAfter(h.syncedAt), settled: endedAfter(h.settledAt), wasLinked: h.wasLinked,
+		marked: h.marked, markSeen: now.Sub(h.markSince),
 	}
 }
 
@@ -169,6 +182,7 @@ func (w *ephemeralWatch) observe(gateways []cluster.Gateway, view peers.View, no
 		s.ephemeral, s.suspended = g.Ephemeral, !valid
 		if s.marked {
 			s.markedFor = w.store.EarliestNow().Sub(a.PresumedDead)
+			s.markedLater = a.PresumedDead.Sub(w.store.LatestNow()) > cluster.DefaultMaxAbsence
 		}
 		members[i], histories[g.Node] = s, h
 	}

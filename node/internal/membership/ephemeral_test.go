@@ -14,7 +14,7 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 		return memberState{ephemeral: true, alive: true, since: since, markSeen: since}
 	}
 	lost := func(since time.Duration) memberState {
-		return memberState{ephemeral: true, since: since, lost: true, settled: true, markSeen: 90 * day}
+		return memberState{ephemeral: true, since: since, lost: true, settled: true, wasLinked: true, markSeen: 90 * day}
 	}
 	marked := func(m memberState, since time.Duration) memberState {
 		m.marked, m.markSeen, m.markedFor = true, since, since
@@ -22,7 +22,7 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 	}
 	with := func(m memberState, change func(*memberState)) memberState { change(&m); return m }
 	old, silent, dead := alive(90*day), lost(hour), marked(lost(2*day), day)
-	neverLinked := with(silent, func(m *memberState) { m.lost, m.settled = false, false })
+	neverLinked := with(silent, func(m *memberState) { m.lost, m.settled, m.wasLinked = false, false, false })
 	for name, c := range map[string]struct {
 		members members // the first is decided on, and the last is this gateway
 		want    fate
@@ -60,6 +60,14 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 		"an old mark has just arrived": {
 			members{with(marked(neverLinked, minute), func(m *memberState) { m.markedFor = 40 * day }), old}, keep,
 		},
+		"an old mark, but linked an hour ago": {
+			members{with(marked(silent, 20*minute), func(m *memberState) { m.markedFor = 40 * day }), old}, keep,
+		},
+		"a mark of the future":       {members{with(dead, func(m *memberState) { m.markedLater = true }), old}, unmark},
+		"a marked permanent gateway": {members{with(dead, func(m *memberState) { m.ephemeral = false }), old}, unmark},
+		"a member has changed sides": {
+			members{dead, dead, dead, with(alive(hour), func(m *memberState) { m.known = 90 * day }), old, old, old, old}, keep,
+		},
 		"the trusted date lags": {
 			members{with(marked(lost(50*day), 40*day), func(m *memberState) { m.markedFor = -day }), old}, keep,
 		},
@@ -88,10 +96,13 @@ func TestMemberHistory(t *testing.T) {
 		{"linked for long", 30, 10, peers.Up, false, memberState{alive: true, since: 20}},
 		{"lost", 32, 31, peers.Silent, false, memberState{since: 1, lost: true, settled: true, markSeen: 2}},
 		{"forgotten by the mesh", 40, 0, peers.Absent, false, memberState{since: 9, lost: true, settled: true, markSeen: 10}},
-		{"linked between two checks", 50, 49, peers.Silent, false, memberState{since: 1, lost: true, markSeen: 20}},
+		{"linked between two checks", 50, 49, peers.Silent, false, memberState{since: 1, markSeen: 20}},
+		{"linked, but not in sync", 70, 55, peers.Syncing, false, memberState{alive: true, since: 15, markSeen: 40}},
+		{"lost before a sync", 71, 70, peers.Silent, false, memberState{since: 1, markSeen: 41}},
 	} {
 		h.observe(peers.Contact{Presence: c.presence, Since: at(c.since)}, c.marked, at(c.now))
 		c.want.since, c.want.markSeen = c.want.since*time.Minute, c.want.markSeen*time.Minute
+		c.want.known, c.want.wasLinked = at(c.now).Sub(start), c.now > 5
 		if got := h.state(at(c.now)); got != c.want {
 			t.Errorf("%s: got %+v, want %+v", c.what, got, c.want)
 		}

@@ -349,7 +349,6 @@ func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 func (s *Service) fileGateways() fileGateways {
 	all := s.clientGateways()
 	for i, g := range all {
-		all[i].presumedDead = !g.alive && s.store.PresumedDead(g.Node)
 		if s.hostNames.isUnknown(g.Public) {
 			all[i].unresolved, all[i].distinct = true, false
 		}

@@ -40,15 +40,3 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 		}
 	}
 }
-
-func TestEphemeralDevicesOutlastPresumedDeaths(t *testing.T) {
-	start := time.Now()
-	w := ephemeralWatch{lastSeen: map[cluster.Key]time.Time{{1}: start}}
-	gateways := fileGateways{{alive: true}, {presumedDead: true}, {presumedDead: true}}
-	for hours := 1; hours <= 24; hours++ {
-		removed := w.observe(start.Add(time.Duration(hours)*time.Hour), gateways, func(cluster.Key) bool { return false })
-		if len(removed) > 0 != (hours == 24) {
-			t.Fatalf("after %d hours: removed %v", hours, removed)
-		}
-	}
-}

@@ -255,14 +255,11 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 
 // observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time accumulates
 // only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the devices may be connected elsewhere.
-// A gateway that is presumed dead does not count for the majority, but keeps the devices in doubt.
 func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
-	alive, silent := 0, 0
+	alive := 0
 	for _, g := range gateways {
 		if g.alive {
 			alive++
-		} else if !g.presumedDead {
-			silent++
 		}
 	}
 	if alive < len(gateways) {
@@ -270,7 +267,7 @@ func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected
 	}
 	for k, seen := range w.lastSeen {
 		switch idle := now.Sub(seen); {
-		case connected(k), alive <= silent:
+		case connected(k), 2*alive <= len(gateways):
 			w.lastSeen[k] = now
 		case idle >= ephemeralLifeInDoubt, idle >= ephemeralLife && now.Sub(w.gatewayMissed) >= ephemeralLife:
 			remove = append(remove, k)

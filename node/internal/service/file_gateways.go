@@ -28,8 +28,7 @@ type fileGateway struct {
 	ip       netip.Addr // IP address in Gateway.Public; zero if Public has a host name
 	distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
 
-	unresolved   bool // its endpoint is a host name that does not exist
-	presumedDead bool
+	unresolved bool // its endpoint is a host name that does not exist
 }
 
 func newFileGateways(members []cluster.Gateway, alive func(gateway.ID) bool) (all fileGateways) {

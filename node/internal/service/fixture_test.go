@@ -203,7 +203,8 @@ func (w *wiring) createCluster(h host) {
 	w.Replication = replication.New(replication.Config{Self: w.Self, Store: w.Store, Mesh: links, Log: w.Log})
 	w.DNS = must(dns.New(dns.Config{Self: w.Self, Store: w.Store, Engine: w.Engine, Mesh: links, Log: w.Log}))
 	w.Alerts = alert.New(alert.Config{
-		Self: w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
+		PresumedDead: w.Membership.PresumedDead,
+		Self:         w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
 	})
 	w.Rules = must(network.NewRules(network.RulesConfig{
 		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: time.Now, Log: w.Log,

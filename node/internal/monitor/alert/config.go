@@ -16,7 +16,7 @@ import (
 // ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if there are
 // none. A suspended receiver has only its name.
 func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
-	s := readSettings(m.cfg.Store, m.cfg.Self)
+	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	for _, r := range s.receivers {
 		if hasSecretURL(r.NewReceiver) {
 			r.URL = ""
@@ -65,7 +65,7 @@ func (m *Manager) LockSettings() (unlock func()) {
 // calls checkURL for each new URL.
 func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL func(string) error) (ReceiverPlan, error) {
 	plan := ReceiverPlan{Settings: map[string]cluster.Directory{}}
-	s := readSettings(m.cfg.Store, m.cfg.Self)
+	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	count := len(s.receivers)
 	for _, w := range want {
 		old := receiver{Added: m.cfg.Now().UTC()}

@@ -178,7 +178,7 @@ func (m *Manager) departed(id gateway.ID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
 	}
-	return m.cfg.Store.Departed(id) || m.cfg.Store.PresumedDead(id)
+	return m.cfg.Store.Departed(id) || m.cfg.PresumedDead(id)
 }
 
 // othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's own host. If

@@ -42,6 +42,8 @@ type Config struct {
 
 	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only resolutions.
 	Silenced func() bool
+	// PresumedDead reports whether a gateway is marked as presumed dead, and is not alive. One problem names all such gateways.
+	PresumedDead func(gateway.ID) bool
 	// Checks is [problem.Table.Checks]. It may call the Manager.
 	Checks func(problem.Depth) []api.Check
 	// Moves returns the recent device migrations.

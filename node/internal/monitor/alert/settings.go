@@ -98,7 +98,7 @@ func (m *Manager) current() *settings {
 	m.reading.Lock()
 	defer m.reading.Unlock()
 	if m.stale.Swap(false) {
-		s := readSettings(m.cfg.Store, m.cfg.Self)
+		s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 		m.mu.Lock()
 		m.settings = s
 		m.mu.Unlock()
@@ -106,14 +106,14 @@ func (m *Manager) current() *settings {
 	return m.settings
 }
 
-func readSettings(store *cluster.Store, self gateway.ID) *settings {
+func readSettings(store *cluster.Store, presumedDead func(gateway.ID) bool) *settings {
 	admissions := store.Admissions()
 	names := store.GatewayNames()
 	stored := store.AlertSettings()
 	s := &settings{members: map[gateway.ID]string{}, rules: slices.Clone(catalogue)}
 	for _, a := range admissions {
 		id := gateway.IDOf(a.Key)
-		if id != self && !a.PresumedDead.IsZero() { // one problem names all of them
+		if presumedDead(id) {
 			continue
 		}
 		s.members[id] = printable.Line(cmp.Or(names[id], a.Name, id.String()), 63)
