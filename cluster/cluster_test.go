@@ -242,7 +242,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 				crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
 				crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion,
 			}
-			if k[0] == crdt.AtHead || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			if k[0] == crdt.AtHead || k[0] == crdt.AtEpoch || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {

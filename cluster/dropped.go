@@ -118,7 +118,7 @@ func isKeptAside(r ref, c *cell) bool {
 		return isRemoval(c) && len(r.ID()) == len(gateway.ID{})
 	case kindKey:
 		key, gone, _ := decodeSharedKey(r.ID(), &entity{Cells: []cell{*c}})
-		return gone && key.Kind == WireGuardKey
+		return isDeletion(*c) || (gone && key.Kind == WireGuardKey) // pruneKeys replaces a retirement by a deletion
 	case kindGateway:
 		by := c.Stamp.Replica.Node()
 		return c.Field != existence && (hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:]))

@@ -53,6 +53,11 @@ func (d *droppedRecord) missing(from reader, e *entity) ([]cell, error) {
 	}
 	switch first := cells[0]; {
 	case first.Field != existence:
+	case ref(d.Ref).Kind() == kindKey:
+		if k, gone, ok := decodeSharedKey(ref(d.Ref).ID(), e); !ok || gone || k.Kind != WireGuardKey {
+			return nil, nil
+		}
+		return cells[:1], nil
 	case isCreation(first) && first.Generation > e.Generation():
 		return append(cells[:1], filter(d.cells(), func(c cell) bool {
 			return c.Field != existence && (!c.IsRemoval() || (c.IsLasting() && d.lacks(e, &c)))
@@ -140,7 +145,8 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 		}
 		c.Changes, labels = append(c.Changes, lines...), append(labels, shortLine(labelOf(r, x.Field)))
 		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if there is an entity.
-		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || crdt.BaseField(x.Field) == fieldBlocked
+		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || r.Kind() == kindKey ||
+			crdt.BaseField(x.Field) == fieldBlocked
 		c.Revokes = c.Revokes || (exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
 	}
 	if len(c.Changes) == 0 {

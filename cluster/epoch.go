@@ -18,14 +18,16 @@ import (
 
 // The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know about an epoch.
 const (
-	kindEpoch           = "epoch"       // the ID is the epoch's
-	fieldBegun          = "begun"       // what the epoch changes, for the audit log
-	fieldVector         = "vector"      // the issuer's version vector; the epoch signs its hash
-	fieldLate           = "late/"       // followed by a member's ID: the vector of its writes that the base lacked
-	fieldNotInSync      = "not-in-sync" // EpochRequest.NotInSync in CBOR
-	fieldFinished       = "finished"    // set when FinishEpoch has nothing left to do
-	maxChainForRotation = 96 << 10      // size of the chain in bytes from which only renewals are issued
+	kindEpoch      = "epoch"       // the ID is the epoch's
+	fieldBegun     = "begun"       // what the epoch changes, for the audit log
+	fieldVector    = "vector"      // the issuer's version vector; the epoch signs its hash
+	fieldLate      = "late/"       // followed by a member's ID: the vector of its writes that the base lacked
+	fieldNotInSync = "not-in-sync" // EpochRequest.NotInSync in CBOR
+	fieldFinished  = "finished"    // set when FinishEpoch has nothing left to do
 )
+
+// maxFullForRotation is the [epoch.Chain.PercentFull] from which only renewals are issued. The rest is left for evictions.
+const maxFullForRotation = 75
 
 var _ = declare(kind{
 	name: kindEpoch, flags: unreviewed, automatic: true,
@@ -63,7 +65,7 @@ var (
 		"if the epochs under the old key are yours, accept them for the whole cluster with `gatemesh key rotate signing`",
 	}
 	errChainFull error = &refusal{
-		"the cluster has had too many epochs", "invalid", "create a new cluster with the output of `gatemesh config export`",
+		"the cluster has had too many epochs", "invalid", "see \"The length of the chain\" in docs/keys.md",
 	}
 )
 
@@ -194,7 +196,7 @@ func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 		return errTwoSigningKeys
 	case v.Chain.Disputed() != nil && !onlyRenews && !twoKeys:
 		return ErrDisputed
-	case !r.renews() && len(v.Chain.Encode()) > maxChainForRotation:
+	case !r.renews() && v.Chain.PercentFull() >= maxFullForRotation:
 		return errChainFull
 	case r.Evict.IsZero():
 		return nil
@@ -257,6 +259,9 @@ func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	s.deleteSecrets(ctx, ended)
 	if err := s.FinishEpoch(ctx, nil); err != nil {
 		s.log.Warn("changes since the theft not undone yet", "err", err)
+	}
+	if err := s.pruneEpochs(ctx); err != nil {
+		s.log.Warn("details of old epochs not deleted yet", "err", err)
 	}
 	return nil
 }
@@ -351,20 +356,18 @@ func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []
 // epochsChanged implements [crdt.Schema.EpochsChanged]. Membership, keys and credentials depend on the epochs, so subscribers are
 // notified of the admissions of this gateway and of the evicted gateways.
 func (s *Store) epochsChanged(t *crdt.Tx, was, is crdt.Epochs) error {
-	if _, err := crdt.ReadEpochs(t); err != nil { // after the commit, the snapshot must be able to decode them
-		return err
-	}
 	affected := []gateway.ID{s.node}
-	for _, e := range is.Chain.All() {
-		if was.Chain.Find(e.ID) == nil {
-			affected = append(affected, e.Evicts...)
-		}
+	for _, e := range is.Chain.Without(was.Chain) {
+		affected = append(affected, e.Evicts...)
 	}
 	for _, n := range affected {
-		if _, err := t.Entity(admissionRef(n)); err != nil {
+		admission, err := t.Entity(admissionRef(n))
+		if err != nil {
 			return err
 		}
-		t.Touch(admissionRef(n))
+		if n == s.node || len(admission.Cells) > 0 { // a long chain evicts more gateways than one transaction may touch
+			t.Touch(admissionRef(n))
+		}
 	}
 	return nil
 }
@@ -374,7 +377,7 @@ func (s *Store) entered(t *crdt.Tx, renewals []*epoch.Epoch, late crdt.Vector) e
 	if len(late) == 0 {
 		return nil
 	}
-	for _, r := range renewals {
+	for _, r := range renewals[max(0, len(renewals)-keptRenewals):] {
 		if err := t.Put(epochRef(r.ID), fieldLate+s.node.String(), late.Encode()); err != nil {
 			return err
 		}
@@ -392,9 +395,7 @@ type EpochStatus struct {
 }
 
 // Renewed reports whether the cluster has ever evicted a gateway or replaced all its keys.
-func (st EpochStatus) Renewed() bool {
-	return slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return e.Renews() && len(e.Parents) > 0 })
-}
+func (st EpochStatus) Renewed() bool { return st.Chain.RenewalCount() > 1 }
 
 // Epochs returns the chain, and how far this gateway has followed it. The result must not be modified.
 func (s *Store) Epochs() EpochStatus {

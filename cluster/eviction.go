@@ -43,8 +43,9 @@ func (s *Store) Evicted(n gateway.ID) (x Eviction, ok bool) {
 }
 
 // Evictions returns all evictions, the newest first.
-func (s *Store) Evictions() (all []Eviction) {
-	c := s.config.Load()
+func (s *Store) Evictions() []Eviction { return slices.Clone(s.config.Load().evictions()) }
+
+func (c *configSnapshot) sortedEvictions() (all []Eviction) {
 	for n, by := range c.evicted {
 		all = append(all, c.evictionOf(n, by))
 	}
@@ -94,7 +95,10 @@ func (s *Store) FinishEpoch(ctx context.Context, gone func(issuer gateway.ID) bo
 		var due *epoch.Epoch
 		err := s.viewMembership(func(txn snapshot, v *membership) error {
 			for _, e := range v.Chain.All() {
-				if by := e.IssuerID(); e.Since == 0 || len(v.awaited) > 0 || (by != s.node && (gone == nil || !gone(by))) {
+				if e.Since == 0 || len(v.awaited) > 0 {
+					continue
+				}
+				if by := e.IssuerID(); by != s.node && (gone == nil || !gone(by)) {
 					continue
 				}
 				if details, err := txn.Entity(epochRef(e.ID)); err != nil || details.Get(fieldFinished) == nil {
@@ -212,7 +216,7 @@ func (t *tx) firstBaseVector(e *epoch.Epoch) (crdt.Vector, error) {
 		return nil, err
 	}
 	for _, later := range v.Chain.All() {
-		if !later.Renews() || !later.Follows(e.ID) {
+		if !later.Renews() || !v.Chain.Follows(later, e) {
 			continue
 		}
 		if vector, err := readBaseVector(t, later); err != nil || len(vector) > 0 {

@@ -70,7 +70,7 @@ func (s *Store) CheckImport(im *Import) error {
 func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	state := s.ImportState()
 	r := s.Keyring()
-	if _, retired := r.Former[KeyIDOf(WireGuardKey, im.PrivateKey)]; retired {
+	if r.wasRetired(im.PrivateKey, s.Epochs().Chain) {
 		return nil, ErrRetiredKey
 	}
 	servers := map[Key]bool{}
@@ -184,7 +184,7 @@ func (s *Store) installKey(t *tx, secret Key) error {
 		return err
 	}
 	k.Secret, k.ID = secret, KeyIDOf(WireGuardKey, secret)
-	if _, retired := r.Former[k.ID]; retired {
+	if r.wasRetired(secret, v.Chain) {
 		return ErrRetiredKey
 	}
 	valid := r.Of(WireGuardKey)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
 
@@ -41,7 +42,8 @@ type SharedKey struct {
 	// Safe says that the key was made under the renewals in force, so no evicted gateway has the key.
 	Safe bool
 
-	mark []byte // see membership.mark
+	mark    []byte // see membership.mark
+	lasting bool   // see wireKey.Lasting
 }
 
 // newer reports whether k takes precedence over o, a key of the same kind. Safe keys come first. The ID breaks ties between keys
@@ -62,7 +64,7 @@ type KeyStatus struct {
 // Keyring is the shared keys and what each member reports about them.
 type Keyring struct {
 	Keys       []SharedKey       // valid keys, newest first
-	Former     map[KeyID]KeyKind // keys that are no longer valid
+	Former     map[KeyID]KeyKind // keys that are no longer valid; of those that gateways made, only the last keptFormerKeys
 	Undeleted  []SharedKey       // former keys whose secrets are not deleted yet
 	Status     map[gateway.ID]map[KeyKind]KeyStatus
 	Awaiting   bool // the keys of the newest epoch have not arrived yet
@@ -177,8 +179,8 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []gateway.ID, pr
 }
 
 // A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret permanently, a cell of higher
-// rank overwrites it; the ID remains. A cluster's first keys are stored as settings. Each member reports its key status in an
-// entity of kind "ring", which only that member writes.
+// rank overwrites it; the ID remains for a while, see pruneKeys. A cluster's first keys are stored as settings. Each member reports its
+// key status in an entity of kind "ring", which only that member writes.
 const (
 	kindKey        = "key"
 	kindKeyStatus  = "ring"
@@ -198,7 +200,7 @@ const (
 var (
 	_ = declare(kind{
 		name: kindKey, Kind: crdt.Kind{NotSetAside: true}, automatic: true, audit: auditKey,
-		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
+		fields: []field{{name: existence, flags: revokes}, {name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
 	})
 	_ = declare(kind{name: kindKeyStatus, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed, automatic: true})
 )
@@ -206,6 +208,8 @@ var (
 func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
 	k, gone, _ := decodeSharedKey(id, is)
 	switch rec.Object = string(k.Kind) + " key"; {
+	case is.Get(fieldSecret) == nil: // pruned
+		rec.Action = ""
 	case gone:
 		rec.Action, rec.Changes = "remove", nil
 	case was.Get(fieldSecret) != nil:
@@ -234,7 +238,7 @@ func KeyIDOf(kind KeyKind, secret [32]byte) KeyID {
 func keyRef(id KeyID) ref           { return crdt.RefOf(kindKey, id[:]) }
 func keyStatusRef(n gateway.ID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
 
-// wireKey is the value of fieldSecret in CBOR. A deleted key has only the kind.
+// wireKey is the value of fieldSecret in CBOR. A deleted key has only Kind and Lasting.
 type wireKey struct {
 	Kind       string `cbor:"1,keyasint"`
 	Secret     []byte `cbor:"2,keyasint,omitempty"`
@@ -243,6 +247,8 @@ type wireKey struct {
 	By         []byte `cbor:"5,keyasint,omitempty"`
 	Urgent     bool   `cbor:"6,keyasint,omitempty"`
 	Mark       []byte `cbor:"7,keyasint,omitempty"`
+	// Lasting says that a deleted key is never pruned, because a setting or an import could bring the secret back unrecognized.
+	Lasting bool `cbor:"8,keyasint,omitempty"`
 }
 
 // wireKeyStatus is a KeyStatus in CBOR.
@@ -259,7 +265,7 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 	if c == nil || len(id) != len(KeyID{}) || decoder.Unmarshal(c.Value, &w) != nil {
 		return k, false, false
 	}
-	k = SharedKey{ID: KeyID(id), Kind: KeyKind(w.Kind)}
+	k = SharedKey{ID: KeyID(id), Kind: KeyKind(w.Kind), lasting: w.Lasting}
 	if c.Rank > 0 {
 		return k, true, true
 	}
@@ -336,7 +342,7 @@ func readKeyring(s source, v *membership) (Keyring, error) {
 			r.Keys = append(r.Keys, k)
 		}
 	}
-	r.order()
+	r.order(uint64(len(v.Chain.All())))
 	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
 		if len(id) == len(gateway.ID{}) && !e.IsTombstone() {
 			r.Status[gateway.ID(id)] = decodeKeyStatus(e)
@@ -351,13 +357,14 @@ func (r *Keyring) retire(k SharedKey) {
 	r.Undeleted = append(r.Undeleted, k)
 }
 
-// order sorts the keys, newest first, and drops invalid ones.
-func (r *Keyring) order() {
+// order sorts the keys, newest first, and drops invalid ones. An old WireGuard key may stay valid while any number of later keys are
+// retired, so each of the cluster's epochs allows one further generation between two keys.
+func (r *Keyring) order(epochs uint64) {
 	slices.SortFunc(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
 	last := map[KeyKind]uint64{}
 	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool {
 		before, later := last[k.Kind]
-		if later && k.Generation > before+maxGenerationStep {
+		if later && k.Generation > before+maxGenerationStep+epochs {
 			return true
 		}
 		last[k.Kind] = k.Generation
@@ -558,15 +565,20 @@ func (s *Store) RemoveKeys(ctx context.Context, keys ...SharedKey) error {
 }
 
 func (t *tx) removeKeys(keys []SharedKey) error {
+	v, err := t.membership()
+	if err != nil {
+		return err
+	}
 	for _, k := range keys {
 		e, err := t.Entity(keyRef(k.ID))
 		if err != nil {
 			return err
 		}
-		if _, gone, _ := decodeSharedKey(k.ID[:], e); gone {
+		if _, gone, _ := decodeSharedKey(k.ID[:], e); gone || (e.IsTombstone() && k.Generation > 0) {
 			continue
 		}
-		value, err := encoder.Marshal(wireKey{Kind: string(k.Kind)})
+		imported := k.Kind == WireGuardKey && !v.Chain.Announces(epoch.Key(PublicKeyOf(k.Secret)))
+		value, err := encoder.Marshal(wireKey{Kind: string(k.Kind), Lasting: k.Generation == 0 || imported})
 		if err != nil {
 			return fmt.Errorf("encode key: %w", err)
 		}
@@ -580,5 +592,5 @@ func (t *tx) removeKeys(keys []SharedKey) error {
 			return err
 		}
 	}
-	return nil
+	return t.pruneKeys(&v)
 }

@@ -29,16 +29,18 @@ type membership struct {
 	marks map[epoch.ID][]byte
 }
 
-func readMembership(s source) (v membership, err error) {
-	if v.Epochs, err = crdt.ReadEpochs(s); err != nil {
-		return v, err
+func readMembership(s source) (membership, error) {
+	epochs, err := crdt.ReadEpochs(s)
+	if err != nil {
+		return membership{}, err
 	}
-	v.evicted, v.removed, v.marks = map[gateway.ID]*epoch.Epoch{}, map[gateway.ID]crdt.Stamp{}, map[epoch.ID][]byte{}
-	for _, e := range slices.Backward(v.Chain.All()) {
-		for _, n := range e.Evicts {
-			v.evicted[n] = e
-		}
-	}
+	return membershipUnder(epochs, s)
+}
+
+// membershipUnder is readMembership for a source whose epochs are known.
+func membershipUnder(epochs crdt.Epochs, s source) (v membership, err error) {
+	v.Epochs = epochs
+	v.evicted, v.removed, v.marks = v.Chain.Evictions(), map[gateway.ID]crdt.Stamp{}, map[epoch.ID][]byte{}
 	v.entered, v.awaited = v.Entered(), v.Awaited()
 	v.renewals = filter(v.Chain.Renewals(), func(e *epoch.Epoch) bool { return len(e.Parents) > 0 })
 	for _, r := range v.renewals {

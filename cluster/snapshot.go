@@ -31,6 +31,7 @@ type configSnapshot struct {
 	admissions    func() map[gateway.ID]currentAdmission
 	admitted      func() []Admission
 	networks      func() []Network
+	evictions     func() []Eviction
 	keyring       func() Keyring
 	wireGuardKeys func() WireGuardKeys
 }
@@ -65,9 +66,9 @@ func (c *configSnapshot) entity(r ref) *entity {
 // snapshotKeys are the keys of a configSnapshot that belong to no entity.
 var snapshotKeys = [][]byte{crdt.MetaEpochs, crdt.MetaEpochSummary, metaConfigVersion}
 
-// with returns the snapshot after a commit with the given writes and changes. It ignores what does not belong in a snapshot, and fails
-// only if the epochs cannot be decoded.
-func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity) (_ *configSnapshot, err error) {
+// with returns the snapshot after a commit with the given writes and changes, which leaves the given epochs. It ignores what does not
+// belong in a snapshot.
+func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity, epochs crdt.Epochs) *configSnapshot {
 	next := &configSnapshot{values: crdt.Overlay{}, entities: map[ref]*entity{}}
 	maps.Copy(next.values, c.values)
 	maps.Copy(next.entities, c.entities)
@@ -86,9 +87,7 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity)
 			next.values[key], next.entities[changed.Ref] = writes[key], changed.Entity
 		}
 	}
-	if next.membership, err = readMembership(next); err != nil {
-		return nil, err
-	}
+	next.membership = must(membershipUnder(epochs, next))
 	next.version = must(crdt.ReadNumber(next, metaConfigVersion))
 	next.gateways = sync.OnceValue(next.decodeGateways)
 	next.gatewayNames = sync.OnceValue(next.decodeGatewayNames)
@@ -97,7 +96,8 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	next.networks = sync.OnceValue(func() []Network { return must(next.membership.networks(next)) })
 	next.keyring = sync.OnceValue(func() Keyring { return must(readKeyring(next, &next.membership)) })
 	next.wireGuardKeys = sync.OnceValue(func() WireGuardKeys { return new(next.keyring()).wireGuardKeys() })
-	return next, nil
+	next.evictions = sync.OnceValue(next.sortedEvictions)
+	return next
 }
 
 // readConfigSnapshot builds the snapshot of a committed state.
@@ -120,7 +120,11 @@ func readConfigSnapshot(txn snapshot) (_ *configSnapshot, err error) {
 			return nil, err
 		}
 	}
-	return new(configSnapshot).with(values, all)
+	epochs, err := crdt.ReadEpochs(txn)
+	if err != nil {
+		return nil, err
+	}
+	return new(configSnapshot).with(values, all, epochs), nil
 }
 
 // raiseConfigVersion raises the version if the transaction has changed an entity of the snapshot.
@@ -138,9 +142,15 @@ func (t *tx) raiseConfigVersion(changed []ref) error {
 
 // updateConfig publishes the snapshot after a commit.
 func (s *Store) updateConfig(writes crdt.Overlay, changes []crdt.ChangedEntity) {
-	if _, changed := writes[string(metaConfigVersion)]; changed {
-		s.publishConfig(must(s.config.Load().with(writes, changes))) // epochsChanged has decoded the epochs
+	if _, changed := writes[string(metaConfigVersion)]; !changed {
+		return
 	}
+	c := s.config.Load()
+	epochs := c.Epochs
+	if _, changed := writes[string(crdt.MetaEpochs)]; changed {
+		epochs = must(s.EpochsAfter(writes)) // without the epochs, evicted gateways would stay members
+	}
+	s.publishConfig(c.with(writes, changes, epochs))
 }
 
 // catchUpConfig implements [crdt.Schema.Reading]: it publishes the snapshot of txn, unless the committer has done so already.

@@ -166,7 +166,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
-	s.config.Store(must(new(configSnapshot).with(nil, nil)))
+	s.config.Store(new(configSnapshot).with(nil, nil, crdt.Epochs{}))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: s.admittedNodes, Departed: s.Departed,
 		EpochsChanged: s.epochsChanged, Entered: s.entered,

@@ -80,6 +80,9 @@ func FuzzUnauthenticatedFrames(f *testing.F) {
 				t.Fatalf("%+v is not %+v: %v", again, h, err)
 			}
 		}
+		if q, err := parseQuestion(b, 8); err == nil && len(q) > 8 {
+			t.Fatalf("%x", q)
+		}
 		var no *RefusedError
 		if err := parseRefusal(b); err == nil || (errors.As(err, &no) && len(no.Reason)+len(no.Hint) > 2*maxReason+100) {
 			t.Fatalf("refusal %v", err)

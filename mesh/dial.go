@@ -157,11 +157,10 @@ func (m *Mesh) exchangeHellos(w *wire, ours hello) (hello, time.Duration, error)
 	if err := w.write(handshakeTimeout, encode(kindHello, ours)); err != nil {
 		return hello{}, 0, fmt.Errorf("send hello: %w", err)
 	}
-	k, body, err := w.read(helloLimit, handshakeTimeout)
+	k, body, rtt, err := m.readDecision(w, begin)
 	if err != nil {
 		return hello{}, 0, fmt.Errorf("read hello: %w", err)
 	}
-	rtt := time.Since(begin)
 	if k == kindRefuse {
 		return hello{}, 0, m.onRefusal(w.key, body)
 	}
@@ -210,9 +209,7 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 	case gateway.IDOf(w.key) == m.self.id:
 		return refusedSelf
 	}
-	if m.cfg.OnHelloData != nil && len(theirs.HelloData) > 0 {
-		m.cfg.OnHelloData(gateway.IDOf(w.key), theirs.HelloData)
-	}
+	m.takeHelloData(w, theirs.HelloData)
 	if m.cfg.Admit != nil {
 		if err := m.cfg.Admit(w.key, theirs.Voucher); err != nil {
 			m.limitedLog.Warn("peer not admitted", "peer", gateway.IDOf(w.key), "name", theirs.Name, "err", err)

@@ -190,7 +190,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 	if err := w.write(handshakeTimeout, encode(kindHello, ours)); err != nil {
 		return fmt.Errorf("send hello: %w", err)
 	}
-	switch k, body, err := w.read(helloLimit, handshakeTimeout); {
+	switch k, body, _, err := m.readDecision(w, time.Now()); {
 	case err != nil:
 		return fmt.Errorf("read open: %w", err)
 	case k == kindRefuse:

@@ -115,9 +115,11 @@ type Config struct {
 	Voucher []byte // sent to peers, which pass it to their Admit function; at most 4 KiB
 
 	// HelloData returns what a peer should know before it decides about this gateway, in at most MaxHelloData bytes. OnHelloData gets the
-	// hello data of a peer that has proven its key, but may not be a member, before Admit is called. It may block. Both may be nil.
+	// hello data of a peer that has proven its key, but may not be a member, before Admit is called. It may block, and until it returns
+	// it may ask the peer for more. AnswerHello answers such a question in at most MaxHelloAnswer bytes. All three may be nil.
 	HelloData   func() []byte
-	OnHelloData func(from gateway.ID, data []byte)
+	OnHelloData func(from gateway.ID, data []byte, ask Ask)
+	AnswerHello func(question []byte) []byte
 
 	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data for the
 	// newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns ErrNotMember,

@@ -269,9 +269,11 @@ func (l *link) forgetCall(id uint64) {
 type kind uint8
 
 const (
-	kindHello  kind = 1 // both directions: first frame
-	kindRefuse kind = 2 // refusal with its reason; last frame
-	kindOpen   kind = 3 // sent by the dialer to accept the other side's hello
+	kindHello    kind = 1 // both directions: first frame
+	kindRefuse   kind = 2 // refusal with its reason; last frame
+	kindOpen     kind = 3 // sent by the dialer to accept the other side's hello
+	kindQuestion kind = 4 // both directions: question about the other side's hello
+	kindReply    kind = 5 // answer to kindQuestion
 
 	kindHeartbeat    kind = 8  // control: heartbeat
 	kindWitnessQuery kind = 9  // control: do you receive heartbeats from this member?

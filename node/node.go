@@ -332,7 +332,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData, OnHelloData: n.membership.OnHelloData,
-		Adoption: n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
+		AnswerHello: n.membership.AnswerHello,
+		Adoption:    n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
 		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.observe, Events: n.onMeshEvent,
 		Log: n.log.With("component", "mesh"),

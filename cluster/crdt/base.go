@@ -113,7 +113,7 @@ func (e Epochs) enterable(secrets []epoch.Secret) []*epoch.Epoch {
 	if len(theirs) < len(secrets) {
 		return nil
 	}
-	return notFollowed(theirs, e.Entered())
+	return e.notFollowed(theirs, e.Entered())
 }
 
 // replacement is the state of replacing this replica's cells by a base.
@@ -189,7 +189,7 @@ func (x *replacement) start(t *Tx) error {
 	if x.onlyTheirs = was.enterable(x.secrets); err != nil || len(x.onlyTheirs) == 0 {
 		return err
 	}
-	x.onlyOurs = notFollowed(was.Entered(), Epochs{Chain: was.Chain, secrets: x.secrets}.Entered())
+	x.onlyOurs = was.notFollowed(was.Entered(), Epochs{Chain: was.Chain, secrets: x.secrets}.Entered())
 	e := was
 	e.partial = true
 	return t.setEpochs(was, e)
@@ -430,8 +430,8 @@ func (x *replacement) finish(t *Tx) error {
 			return err
 		}
 	}
-	gained := slices.DeleteFunc(notFollowed(was.Chain.All(), was.Entered()), func(r *epoch.Epoch) bool {
-		return !r.Renews() || len(notFollowed([]*epoch.Epoch{r}, x.onlyTheirs)) > 0
+	gained := slices.DeleteFunc(was.notFollowed(was.Chain.All(), was.Entered()), func(r *epoch.Epoch) bool {
+		return !r.Renews() || len(was.notFollowed([]*epoch.Epoch{r}, x.onlyTheirs)) > 0
 	})
 	return errors.Join(t.setEpochs(was, was.with(x.secrets)), t.schema.Entered(t, gained, x.kept.above(x.theirs)))
 }

@@ -20,7 +20,7 @@ const (
 
 // wirePart is one part of a delta in CBOR.
 //
-//	part 0        cells; or the epochs, if the receiver may lack some
+//	part 0        cells; or the epochs, if the receiver may lack some; see chain.go
 //	part 1        cells
 //	part n, last  cells, the vector that the delta was made for, the entries of the vector that advance
 //
@@ -123,7 +123,7 @@ func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yie
 		p.proof = ours.Proof
 	}
 	if first != nil {
-		if err := p.send(wirePart{Epochs: first}); err != nil {
+		if err := p.sendEpochs(*first); err != nil {
 			return err
 		}
 		if len(first.Secrets) > 0 && theirs.Chain != nil {

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"gatemesh/internal/epoch"
@@ -19,7 +18,7 @@ import (
 // each part proves with a hash of the renewals' secrets. [Tx.accepts] is the only place that decides this. A replica that
 // learns of a renewal awaits a base, and then replaces its cells; see base.go.
 //
-// The chain and the secrets are not cells, so no write can overwrite or delete them. They travel in the first part of a delta.
+// The chain and the secrets are not cells, so no write can overwrite or delete them. They travel at the beginning of a delta.
 
 // ErrOtherEpoch says that cells come from a replica that has entered other renewals.
 var ErrOtherEpoch = errors.New("the data is of another epoch")
@@ -31,49 +30,12 @@ type Epochs struct {
 	partial bool           // the replica has begun to replace its cells by a base
 }
 
-// wireEpochs is Epochs in CBOR, on disk and in the first part of a delta.
+// wireEpochs is a page of the epochs in a delta, in CBOR; see chain.go.
 type wireEpochs struct {
-	Chain   []byte         `cbor:"1,keyasint"`
-	Secrets []epoch.Secret `cbor:"2,keyasint,omitempty"` // in a delta only if the delta has all cells
-	Partial bool           `cbor:"3,keyasint,omitempty"`
-}
-
-// ReadEpochs returns the epochs of one state of the store.
-func ReadEpochs(r Reader) (e Epochs, err error) {
-	b, err := r.Get(MetaEpochs)
-	if err != nil || b == nil {
-		return e, err
-	}
-	var w wireEpochs
-	if err = Decoder.Unmarshal(b, &w); err == nil {
-		e.Chain, err = loadChain(w.Chain)
-	}
-	if err != nil {
-		return e, fmt.Errorf("read epochs: %w", err)
-	}
-	e.secrets, e.partial = w.Secrets, w.Partial
-	return e, nil
-}
-
-// loadedChain is a result of epoch.Load, with its argument.
-type loadedChain struct {
-	encoded []byte
-	chain   epoch.Chain
-}
-
-// lastChain spares most reads and each hello the decoding, which is quadratic in the number of epochs. A chain is public and immutable,
-// so stores can share it.
-var lastChain atomic.Pointer[loadedChain]
-
-func loadChain(encoded []byte) (epoch.Chain, error) {
-	if last := lastChain.Load(); last != nil && bytes.Equal(last.encoded, encoded) {
-		return last.chain, nil
-	}
-	chain, err := epoch.Load(encoded)
-	if err == nil {
-		lastChain.Store(&loadedChain{encoded, chain})
-	}
-	return chain, err
+	Chain   []byte         `cbor:"1,keyasint"`           // of the epochs that the receiver may lack
+	Secrets []epoch.Secret `cbor:"2,keyasint,omitempty"` // only in the last page, and only if the delta has all cells
+	Offset  uint64         `cbor:"4,keyasint,omitempty"` // the bytes of Chain in earlier pages
+	More    bool           `cbor:"5,keyasint,omitempty"` // a further page follows
 }
 
 // Partial reports whether the replica has begun to replace its cells by a base, and has not finished. That outlasts a crash.
@@ -90,8 +52,17 @@ func (e Epochs) SecretOf(renewal *epoch.Epoch) (epoch.Secret, bool) {
 }
 
 // Entered returns the latest renewals that the replica has entered.
-func (e Epochs) Entered() []*epoch.Epoch {
-	return slices.DeleteFunc(slices.Clone(e.Chain.All()), func(r *epoch.Epoch) bool { _, ok := e.SecretOf(r); return !ok })
+func (e Epochs) Entered() (entered []*epoch.Epoch) {
+	var commitments []epoch.Hash
+	for _, s := range e.secrets {
+		commitments = append(commitments, s.Commitment())
+	}
+	for _, r := range e.Chain.All() {
+		if slices.Contains(commitments, r.Renewal) {
+			entered = append(entered, r)
+		}
+	}
+	return entered
 }
 
 // Awaited returns the renewals in force that the replica has not entered yet.
@@ -100,9 +71,9 @@ func (e Epochs) Awaited() []*epoch.Epoch {
 }
 
 // notFollowed returns those of the renewals from which none of the others descends.
-func notFollowed(renewals, others []*epoch.Epoch) []*epoch.Epoch {
+func (e Epochs) notFollowed(renewals, others []*epoch.Epoch) []*epoch.Epoch {
 	return slices.DeleteFunc(slices.Clone(renewals), func(r *epoch.Epoch) bool {
-		return slices.ContainsFunc(others, func(o *epoch.Epoch) bool { return o.Follows(r.ID) })
+		return slices.ContainsFunc(others, func(o *epoch.Epoch) bool { return e.Chain.Follows(o, r) })
 	})
 }
 
@@ -111,7 +82,7 @@ func (e Epochs) with(secrets []epoch.Secret) Epochs {
 	both := Epochs{Chain: e.Chain, secrets: slices.Concat(e.secrets, secrets)}
 	next, all := Epochs{Chain: e.Chain}, both.Entered()
 	for i, r := range all {
-		if len(notFollowed(all[i:i+1], all[i+1:])) > 0 { // descendants come later in a chain
+		if len(e.notFollowed(all[i:i+1], all[i+1:])) > 0 { // descendants come later in a chain
 			s, _ := both.SecretOf(r)
 			next.secrets = append(next.secrets, s)
 		}
@@ -122,9 +93,10 @@ func (e Epochs) with(secrets []epoch.Secret) Epochs {
 
 // epochSummary is a summary of Epochs. It is stored beside them, so that an exchange of cells need not decode the chain.
 type epochSummary struct {
-	Proof   []byte     `cbor:"1,keyasint,omitempty"` // in a digest, the hash of the proof
-	Chain   []byte     `cbor:"2,keyasint,omitempty"` // hash of the chain; nil if the chain is empty
-	Awaited []epoch.ID `cbor:"3,keyasint,omitempty"`
+	Proof   []byte        `cbor:"1,keyasint,omitempty"` // in a digest, the hash of the proof
+	Chain   []byte        `cbor:"2,keyasint,omitempty"` // hash of the chain; nil if the chain is empty
+	Awaited []epoch.ID    `cbor:"3,keyasint,omitempty"`
+	Locator epoch.Locator `cbor:"4,keyasint,omitempty"`
 }
 
 const (
@@ -143,6 +115,7 @@ func (e Epochs) summary() epochSummary {
 	}
 	chain, awaited := e.Chain.Hash(), epoch.IDs(e.Awaited())
 	st := epochSummary{Proof: h.Sum(nil)[:proofSize], Chain: chain[:proofSize], Awaited: awaited[:min(len(awaited), maxAwaited)]}
+	st.Locator = e.Chain.ShortLocator()
 	if e.partial {
 		st.Proof = nil
 	}
@@ -206,7 +179,9 @@ func (t *Tx) accepts(proof []byte) error {
 
 // setEpochs stores the epochs, and tells the schema.
 func (t *Tx) setEpochs(was, e Epochs) error {
-	t.SetKey(MetaEpochs, must(Encoder.Marshal(wireEpochs{e.Chain.Encode(), e.secrets, e.partial})))
+	if err := t.storeEpochs(was, e); err != nil {
+		return err
+	}
 	t.SetKey(MetaEpochSummary, must(Encoder.Marshal(e.summary())))
 	return t.schema.EpochsChanged(t, was, e)
 }
@@ -243,14 +218,20 @@ func (s *Store) Learn(from gateway.ID, chain []byte) error {
 // members send. A replica without a chain takes the secrets as well, because it has no cells that a thief could have written.
 func (s *Store) learn(from gateway.ID, theirs *wireEpochs) (e Epochs, learned bool, err error) {
 	var ignored []epoch.Ignored
+	var before, after epoch.Chain // of the last merge
 	merge := func(r Reader) (was Epochs, changed bool, err error) {
 		if was, err = ReadEpochs(r); err != nil || (was.Chain.IsZero() && len(theirs.Secrets) == 0) {
 			return was, false, err
 		}
-		e = was
-		if e.Chain, ignored, err = was.Chain.Merge(theirs.Chain); err != nil {
-			return was, false, fmt.Errorf("%w: %w", ErrInvalidPart, err)
+		if after.IsZero() || was.Chain.Checksum() != before.Checksum() {
+			before = was.Chain
+			if after, ignored, err = before.Merge(theirs.Chain); err != nil {
+				after = epoch.Chain{}
+				return was, false, fmt.Errorf("%w: %w", ErrInvalidPart, err)
+			}
 		}
+		e = was
+		e.Chain = after
 		if was.Chain.IsZero() {
 			e = e.with(theirs.Secrets)
 		}
@@ -263,6 +244,9 @@ func (s *Store) learn(from gateway.ID, theirs *wireEpochs) (e Epochs, learned bo
 		return s.noteIgnored(txn, from, ignored)
 	})
 	if err != nil || !learned {
+		return e, false, err
+	}
+	if err := s.storeAhead(after.Without(before)); err != nil {
 		return e, false, err
 	}
 	err = s.receive(func(t *Tx) error {
@@ -344,9 +328,9 @@ func offer(txn Snapshot, ours, theirs epochSummary) (first *wireEpochs, cells bo
 	case theirs.Chain == nil && e.partial:
 		return nil, false, fmt.Errorf("%w: this gateway is entering a new epoch", ErrOtherEpoch)
 	case theirs.Chain == nil, awaited && !e.partial:
-		return &wireEpochs{Chain: e.Chain.Encode(), Secrets: e.secrets}, true, nil
+		return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator, epoch.MaxSize), Secrets: e.secrets}, true, nil
 	case bytes.Equal(ours.Chain, theirs.Chain):
 		return nil, false, nil
 	}
-	return &wireEpochs{Chain: e.Chain.Encode()}, sameEpoch, nil
+	return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator, epoch.MaxSize)}, sameEpoch, nil
 }

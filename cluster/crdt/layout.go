@@ -20,9 +20,11 @@ import (
 //	g ref                      a tombstone, see gc.go
 //	W ref field                a cell of this gateway that another replica has displaced, see displaced.go
 //	R replica seq ref field    a cell that names this gateway as its writer, but came from another replica
+//	E id                       an epoch, see chain.go
 //	m name                     a number or text about the store itself
 const (
 	AtEntity    = 'e'
+	AtEpoch     = 'E'
 	AtDot       = 'd'
 	AtHead      = 'h'
 	AtDisplaced = 'W'
@@ -36,7 +38,7 @@ var (
 	MetaDates        = []byte("mdates") // see date.go
 	MetaStateHash    = []byte("mprint") // XOR of all cell hashes
 	MetaConflicts    = []byte("mconflicts")
-	MetaEpochs       = []byte("mepochs") // see epochs.go
+	MetaEpochs       = []byte("mepochs") // see chain.go
 	MetaEpochSummary = []byte("msummary")
 	MetaRestored     = []byte("mforeign")   // the cells came from a backup, see fullsync.go
 	MetaHeadsVersion = []byte("mheads")     // raised by each transaction that changes a head

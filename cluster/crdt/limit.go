@@ -1,11 +1,6 @@
 package crdt
 
-import (
-	"errors"
-	"slices"
-
-	"gatemesh/internal/epoch"
-)
+import "errors"
 
 // A write replaces a cell by a greater generation, rank or stamp. Under a fixed limit for these numbers, a modified member could write
 // the greatest number, and nobody could ever change or delete the entity. So the limit rises with each renewal. Whatever a gateway has
@@ -22,8 +17,7 @@ var ErrForged = errors.New("a gateway has written a forged number that no change
 
 // limit returns the exclusive upper bound of a cell's generation, rank and time. The limit never decreases.
 func (e Epochs) limit() uint64 {
-	renewals := slices.DeleteFunc(slices.Clone(e.Chain.All()), func(r *epoch.Epoch) bool { return !r.Renews() })
-	return min(firstLimit+uint64(len(renewals))*limitStep, MaxCount)
+	return min(firstLimit+uint64(e.Chain.RenewalCount())*limitStep, MaxCount)
 }
 
 // withinLimit reports whether the numbers that order a cell are below the limit.

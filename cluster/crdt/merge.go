@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
@@ -89,8 +90,14 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 // takePart learns the epochs in a part, and then adds the part to a base or merges it.
 func (s *Store) takePart(p part) (behind bool, err error) {
 	if p.epochs != nil {
+		more := p.epochs.More
+		if p.epochs = s.chains.add(p.delta, p.epochs); p.epochs == nil {
+			return !more, nil
+		}
 		e, learned, err := s.learn(gateway.ID{}, p.epochs)
-		if err != nil {
+		if errors.Is(err, epoch.ErrMissingParent) { // the delta was made for another digest
+			return true, nil
+		} else if err != nil {
 			return false, err
 		}
 		if len(e.enterable(p.epochs.Secrets)) > 0 {
@@ -380,10 +387,16 @@ func (s *Store) RestorePart(data []byte) error {
 			}
 			return err
 		})
-		if err == nil {
-			_, _, err = s.learn(gateway.ID{}, p.epochs)
-		}
 		if err != nil {
+			return err
+		}
+		all := s.chains.add(p.delta, p.epochs)
+		if p.epochs.More {
+			return nil
+		} else if all == nil {
+			return errors.New("the epochs of the backup are incomplete")
+		}
+		if _, _, err := s.learn(gateway.ID{}, all); err != nil {
 			return err
 		}
 	}

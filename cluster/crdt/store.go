@@ -121,6 +121,7 @@ type Store struct {
 
 	fullSync fullSync
 	bases    incomingBases
+	chains   incomingChains
 	ignored  sync.Map // ignoredEpochs by the gateway.ID of their sender
 }
 

@@ -102,7 +102,7 @@ func TestSummaryOfDepartedGateways(t *testing.T) {
 
 func TestLargestVectorsFit(t *testing.T) {
 	v := vectorOfRuns(2*MaxReplicas, 4, MaxCount-1)
-	epochs := epochSummary{make([]byte, proofSize), make([]byte, proofSize), make([]epoch.ID, maxAwaited)}
+	epochs := epochSummary{make([]byte, proofSize), make([]byte, proofSize), make([]epoch.ID, maxAwaited), make([]byte, 16*8)}
 	_, _, err := decodeDigest(encodeDigest(tableOf(v).summary(testSchema().Departed), math.MaxUint64, epochs))
 	check(t, err)
 	if b := v.Encode(); len(b) > MaxValue || len(must(DecodeVector(b))) != MaxReplicas {

@@ -210,22 +210,12 @@ func TestOtherCluster(t *testing.T) {
 	}
 }
 
-func TestNewest(t *testing.T) {
-	start, _ := first()
-	older := evict(start, 0, 1)
-	c := evict(older, 0, 2)
-	b := c.Newest(len(c.Encode()) / 2)
-	if got, _, err := older.Merge(b); err != nil || got.Hash() != c.Hash() || len(b) > len(c.Encode())/2 {
-		t.Errorf("%d bytes, %v", len(b), err)
-	}
-}
-
 // No change of a bit gives a chain with other epochs.
 func TestEveryByteIsSigned(t *testing.T) {
 	start, key := first()
 	locked := takeOffline(start, 0, key, offline)
 	c := evict(locked, 0, 1, offline)
-	b := c.Newest(len(c.Encode()) - len(locked.Encode()) + 8)
+	b := c.Missing(locked.Locator(), MaxSize)
 	for i := range b {
 		b[i] ^= 1
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
@@ -244,7 +234,8 @@ func FuzzMerge(f *testing.F) {
 	f.Add(evict(start, 0, 1).Encode())
 	f.Add(locked.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
-		_, _ = Load(b)
+		loaded, _ := Load(b)
+		_, _ = loaded.Disputed(), locked.Missing(b, MaxSize)
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
 			t.Error("an epoch is taken without the offline key")
 		}

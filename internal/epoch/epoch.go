@@ -148,10 +148,11 @@ type Epoch struct {
 
 	signatures []Signature // of signing keys
 	issued     Signature   // of the issuer, over the ID and the metadata
-	past       set         // the ancestors; set when the epoch becomes part of a chain
+	encoded    []byte      // the wireEpoch
+	checksum   Hash        // of encoded
 }
 
-// wireEpoch is an epoch in CBOR.
+// wireEpoch is an epoch in CBOR. Several epochs form a CBOR sequence (RFC 8742).
 type wireEpoch struct {
 	_          struct{} `cbor:",toarray"`
 	Proposal   []byte
@@ -165,6 +166,7 @@ func Issue(t Proposal, f Metadata, identity ed25519.PrivateKey, signatures ...Si
 	e := &Epoch{Proposal: t, Metadata: f, signatures: signatures}
 	e.ID = e.hash()
 	e.issued = Signature(ed25519.Sign(identity, e.issuedMessage()))
+	e.setEncoding(e.Encode())
 	return e
 }
 
@@ -182,46 +184,42 @@ func (e *Epoch) signedBy(keys []Key) bool {
 	})
 }
 
-// Follows reports whether e is the epoch with the given ID, or descends from that epoch. e must be part of a chain.
-func (e *Epoch) Follows(id ID) bool { return e.ID == id || e.past[id] }
+// Record returns the encoding of the whole epoch, for [LoadFrom]. The caller must not modify it.
+func (e *Epoch) Record() []byte { return e.encoded }
 
-func (e *Epoch) wire() wireEpoch {
-	return wireEpoch{Proposal: e.Encode(), Metadata: e.Metadata, Signatures: e.signatures, Issued: e.issued}
+// setEncoding completes an epoch, given the encoding of its proposal.
+func (e *Epoch) setEncoding(proposal []byte) {
+	e.encoded = must(encoder.Marshal(wireEpoch{Proposal: proposal, Metadata: e.Metadata, Signatures: e.signatures, Issued: e.issued}))
+	e.checksum = sha256.Sum256(e.encoded)
 }
 
 // decode reads epochs, but verifies no signature.
-func decode(b []byte) ([]*Epoch, error) {
-	if len(b) == 0 {
-		return nil, nil
-	}
+func decode(b []byte) (all []*Epoch, err error) {
 	if len(b) > MaxSize {
 		return nil, fmt.Errorf("%w: %d bytes", ErrMalformed, len(b))
 	}
-	var ws []wireEpoch
-	if err := decoder.Unmarshal(b, &ws); err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrMalformed, err)
-	}
-	all := make([]*Epoch, len(ws))
-	for i, w := range ws {
+	for len(b) > 0 {
+		var w wireEpoch
+		if b, err = decoder.UnmarshalFirst(b, &w); err != nil {
+			return nil, fmt.Errorf("%w: %w", ErrMalformed, err)
+		}
 		t, err := DecodeProposal(w.Proposal)
-		if err != nil || len(w.Signatures) > MaxSignatures {
+		if err != nil || len(w.Signatures) > MaxSignatures || len(all) == MaxEpochs {
 			return nil, ErrMalformed
 		}
-		all[i] = &Epoch{Proposal: t, Metadata: w.Metadata, signatures: w.Signatures, issued: w.Issued}
-		all[i].ID = all[i].hash()
+		e := &Epoch{Proposal: t, Metadata: w.Metadata, signatures: w.Signatures, issued: w.Issued}
+		e.ID = e.hash()
+		e.setEncoding(w.Proposal)
+		all = append(all, e)
 	}
 	return all, nil
 }
 
-func encode(all []*Epoch) []byte {
-	if len(all) == 0 {
-		return nil
+func encode(all []*Epoch) (b []byte) {
+	for _, e := range all {
+		b = append(b, e.encoded...)
 	}
-	ws := make([]wireEpoch, len(all))
-	for i, e := range all {
-		ws[i] = e.wire()
-	}
-	return must(encoder.Marshal(ws))
+	return b
 }
 
 // Deterministic CBOR (RFC 8949, section 4.2.1), with limits.

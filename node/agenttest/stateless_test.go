@@ -1,6 +1,7 @@
 package agenttest
 
 import (
+	"bytes"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -381,6 +382,36 @@ func TestOldImageFollowsTheChain(t *testing.T) {
 		f.retireAll()
 		boot()
 		f.wantDevices(2)
+	})
+}
+
+// The image and the enrol key are from before 1,000 epochs.
+func TestFirstDayClientFollowsALongChain(t *testing.T) {
+	if !testenv.Long() {
+		t.Skip("takes half a minute")
+	}
+	inFleet(t, 1, func(f *fleet) {
+		g := f.gateways[0]
+		key := f.createKey(api.NewEnrolKey{Uses: 9})
+		image := f.newClient().enrol(key).connects(time.Second)
+		f.must(image.stop())
+		g.AddEpochs(f.t, 920, 0)
+		time.Sleep(time.Second)
+		fresh := f.newClient().enrol(key).connects(5 * time.Second)
+		f.must(fresh.stop())
+		g.AddEpochs(f.t, 80, 4)
+		time.Sleep(5 * time.Second)
+		image.start(agent.OpenOptions{}).connects(10 * time.Second)
+
+		// A client that has a file instead of an enrol key gets the whole chain through the tunnel.
+		f.must(image.store.Update(func(s *agent.State) { s.Config.Epochs = nil }))
+		_, err := g.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
+		f.must(err)
+		time.Sleep(30 * time.Second)
+		s, chain := image.store.State(), g.Store().Epochs().Chain.Encode()
+		if !bytes.Equal(s.Config.Epochs, chain) || s.WorkingKey != [32]byte(g.Store().WireGuardKeys()[0].Public) {
+			f.t.Errorf("the client has %d of %d bytes, or another key", len(s.Config.Epochs), len(chain))
+		}
 	})
 }
 

@@ -324,7 +324,7 @@ func (a *Agent) ask(ctx context.Context, c portConnection) (control.DeviceAnswer
 		return control.DeviceAnswer{}, err
 	}
 	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
-	answer, err := control.AskDevice(c.conn, r)
+	answer, err := control.AskDevice(c.conn, r, a.store.State().Config.Epochs)
 	if _, known := rejections[answer.State]; err != nil || (!known && answer.State != control.DeviceActive) {
 		return control.DeviceAnswer{}, errPortBusy
 	}

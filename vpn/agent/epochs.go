@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -8,6 +9,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -28,18 +30,40 @@ var (
 	errUnsignedKey = errors.New("the cluster's signing key has not signed the new WireGuard key")
 )
 
+// loadedChain is a result of epoch.Load, with its argument.
+type loadedChain struct {
+	encoded []byte
+	chain   epoch.Chain
+}
+
+// lastChain spares most calls of loadChain the decoding.
+var lastChain atomic.Pointer[loadedChain]
+
+// loadChain is like [epoch.Load]. The caller must not modify the argument afterwards.
+func loadChain(encoded []byte) (epoch.Chain, error) {
+	if last := lastChain.Load(); last != nil && bytes.Equal(last.encoded, encoded) {
+		return last.chain, nil
+	}
+	chain, err := epoch.Load(encoded)
+	if err == nil {
+		lastChain.Store(&loadedChain{encoded, chain})
+	}
+	return chain, err
+}
+
 // verify returns a configuration with the chain that the client is to keep, or an error if the client must not follow the
 // configuration at all.
 func (s *State) verify(c control.Config) (control.Config, error) {
-	pinned, err := epoch.Load(s.Config.Epochs)
+	pinned, err := loadChain(s.Config.Epochs)
 	if err != nil {
 		return c, fmt.Errorf("the saved epochs: %w", err)
 	}
-	chain, ignored, err := pinned.Merge(c.Epochs)
+	news, _ := bytes.CutPrefix(c.Epochs, s.Config.Epochs)
+	chain, ignored, err := pinned.Merge(news)
 	if err == nil && len(ignored) > 0 {
 		err = ignored[0].Reason
 	}
-	theirs, malformed := epoch.Load(c.Epochs)
+	theirs, malformed := loadChain(c.Epochs)
 	if err := errors.Join(err, malformed); err != nil {
 		return c, fmt.Errorf("an epoch of the gateway: %w", err)
 	}
@@ -50,20 +74,20 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 	if !known && !slices.Contains(chain.WireGuardKeys(), c.ClusterKey) {
 		return c, errUnsignedKey
 	}
-	c.Epochs = chain.Encode()
+	c.Epochs, c.Chain = chain.Encode(), control.ChainID{} // the ID is that of the gateway's chain
 	return c, nil
 }
 
 // isExposed reports whether a chain has replaced a WireGuard key because a thief may have it: the chain announces another key, and has a
 // renewal that is newer than k.
 func isExposed(k key, encoded []byte) bool {
-	chain, _ := epoch.Load(encoded) // verify has accepted it
+	chain, _ := loadChain(encoded) // verify has accepted it
 	if current := safestKeys(chain); len(current) == 0 || slices.Contains(current, epoch.Key(k)) {
 		return false
 	}
 	return slices.ContainsFunc(chain.Renewals(), func(r *epoch.Epoch) bool {
 		return len(r.Parents) > 0 && !slices.ContainsFunc(chain.All(), func(e *epoch.Epoch) bool {
-			return e.WireGuard == epoch.Key(k) && e.Follows(r.ID)
+			return e.WireGuard == epoch.Key(k) && chain.Follows(e, r)
 		})
 	})
 }
@@ -74,7 +98,7 @@ func safestKeys(chain epoch.Chain) []epoch.Key {
 	announced, renewals := chain.WireGuardKeys(), chain.Renewals()
 	safe := slices.DeleteFunc(slices.Clone(announced), func(k epoch.Key) bool {
 		return !slices.ContainsFunc(chain.All(), func(e *epoch.Epoch) bool {
-			return e.WireGuard == k && !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !e.Follows(r.ID) })
+			return e.WireGuard == k && !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !chain.Follows(e, r) })
 		})
 	})
 	if len(safe) == 0 {
@@ -108,7 +132,7 @@ func (s *State) followChain(c control.Config) {
 	if !isExposed(s.Config.ClusterKey, c.Epochs) {
 		return
 	}
-	chain, _ := epoch.Load(c.Epochs) // verify has accepted it
+	chain, _ := loadChain(c.Epochs) // verify has accepted it
 	announced := safestKeys(chain)
 	s.Config.ClusterKey = announced[max(0, slices.Index(announced, c.ClusterKey))]
 }
@@ -167,7 +191,7 @@ func (p *knownPorts) all() []string {
 // needsKeys reports whether a thief may have the key behind the pin, so that the client must send no secret. Either the chain says so, or
 // the enrol key names an epoch that the client has missed.
 func (s *State) needsKeys() bool {
-	chain, _ := epoch.Load(s.Config.Epochs) // verify has accepted it
+	chain, _ := loadChain(s.Config.Epochs) // verify has accepted it
 	missed := func(id [32]byte) bool { return chain.Find(id) == nil }
 	_, under := s.portPin()
 	return !chain.IsZero() && (isExposed(under, s.Config.Epochs) || slices.ContainsFunc(s.Enrolment.Key.Epochs, missed))
@@ -175,7 +199,7 @@ func (s *State) needsKeys() bool {
 
 // knownEpoch returns the ID of an epoch that every gateway of the cluster has, and false if the client knows none.
 func (s *State) knownEpoch() (epoch.ID, bool) {
-	if chain, _ := epoch.Load(s.Config.Epochs); !chain.IsZero() { // verify has accepted it
+	if chain, _ := loadChain(s.Config.Epochs); !chain.IsZero() { // verify has accepted it
 		return chain.All()[0].ID, true
 	} else if heads := s.Enrolment.Key.Epochs; len(heads) > 0 {
 		return heads[0], true
@@ -192,7 +216,7 @@ func (s *State) receiveKeys(keys control.Keys, address string) error {
 		for _, id := range s.Enrolment.Key.Epochs {
 			heads = append(heads, id)
 		}
-		theirs, _ := epoch.Load(keys.Epochs) // a malformed chain lacks the heads
+		theirs, _ := loadChain(keys.Epochs) // a malformed chain lacks the heads
 		pinned, ok := theirs.Until(heads)
 		if !ok {
 			return errOldEpoch
@@ -225,8 +249,8 @@ func (a *Agent) askForKeys(ctx context.Context, address string) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	_ = conn.SetDeadline(time.Now().Add(portDialTimeout)) // if conn is closed, the request fails too
-	keys, err := control.AskKeys(conn.(*tls.Conn), known)
+	_ = conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
+	keys, err := control.AskKeys(conn.(*tls.Conn), known, state.Config.Epochs)
 	if err == nil {
 		a.save(func(s *State) { err = s.receiveKeys(keys, address) })
 	}

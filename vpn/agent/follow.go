@@ -74,7 +74,7 @@ func (a *Agent) resolvePreferred(ctx context.Context, endpoint string) {
 func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
-	config, err := a.client.Load().Fetch(ctx, assigned, a.connection().fault)
+	config, err := a.client.Load().Fetch(ctx, assigned, a.connection().fault, a.store.State().Config.Epochs)
 	if err != nil {
 		return fmt.Errorf("fetch the configuration: %w", err)
 	}

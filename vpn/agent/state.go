@@ -37,7 +37,7 @@ const (
 
 const (
 	stateFormat  = 1
-	maxStateSize = 16 << 20 // bytes
+	maxStateSize = 40 << 20 // bytes; the epochs take up to 22 MiB in base64
 )
 
 // key is a WireGuard key. Its text form is base64.

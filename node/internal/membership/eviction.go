@@ -90,7 +90,7 @@ func evaluateRefusals(refusals map[gateway.ID]refusal, connected int, credible f
 type cause struct {
 	by      gateway.ID // the gateway that issued the epoch or wrote the removal; zero: unknown
 	epoch   shortID    // zero for a removal
-	follows []shortID  // the refusing member's offline signing epochs, and its newest renewals that it has entered
+	follows []shortID  // the refusing member's newest offline signing epochs, and its newest renewals that it has entered
 }
 
 type shortID [8]byte
@@ -130,13 +130,16 @@ func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
 	x, _ := m.store.ExclusionOf(peer)
 	st := m.store.Epochs()
 	c := cause{by: x.By, epoch: shortID(x.Epoch[:])}
+	var offline, entered []shortID
 	for _, e := range slices.Backward(st.Chain.All()) {
-		if e.Offline {
-			c.follows = slices.Insert(c.follows, 0, short(e))
-		} else if e.Renews() && slices.ContainsFunc(st.Entered, func(in *epoch.Epoch) bool { return in.Follows(e.ID) }) {
-			c.follows = append(c.follows, short(e))
+		if e.Offline && len(offline) < maxFollows/2 {
+			offline = append(offline, short(e))
+		} else if e.Renews() && len(entered) < maxFollows &&
+			slices.ContainsFunc(st.Entered, func(in *epoch.Epoch) bool { return st.Chain.Follows(in, e) }) {
+			entered = append(entered, short(e))
 		}
 	}
+	c.follows = append(offline, entered...)
 	return c.encode()
 }
 
@@ -157,23 +160,6 @@ func (m *Manager) isCredible(b []byte) bool {
 	}
 	offline := slices.DeleteFunc(st.Chain.SigningEpochs(), func(e *epoch.Epoch) bool { return !e.Offline })
 	return !c.misses(offline) && !slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
-}
-
-// HelloData implements [mesh.Config.HelloData]. A member that has missed an eviction learns of it this way, even if a thief has made it
-// believe that no other gateway is a member.
-func (m *Manager) HelloData() []byte {
-	st := m.store.Epochs()
-	if len(st.Chain.All()) < 2 {
-		return nil
-	}
-	return st.Chain.Newest(mesh.MaxHelloData)
-}
-
-// OnHelloData implements [mesh.Config.OnHelloData].
-func (m *Manager) OnHelloData(from gateway.ID, chain []byte) {
-	if err := m.store.Learn(from, chain); err != nil {
-		m.unauthenticated.Warn("cannot take the epochs of another gateway", "err", err)
-	}
 }
 
 // Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not send to

@@ -48,6 +48,10 @@ var (
 		Code: "epoch-awaited", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
 		Summary: "a gateway has heard of a new epoch, but has not received its data",
 	})
+	EpochChainLong = declare(Kind{
+		Code: "epoch-chain-long", Scope: Gateway, Category: "cluster", AlertAfter: time.Hour,
+		Summary: "the chain of epochs has reached half of its limit",
+	})
 	EpochSplit = declare(Kind{
 		Code: "epoch-split", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
 		Summary: "gateways follow epochs that disagree, as after two gateways have evicted each other",

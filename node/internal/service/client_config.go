@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/deviceport"
@@ -35,12 +36,34 @@ type clientSettings struct {
 	fileSettings
 	key        cluster.Key
 	pin        control.Pin
-	epochs     []byte
+	epochs     clientChain
 	balancers  cluster.Balancers
 	killSwitch []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
 	noResolver bool // no default resolver answers this gateway
+}
+
+// clientChain is the chain of epochs in the forms that clients need.
+type clientChain struct {
+	checksum epoch.Hash
+	encoded  []byte
+	id       control.ChainID
+	epochIDs [][32]byte
+}
+
+// clientChainOf encodes a chain, unless the last call was for the same chain. The result must not be modified.
+func (s *Service) clientChainOf(chain epoch.Chain) *clientChain {
+	if last := s.clientChain.Load(); last != nil && last.checksum == chain.Checksum() {
+		return last
+	}
+	c := &clientChain{checksum: chain.Checksum(), encoded: chain.Encode()}
+	c.id = control.ChainIDOf(c.encoded)
+	for _, e := range chain.All() {
+		c.epochIDs = append(c.epochIDs, e.ID)
+	}
+	s.clientChain.Store(c)
+	return c
 }
 
 // ClientConfigs returns a builder. Call its Refresh first.
@@ -64,7 +87,7 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 		return false, err
 	}
 	files.gateways = gateways
-	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL, epochs: epochs.Chain.Encode()}
+	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
 	if r := s.running.Load(); r != nil {
 		next.noResolver = r.DNS.ResolversFail()
 	}
@@ -101,8 +124,8 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Epochs: s.epochs, Internal: s.routes.withinWider(e.AllowedIPs),
-		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Internal: s.routes.withinWider(e.AllowedIPs),
+		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.encoded, Chain: s.epochs.id,
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
 	for _, n := range d.Networks {

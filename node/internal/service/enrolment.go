@@ -68,13 +68,9 @@ func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
 // KeySource returns what [control.KeysHandler] needs.
 func (s *Service) KeySource() (control.KeySource, error) {
 	current, chain, err := s.currentKeyAndChain()
-	source := control.KeySource{
-		Keys: control.Keys{Epochs: chain.Encode(), ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret)}, Private: current.Secret,
-	}
-	for _, e := range chain.All() {
-		source.EpochIDs = append(source.EpochIDs, e.ID)
-	}
-	return source, err
+	c := s.clientChainOf(chain)
+	keys := control.Keys{Epochs: c.encoded, Chain: c.id, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret)}
+	return control.KeySource{Keys: keys, Private: current.Secret, EpochIDs: c.epochIDs}, err
 }
 
 // checkStatelessKeys reports the stateless enrol keys that have outlasted a renewal.

@@ -206,6 +206,11 @@ func (s *Service) checkEpochs() (found []api.Check) {
 			"connect a gateway that has entered that epoch; if it joined later, also run `gatemesh gateway admit ID` here; "+
 				"only if none is left, run `gatemesh key rotate all` here"))
 	}
+	if full := st.Chain.PercentFull(); full >= 50 {
+		found = append(found, problem.EpochChainLong.New(
+			fmt.Sprintf("the chain of %d epochs is %d %% full; rotations are refused from 75 %% on", len(st.Chain.All()), full),
+			"find out what replaces keys so often with `gatemesh audit`, and see \"The length of the chain\" in docs/keys.md"))
+	}
 	if len(ignored) > 0 {
 		x := ignored[0]
 		found = append(found, problem.EpochSplit.New(fmt.Sprintf("the cluster is split: another gateway follows epoch %s of %s, which is %v",

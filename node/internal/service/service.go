@@ -127,16 +127,17 @@ type Service struct {
 
 	enrolledHere sync.Map // maps a device's cluster.Key to the cluster.GrantID of its enrol key, if this process counted the use
 
-	running        atomic.Pointer[Running]   // nil until Start
-	waiting        atomic.Pointer[api.Error] // see SetWaiting
-	resetting      sync.Mutex                // held while this gateway leaves its cluster, and until it stops
-	demoting       sync.Mutex                // held while counting the administrators and then demoting one of them
-	adding         chan struct{}             // lock (capacity 1), held during AddDevices and Import
-	changingRules  chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
-	listingAccess  chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
-	pinging        chan struct{}             // semaphore: one element for each device that is being pinged
-	scraping       chan struct{}             // lock (capacity 1), held while metrics are gathered
-	searchingFlows chan struct{}             // capacity 1: held during a search of the flow log
+	running        atomic.Pointer[Running]     // nil until Start
+	clientChain    atomic.Pointer[clientChain] // see clientChainOf
+	waiting        atomic.Pointer[api.Error]   // see SetWaiting
+	resetting      sync.Mutex                  // held while this gateway leaves its cluster, and until it stops
+	demoting       sync.Mutex                  // held while counting the administrators and then demoting one of them
+	adding         chan struct{}               // lock (capacity 1), held during AddDevices and Import
+	changingRules  chan struct{}               // lock (capacity 1), held while a change is checked against the expectations and then written
+	listingAccess  chan struct{}               // lock (capacity 1), held while an access list is computed, to bound memory and CPU
+	pinging        chan struct{}               // semaphore: one element for each device that is being pinged
+	scraping       chan struct{}               // lock (capacity 1), held while metrics are gathered
+	searchingFlows chan struct{}               // capacity 1: held during a search of the flow log
 	logins         loginCounts
 	deviceWrites   deviceWrites
 	collector      *diagnostics.Collector

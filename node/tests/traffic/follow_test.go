@@ -40,7 +40,7 @@ func (c *follower) fetch() control.Config {
 	c.f.T.Helper()
 	ctx, cancel := context.WithTimeout(c.f.T.Context(), time.Second)
 	defer cancel()
-	config, err := c.Fetch(ctx, "", "")
+	config, err := c.Fetch(ctx, "", "", nil)
 	if err != nil {
 		c.f.T.Fatal(err)
 	}

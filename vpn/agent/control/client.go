@@ -39,6 +39,8 @@ type ClientConfig struct {
 type Client struct {
 	cfg     ClientConfig
 	version atomic.Uint64 // version of the last fetched Config
+	// interrupted is what the last Fetch has got of a chain, if it ended early.
+	interrupted atomic.Pointer[partialChain]
 
 	mu      sync.Mutex // guards the fields below
 	lastID  uint32
@@ -144,18 +146,14 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 
 // Fetch sends the Report with the given values of Assigned and Degraded, and returns the device's validated Config. It retransmits lost
 // requests and restarts if the Config changes during the transfer. It gives up when ctx is done. The error may wrap the cause of ctx,
-// or ErrProtocol.
-func (c *Client) Fetch(ctx context.Context, assigned, degraded string) (Config, error) {
+// or ErrProtocol. The parameter epochs is the client's chain, whose bytes need not be fetched again; the result may alias it.
+func (c *Client) Fetch(ctx context.Context, assigned, degraded string, epochs []byte) (Config, error) {
 	report := c.cfg.Report
 	report.Assigned, report.Degraded = assigned, degraded
-	encoded, err := c.fetchChunks(ctx, report)
+	config, err := c.fetchConfig(ctx, report, epochs)
 	for errors.Is(err, errChanged) && ctx.Err() == nil {
-		encoded, err = c.fetchChunks(ctx, report)
+		config, err = c.fetchConfig(ctx, report, epochs)
 	}
-	if err != nil {
-		return Config{}, err
-	}
-	config, err := encoded.decode()
 	if err != nil {
 		return Config{}, err
 	}
@@ -164,30 +162,43 @@ func (c *Client) Fetch(ctx context.Context, assigned, degraded string) (Config, 
 	return config, nil
 }
 
-// fetchChunks fetches the first chunk, which carries the version and total size, and then the other chunks.
-func (c *Client) fetchChunks(ctx context.Context, report Report) (Encoded, error) {
+// fetchConfig fetches the first chunk, which carries the version and total size, then the other chunks, and then the chain.
+func (c *Client) fetchConfig(ctx context.Context, report Report, epochs []byte) (Config, error) {
 	first, err := c.fetchChunk(ctx, 0, report.encode())
 	if err != nil {
-		return Encoded{}, err
+		return Config{}, err
 	}
 	data := make([]byte, first.position)
 	copy(data, first.body)
+	if err := c.fetchRange(ctx, first.version, chunkSize, data[min(chunkSize, len(data)):]); err != nil {
+		return Config{}, err
+	}
+	config, err := Encoded{version: first.version, data: data}.decode()
+	if err != nil {
+		return Config{}, err
+	}
+	config.Epochs, err = c.fetchChain(ctx, config, epochs)
+	return config, err
+}
+
+// fetchRange fills data with the bytes from a position on. The error is errChanged if the gateway has another version of the Config.
+func (c *Client) fetchRange(ctx context.Context, version uint64, position int, data []byte) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(fetchWindow)
-	for offset := chunkSize; offset < len(data); offset += chunkSize {
+	for offset := 0; offset < len(data); offset += chunkSize {
 		g.Go(func() error {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
-			a, err := c.fetchChunk(ctx, offset, nil)
-			if err == nil && a.version != first.version {
+			a, err := c.fetchChunk(ctx, position+offset, nil)
+			if err == nil && a.version != version {
 				return errChanged
 			}
-			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // a chunk of the wrong size fails the version hash check
+			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // a chunk of the wrong size fails the hash check
 			return err
 		})
 	}
-	return Encoded{first.version, data}, g.Wait()
+	return g.Wait()
 }
 
 func (c *Client) fetchChunk(ctx context.Context, offset int, body []byte) (answer, error) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/printable"
 )
 
@@ -46,9 +47,10 @@ type Config struct {
 	Pin        Pin            `cbor:"13,keyasint"`           // identifies the device port's TLS key that belongs to ClusterKey
 	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
 	Login      Login          `cbor:"15,keyasint,omitzero"`
-	Epochs     []byte         `cbor:"16,keyasint,omitempty"` // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
-	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"` // the networks within wider Routes, and the pool within a default route
-	KillSwitch bool           `cbor:"21,keyasint,omitempty"` // traffic for Routes must never leave outside the tunnel
+	Epochs     []byte         `cbor:"-"`                             // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
+	Chain      ChainID        `cbor:"16,keyasint,omitzero" json:"-"` // of Epochs, which travel separately; see chain.go
+	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"`         // the networks within wider Routes, and the pool within a default route
+	KillSwitch bool           `cbor:"21,keyasint,omitempty"`         // traffic for Routes must never leave outside the tunnel
 }
 
 // Covers reports whether one of the routes contains all of p.
@@ -133,6 +135,8 @@ func (c Config) Validate() error {
 		part = "MTU"
 	case invalidList(c.Networks) || invalidList(c.Claimed):
 		part = "networks"
+	case c.Chain.Size > epoch.MaxSize:
+		part = "epochs"
 	case !c.Login.valid():
 		part = "login"
 	default:
@@ -146,6 +150,7 @@ func (c Config) Validate() error {
 type Encoded struct {
 	version uint64
 	data    []byte
+	chain   []byte // Config.Epochs, which all devices share
 }
 
 // Version returns [Config.Version].
@@ -163,7 +168,7 @@ func Encode(c Config) (Encoded, error) {
 	if len(data) > maxConfigSize {
 		return Encoded{}, fmt.Errorf("configuration has %d bytes, more than %d", len(data), maxConfigSize)
 	}
-	return Encoded{versionOf(data), data}, nil
+	return Encoded{versionOf(data), data, c.Epochs}, nil
 }
 
 func versionOf(data []byte) uint64 {

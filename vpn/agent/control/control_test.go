@@ -91,7 +91,7 @@ func TestFetchSurvivesLossAndChange(t *testing.T) {
 				}
 				return len(s.requests)%3 != 1
 			}
-			got, err := s.Fetch(t.Context(), "gw1", strings.Repeat("x", 999))
+			got, err := s.Fetch(t.Context(), "gw1", strings.Repeat("x", 999), nil)
 			if want.Version = s.config.Version(); err != nil || !reflect.DeepEqual(got, want) {
 				t.Fatalf("fetched %d routes, %v", len(got.Routes), err)
 			}
@@ -121,7 +121,7 @@ func TestFetchRefusesBadAnswers(t *testing.T) {
 			s.alter = alter
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			_, err := s.Fetch(ctx, "", "")
+			_, err := s.Fetch(ctx, "", "", nil)
 			if err == nil || !strings.Contains(err.Error(), want) || errors.Is(err, ErrProtocol) != (want == "another version") {
 				t.Errorf("%v, want %q", err, want)
 			}
@@ -132,7 +132,7 @@ func TestFetchRefusesBadAnswers(t *testing.T) {
 func TestOnlyTheServerPushes(t *testing.T) {
 	changes := 0
 	s := newTestServer(t, ClientConfig{Source: sources[0], Changed: func() { changes++ }}, exampleConfig(1))
-	c, _ := s.Fetch(t.Context(), "", "")
+	c, _ := s.Fetch(t.Context(), "", "", nil)
 	if !s.Receive(Push(sources[0], c.Version)) || changes != 0 {
 		t.Error("the client's own version counts as a change")
 	}
@@ -208,7 +208,7 @@ func FuzzPacket(f *testing.F) {
 func FuzzConfig(f *testing.F) {
 	f.Add(mustEncode(f, exampleConfig(2)).data)
 	f.Fuzz(func(t *testing.T, data []byte) {
-		c, err := Encoded{versionOf(data), data}.decode()
+		c, err := Encoded{versionOf(data), data, nil}.decode()
 		if err != nil {
 			return
 		}

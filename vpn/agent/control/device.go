@@ -19,6 +19,8 @@ import (
 	"strings"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/epoch"
 )
 
 // A device request is sent outside the tunnel, over TLS to a gateway's device port. A client uses it to enrol a device, or to
@@ -29,8 +31,8 @@ const DevicePattern = http.MethodPost + " " + devicePath
 
 const (
 	devicePath       = "/v1/device"
-	maxDeviceRequest = 1 << 10                // bytes
-	maxDeviceAnswer  = maxConfigSize + 16<<10 // in bytes, including the HTTP header
+	maxDeviceRequest = 1 << 10                                // bytes
+	maxDeviceAnswer  = maxConfigSize + epoch.MaxSize + 16<<10 // in bytes, including the HTTP header
 )
 
 // DeviceRequest asks for the state of a device.
@@ -40,7 +42,8 @@ type DeviceRequest struct {
 	Enrol     *EnrolRequest `cbor:"3,keyasint,omitempty"` // if set, adds the device unless it already exists
 	// Clock is the device's time in Unix seconds, by which it dates its handshakes. A gateway that has seen a later handshake resets
 	// the device's clock. Nil: do not check.
-	Clock *int64 `cbor:"4,keyasint,omitempty"`
+	Clock *int64  `cbor:"4,keyasint,omitempty"`
+	Chain ChainID `cbor:"5,keyasint,omitzero"` // of the client's chain; AskDevice sets it
 }
 
 // EnrolRequest is what a gateway needs to add a device.
@@ -137,28 +140,33 @@ type DeviceAnswer struct {
 type wireAnswer struct {
 	DeviceAnswer
 	Encoded []byte `cbor:"4,keyasint,omitempty"`
+	Suffix  []byte `cbor:"6,keyasint,omitempty"` // the end of Config.Epochs that the client lacks
 }
 
-func (a DeviceAnswer) encode() ([]byte, error) {
+func (a DeviceAnswer) encode(theirs ChainID) ([]byte, error) {
 	w := wireAnswer{DeviceAnswer: a}
 	if a.State == DeviceActive {
 		config, err := Encode(a.Config)
 		if err != nil {
 			return nil, err
 		}
-		w.Encoded = config.data
+		w.Encoded, w.Suffix = config.data, a.Config.Chain.suffix(a.Config.Epochs, theirs)
 	}
 	return cbor.Marshal(w)
 }
 
-func parseDeviceAnswer(b []byte) (_ DeviceAnswer, err error) {
+func parseDeviceAnswer(b, epochs []byte) (_ DeviceAnswer, err error) {
 	var w wireAnswer
 	if decoder.Unmarshal(b, &w) != nil || !isText(string(w.State), maxReportField) || !isText(w.Name, maxName) {
 		return DeviceAnswer{}, errors.New("the answer is malformed")
 	}
-	if w.State == DeviceActive {
-		w.Config, err = Encoded{versionOf(w.Encoded), w.Encoded}.decode()
+	if w.State != DeviceActive {
+		return w.DeviceAnswer, nil
 	}
+	if w.Config, err = (Encoded{version: versionOf(w.Encoded), data: w.Encoded}).decode(); err != nil {
+		return w.DeviceAnswer, err
+	}
+	w.Config.Epochs, err = w.Config.Chain.complete(epochs, w.Suffix)
 	return w.DeviceAnswer, err
 }
 
@@ -187,7 +195,7 @@ func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest
 			http.Error(w, "malformed request", http.StatusBadRequest)
 			return
 		}
-		body, err := answer(r.Context(), r.RemoteAddr, request).encode()
+		body, err := answer(r.Context(), r.RemoteAddr, request).encode(request.Chain)
 		if err != nil { // e.g. the device has no address yet
 			http.Error(w, "the device has no valid configuration", http.StatusServiceUnavailable)
 			return
@@ -216,8 +224,10 @@ func writeAnswer(w http.ResponseWriter, body []byte) {
 	_, _ = w.Write(body) // fails only if the client has disconnected
 }
 
-// AskDevice sends a request on a connection to a device port and returns the response. The connection cannot be reused.
-func AskDevice(conn io.ReadWriter, r DeviceRequest) (DeviceAnswer, error) {
+// AskDevice sends a request on a connection to a device port and returns the response. The connection cannot be reused. The parameter
+// epochs is the client's chain, whose bytes the gateway need not send; the result may alias it.
+func AskDevice(conn io.ReadWriter, r DeviceRequest, epochs []byte) (DeviceAnswer, error) {
+	r.Chain = ChainIDOf(epochs)
 	if r.Enrol != nil { // truncate the report's fields
 		enrol := *r.Enrol
 		enrol.Report, _ = parseReport(enrol.Report.encode())
@@ -227,7 +237,7 @@ func AskDevice(conn io.ReadWriter, r DeviceRequest) (DeviceAnswer, error) {
 	if err != nil {
 		return DeviceAnswer{}, err
 	}
-	return parseDeviceAnswer(body)
+	return parseDeviceAnswer(body, epochs)
 }
 
 // exchange posts a message, and returns the body of the answer.

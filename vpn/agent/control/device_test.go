@@ -36,7 +36,7 @@ func TestEnrolKeyText(t *testing.T) {
 
 func FuzzDeviceMessages(f *testing.F) {
 	request, _ := cbor.Marshal(DeviceRequest{Proof: Proof([32]byte{}, [32]byte{1}), Enrol: &EnrolRequest{Secret: "s", PresharedKey: [32]byte{1}}})
-	answer, _ := DeviceAnswer{State: DevicePending, Name: "kiosk"}.encode()
+	answer, _ := DeviceAnswer{State: DevicePending, Name: "kiosk"}.encode(ChainID{})
 	f.Add(request)
 	f.Add(answer)
 	f.Add([]byte(sampleKey.Text()))
@@ -44,7 +44,7 @@ func FuzzDeviceMessages(f *testing.F) {
 		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && (r.Enrol.PresharedKey == [32]byte{} || !isText(r.Enrol.Report.Hostname, maxReportField)) {
 			t.Errorf("accepted %+v", r.Enrol)
 		}
-		if a, err := parseDeviceAnswer(b); err == nil && a.State == DeviceActive && a.Config.Validate() != nil {
+		if a, err := parseDeviceAnswer(b, []byte("chain")); err == nil && a.State == DeviceActive && a.Config.Validate() != nil {
 			t.Errorf("accepted %+v", a)
 		}
 		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && r.Enrol.Identity != nil && r.provesIdentity([32]byte{}) {
@@ -53,7 +53,7 @@ func FuzzDeviceMessages(f *testing.F) {
 		if _, ok := (KeySource{EpochIDs: [][32]byte{{1}}}).answer(b, [32]byte{}); ok {
 			t.Error("answered a stranger")
 		}
-		if k, err := parseKeys(b, [32]byte{}); err == nil {
+		if k, err := parseKeys(b, [32]byte{}, nil); err == nil {
 			t.Errorf("accepted %+v", k)
 		}
 		if k, err := ParseEnrolKey(string(b)); err == nil && (k.Secret == "" || len(k.Addresses) == 0) {
@@ -106,13 +106,13 @@ func TestIdentityIsBoundToRequestAndConnection(t *testing.T) {
 
 func TestKeyRequest(t *testing.T) {
 	private, ephemeral, epoch, binding := [32]byte{1: 1}, [32]byte{1: 2}, [32]byte{3}, [32]byte{4}
-	source := KeySource{Keys{[]byte("chain"), publicKeyOf(private), Pin{5}}, private, [][32]byte{{9}, epoch}}
+	source := KeySource{Keys{[]byte("chain"), ChainIDOf([]byte("chain")), publicKeyOf(private), Pin{5}}, private, [][32]byte{{9}, epoch}}
 	ask := func(s KeySource, proof [32]byte) ([]byte, bool) {
-		request, _ := cbor.Marshal(keysRequest{publicKeyOf(ephemeral), proof})
+		request, _ := cbor.Marshal(keysRequest{publicKeyOf(ephemeral), proof, ChainID{}})
 		return s.answer(request, binding)
 	}
 	answer, _ := ask(source, epochProof(epoch, binding))
-	if keys, err := parseKeys(answer, ephemeral); err != nil || !reflect.DeepEqual(keys, source.Keys) {
+	if keys, err := parseKeys(answer, ephemeral, nil); err != nil || !reflect.DeepEqual(keys, source.Keys) {
 		t.Errorf("%+v, %v", keys, err)
 	}
 	for name, proof := range map[string][32]byte{"a stranger": epochProof([32]byte{8}, binding), "a relay": epochProof(epoch, [32]byte{8})} {
@@ -127,7 +127,7 @@ func TestKeyRequest(t *testing.T) {
 	source.Private[1]++
 	otherKey, _ := ask(source, epochProof(epoch, binding))
 	for _, answer := range [][]byte{otherPin, otherKey} {
-		if keys, err := parseKeys(answer, ephemeral); err == nil {
+		if keys, err := parseKeys(answer, ephemeral, nil); err == nil {
 			t.Errorf("accepted %+v", keys)
 		}
 	}

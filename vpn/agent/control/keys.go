@@ -25,19 +25,22 @@ const keysPath = "/v1/keys"
 
 // Keys are the current public keys of a cluster.
 type Keys struct {
-	Epochs     []byte   `cbor:"1,keyasint"` // the signed chain; see package epoch
+	Epochs     []byte   `cbor:"-"`                   // the signed chain; see package epoch
+	Chain      ChainID  `cbor:"5,keyasint,omitzero"` // of Epochs, which travel separately; see chain.go
 	ClusterKey [32]byte `cbor:"2,keyasint"`
 	Pin        Pin      `cbor:"3,keyasint"`
 }
 
 type keysRequest struct {
-	Ephemeral [32]byte `cbor:"1,keyasint"` // an X25519 public key
-	Proof     [32]byte `cbor:"2,keyasint"` // see epochProof
+	Ephemeral [32]byte `cbor:"1,keyasint"`          // an X25519 public key
+	Proof     [32]byte `cbor:"2,keyasint"`          // see epochProof
+	Chain     ChainID  `cbor:"3,keyasint,omitzero"` // of the client's chain
 }
 
 type keysAnswer struct {
 	Keys
-	Proof [32]byte `cbor:"4,keyasint"` // see Keys.proof
+	Proof  [32]byte `cbor:"4,keyasint"`           // see Keys.proof
+	Suffix []byte   `cbor:"6,keyasint,omitempty"` // the end of Epochs that the client lacks
 }
 
 // epochProof proves that the sender knows the ID of an epoch. The chain names the cluster's gateways, so strangers do not get it.
@@ -89,28 +92,28 @@ func (s KeySource) answer(request []byte, binding [32]byte) (answer []byte, ok b
 		return nil, false
 	}
 	proof, ok := s.proof(s.Private, r.Ephemeral)
-	answer, _ = cbor.Marshal(keysAnswer{s.Keys, proof}) // these types cannot fail
+	answer, _ = cbor.Marshal(keysAnswer{s.Keys, proof, s.Chain.suffix(s.Epochs, r.Chain)}) // these types cannot fail
 	return answer, ok
 }
 
 // AskKeys sends a key request on a connection whose handshake is complete. The connection cannot be reused. The argument epoch is the
 // ID of any epoch of the cluster. AskKeys checks that the pin comes from a holder of the returned ClusterKey. The caller must check
-// that the chain vouches for that key.
-func AskKeys(conn *tls.Conn, epoch [32]byte) (Keys, error) {
+// that the chain vouches for that key. The parameter epochs is as for AskDevice.
+func AskKeys(conn *tls.Conn, epoch [32]byte, epochs []byte) (Keys, error) {
 	binding, err := Binding(conn.ConnectionState())
 	if err != nil {
 		return Keys{}, err
 	}
 	var ephemeral [32]byte
 	_, _ = rand.Read(ephemeral[:]) // never fails
-	body, err := exchange(conn, keysPath, keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding)})
+	body, err := exchange(conn, keysPath, keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding), ChainIDOf(epochs)})
 	if err != nil {
 		return Keys{}, err
 	}
-	return parseKeys(body, ephemeral)
+	return parseKeys(body, ephemeral, epochs)
 }
 
-func parseKeys(b []byte, ephemeral [32]byte) (Keys, error) {
+func parseKeys(b []byte, ephemeral [32]byte, epochs []byte) (_ Keys, err error) {
 	var a keysAnswer
 	if decoder.Unmarshal(b, &a) != nil {
 		return Keys{}, errors.New("the answer is malformed")
@@ -118,7 +121,8 @@ func parseKeys(b []byte, ephemeral [32]byte) (Keys, error) {
 	if want, ok := a.proof(ephemeral, a.ClusterKey); !ok || !hmac.Equal(want[:], a.Proof[:]) {
 		return Keys{}, errors.New("the server lacks the WireGuard key that it names")
 	}
-	return a.Keys, nil
+	a.Epochs, err = a.Chain.complete(epochs, a.Suffix)
+	return a.Keys, err
 }
 
 // Binding returns a value that is equal at both ends of a TLS connection, and differs for each connection (RFC 9266).

@@ -48,7 +48,7 @@ const (
 	kindUnsupported kind = iota // the answer to a request with another protocol version
 	kindPing                    // version is the client's Config version
 	kindPong                    // version is the current Config version; body is the gateway's name
-	kindFetch                   // position is the chunk's offset; if it is 0, body is the Report
+	kindFetch                   // position is the chunk's offset, see chainPosition; if it is 0, body is the Report
 	kindChunk                   // carries the current version, the Config's size (in position) and the chunk (in body)
 	kindPush                    // version is the current Config version, or 0 to request the Report
 )
@@ -58,6 +58,9 @@ const (
 
 	// chunkSize keeps a chunk within the smallest MTU, 576 bytes (RFC 791), in both IP families.
 	chunkSize = 576 - ipv6Header - udpHeader - headerSize
+
+	// chainPosition is the position of the first byte of Config.Epochs. The positions below it are those of the encoded Config.
+	chainPosition = 1 << 30
 
 	// MaxPacket is the size of the largest IP packet of the protocol, in bytes.
 	MaxPacket = 1500
@@ -250,6 +253,9 @@ func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 		}
 		m.position = uint32(len(config.data))
 		rest := config.data[min(r.offset, m.position):] // the Config may have become shorter
+		if r.offset >= chainPosition {
+			rest = config.chain[min(r.offset-chainPosition, uint32(len(config.chain))):]
+		}
 		m.body = rest[:min(len(rest), chunkSize)]
 	}
 	return m.appendPacket(b, serverFor(r.Source), r.Source, size)

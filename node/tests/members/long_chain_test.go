@@ -1,0 +1,44 @@
+package members
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/mesh"
+	"gatemesh/node/nodetest"
+)
+
+// Gateway b has missed a chain of several pages, and holds that a was removed. So b can learn the chain only before it admits a.
+func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 44)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		b.Start()
+		w.WaitReady(10*time.Second, a, b)
+		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		time.Sleep(10 * time.Second)
+		nodetest.NoError(t, b.Store().RemoveGateway(t.Context(), a.Store().Replica().Node()))
+		b.Stop()
+		epochs := 300
+		if testenv.Long() {
+			epochs = 1000
+		}
+		a.AddEpochs(t, epochs, 10)
+		chain := a.Store().Epochs().Chain
+		if size := len(chain.Encode()); size <= mesh.MaxHelloAnswer {
+			t.Fatalf("the chain of %d bytes fits into one answer", size)
+		}
+		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		b.Start()
+		w.Wait("b has entered the last renewal", time.Minute, func() bool {
+			st := b.Store().Epochs()
+			return st.Chain.Hash() == chain.Hash() && len(st.Awaited) == 0
+		})
+		w.WaitReady(time.Minute, a, b)
+	})
+}

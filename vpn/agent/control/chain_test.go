@@ -1,0 +1,76 @@
+package control
+
+import (
+	"bytes"
+	"context"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func configWithChain(size int) Config {
+	c := exampleConfig(1)
+	c.Epochs = make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(c.Epochs)
+	c.Chain = ChainIDOf(c.Epochs)
+	return c
+}
+
+func TestClientGetsOnlyWhatItLacks(t *testing.T) {
+	const size = 2 * maxConfigSize
+	config := configWithChain(size)
+	for name, c := range map[string]struct {
+		have         []byte
+		tunnel, port int // bytes of the chain that are sent
+	}{
+		"no chain":       {nil, size, size},
+		"the same chain": {config.Epochs, 0, 0},
+		"an older chain": {config.Epochs[:size-300], 300, 300},
+		"a newer chain":  {configWithChain(size + 300).Epochs, 0, size},
+		"another branch": {append([]byte{^config.Epochs[0]}, config.Epochs[1:]...), size, size},
+	} {
+		s := newTestServer(t, ClientConfig{Source: sources[0]}, config)
+		got, err := s.Fetch(t.Context(), "", "", c.have)
+		if err != nil || !bytes.Equal(got.Epochs, config.Epochs) || len(s.requests) > c.tunnel/chunkSize+3 {
+			t.Errorf("%s, in the tunnel: %d bytes in %d requests, %v", name, len(got.Epochs), len(s.requests), err)
+		}
+		b, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainIDOf(c.have))
+		answer, err := parseDeviceAnswer(b, c.have)
+		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) || len(b) > c.port+1000 {
+			t.Errorf("%s, at the device port: %d bytes in %d, %v", name, len(answer.Config.Epochs), len(b), err)
+		}
+	}
+}
+
+func TestFetchContinuesALongChain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		config := configWithChain(4 * chainPage)
+		s := newTestServer(t, ClientConfig{Source: sources[0]}, config)
+		s.alter = func([]byte) bool { return len(s.requests) < 3*chainPage/chunkSize }
+		fetch := func() (Config, error) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			s.requests = nil
+			return s.Fetch(ctx, "", "", nil)
+		}
+		if got, err := fetch(); err == nil {
+			t.Fatalf("a chain of %d bytes is taken for the whole", len(got.Epochs))
+		}
+		if got, err := fetch(); err != nil || !bytes.Equal(got.Epochs, config.Epochs) {
+			t.Errorf("the second fetch: %v", err)
+		}
+	})
+}
+
+func TestChainMustMatchItsID(t *testing.T) {
+	config := configWithChain(1000)
+	config.Epochs = config.Epochs[:900]
+	if _, err := newTestServer(t, ClientConfig{Source: sources[0]}, config).Fetch(t.Context(), "", "", nil); err == nil {
+		t.Error("taken in the tunnel")
+	}
+	b, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainID{})
+	if _, err := parseDeviceAnswer(b, config.Epochs); err == nil {
+		t.Error("taken at the device port")
+	}
+}
