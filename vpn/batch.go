@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"context"
-	"crypto/cipher"
 	"log/slog"
 	"runtime"
 	"slices"
@@ -213,34 +212,33 @@ const (
 	minShared = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
 )
 
-// part is a group of transport messages under one key, with their headers. It holds a copy of the key, so that it needs no lock.
+// part is a group of transport messages under one key, with their headers. It borrows the cipher, so that it needs no lock.
 type part struct {
 	messages  [][]byte
 	seals     bool   // true: encrypt; false: decrypt
 	authentic []bool // decryption result of each message
 
-	aead  cipher.AEAD
-	key   *Key // points to the key inside aead; the key is zeroed between batches
-	nonce [chacha20poly1305.NonceSize]byte
+	cipher cipherLoan // zero between batches
+	nonce  [chacha20poly1305.NonceSize]byte
 
 	free atomic.Bool        // the part is offered and not yet claimed; the goroutine that clears this flag runs the part
 	done chan time.Duration // receives the time that a helper spent on the part
 	ran  bool               // the offering goroutine ran the part itself
 }
 
-// run seals or opens the messages in place, and erases the key.
+// run seals or opens the messages in place, and ends the loan of the cipher.
 func (p *part) run() {
 	p.authentic = p.authentic[:0]
 	for _, m := range p.messages {
 		copy(p.nonce[4:], m[8:headerSize])
 		if p.seals {
-			p.aead.Seal(m[headerSize:headerSize], p.nonce[:], m[headerSize:len(m)-tagSize], nil)
+			p.cipher.aead.Seal(m[headerSize:headerSize], p.nonce[:], m[headerSize:len(m)-tagSize], nil)
 			continue
 		}
-		_, err := p.aead.Open(m[headerSize:headerSize], p.nonce[:], m[headerSize:], nil)
+		_, err := p.cipher.aead.Open(m[headerSize:headerSize], p.nonce[:], m[headerSize:], nil)
 		p.authentic = append(p.authentic, err == nil)
 	}
-	clear(p.key[:])
+	p.cipher.end()
 }
 
 // startHelpers starts n helpers and returns the channel on which to offer them parts; nil if n is 0.
@@ -284,16 +282,10 @@ type team struct {
 // shares reports whether batches are to be shared now.
 func (t *team) shares() bool { return t.load.shares && t.offers != nil }
 
-// next returns an empty part, which joins the batch when add is called. It returns nil if the key inside x/crypto's cipher is
-// not accessible.
+// next returns an empty part, which joins the batch when add is called.
 func (t *team) next(seals bool) *part {
 	if t.n == len(t.parts) {
-		aead := newAEAD(new(Key))
-		key := aeadKey(aead)
-		if key == nil {
-			return nil
-		}
-		t.parts = append(t.parts, &part{aead: aead, key: key, done: make(chan time.Duration, 1)})
+		t.parts = append(t.parts, &part{done: make(chan time.Duration, 1)})
 	}
 	p := t.parts[t.n]
 	p.messages, p.seals, p.ran = p.messages[:0], seals, false
@@ -385,7 +377,7 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	}
 	index := le.Uint32(b[4:])
 	kp, p := g.indices.get(index), t.next(false)
-	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
+	if kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
 		return nil
 	}
 	for len(b) > 0 {
@@ -396,7 +388,7 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 		p.messages, b = append(p.messages, m), b[len(m):]
 	}
 	var ok bool
-	if *p.key, ok = kp.opener.key(); !ok {
+	if p.cipher, ok = kp.opener.borrow(); !ok {
 		return nil
 	}
 	t.add(p)
@@ -409,11 +401,12 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 	g, began := t.g, t.g.now()
 	for done < len(buffers) {
 		p := t.team.next(true)
-		if p == nil {
+		n := p.fill(buffers[done:], sizes[done:], g.mtuOf(to))
+		if len(p.messages) == 0 {
 			break
 		}
-		n := p.fill(buffers[done:], sizes[done:], g.mtuOf(to))
-		if len(p.messages) == 0 || !kp.sealer.reserve(p.messages, p.key) {
+		var ok bool
+		if p.cipher, ok = kp.sealer.reserve(p.messages); !ok {
 			break
 		}
 		t.team.add(p)

@@ -128,7 +128,7 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 		story = append(story, fmt.Sprint(p.endpoint.Load().addr, p.current.Load().local == far.sealer.remote))
 	}
 	for _, part := range team.parts {
-		if *part.key != (Key{}) {
+		if part.cipher != (cipherLoan{}) {
 			t.Error("a part has kept its key")
 		}
 	}
@@ -147,11 +147,11 @@ func TestHelpersChangeNothingInAnUpload(t *testing.T) {
 	}
 }
 
-// A message that was opened under a copy of the key counts only if the keys still exist.
+// A message that was opened with a borrowed cipher counts only if the keys still exist.
 func TestErasedKeysAcceptNothing(t *testing.T) {
 	g := idle(t)
 	p, far := live(t, g, heavyAddr)
-	written := 0
+	written, key := 0, aeadKey(p.current.Load().opener.aead)
 	var dev wgtun.Device = writeFuncTUN{g.tun(), func([]byte) { written++; g.endSession(p, true) }}
 	g.dev.Store(&dev)
 	team, batch := helpedTeam(t, g, 3), udp.NewSegments()
@@ -161,6 +161,9 @@ func TestErasedKeysAcceptNothing(t *testing.T) {
 	(&receiver{g: g}).receiveBatch(&team, batch, g.now())
 	if s := g.Stats(); written != perPart || s.Expired != uint64((len(batch)-1)*perPart) {
 		t.Errorf("%d packets written; %+v", written, s)
+	}
+	if *key != (Key{}) {
+		t.Error("the borrowed cipher has kept its key")
 	}
 }
 
@@ -264,6 +267,19 @@ func TestHelpersKeepToTheCounters(t *testing.T) {
 	d.batch()
 	if d.check(t, left); s.next.Load() != s.limit.Load() {
 		t.Errorf("counter %d, limit %d", s.next.Load(), s.limit.Load())
+	}
+}
+
+// The parts that have their counters are sealed under the real key, and the last part overwrites that key.
+func TestEraseDuringASharedDownload(t *testing.T) {
+	d := newDownload(t)
+	d.team.offers = make(chan *part) // no helper takes a part, so each part is sealed after the previous part was sent
+	kp := d.peer.current.Load()
+	key := aeadKey(kp.sealer.aead)
+	d.onSend = kp.erase
+	d.batch()
+	if d.check(t, d.sent); *key != (Key{}) {
+		t.Error("the borrowed cipher has kept its key")
 	}
 }
 

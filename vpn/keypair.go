@@ -1,10 +1,8 @@
 package vpn
 
 import (
-	"crypto/cipher"
 	"crypto/rand"
 	"errors"
-	"reflect"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -34,11 +32,10 @@ type keypair struct {
 func newKeypair(p *peer, id *clusterIdentity, k *keys, created time.Duration, initiator bool) *keypair {
 	kp := &keypair{peer: p, identity: id, local: k.local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
-	kp.sealer.aead, kp.sealer.remote = newAEAD(&k.send), k.remote
+	kp.sealer.remote = k.remote
 	kp.sealer.limit.Store(kp.sealer.counters.End())
-	kp.opener.aead = newAEAD(&k.receive)
-	clear(k.send[:])
-	clear(k.receive[:])
+	kp.sealer.init(&k.send)
+	kp.opener.init(&k.receive)
 	return kp
 }
 
@@ -57,7 +54,8 @@ func (kp *keypair) stale(now time.Duration) bool {
 	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || (kp.initiator && now-kp.created > RekeyAfterTime)
 }
 
-// erase overwrites both keys, once running seal and open calls have finished. A helper's part erases its own copy after use.
+// erase overwrites both keys, once running seal and open calls have finished. A cipher that a part has borrowed is
+// overwritten when the part has run.
 func (kp *keypair) erase() {
 	kp.sealer.erase()
 	kp.opener.erase()
@@ -90,8 +88,8 @@ type sealer struct {
 	limit  atomic.Uint64 // first counter that this gateway must not use; written under mu
 	remote uint32        // receiver index in messages to the device
 
-	mu             keyMutex    // guards the fields below
-	aead           cipher.AEAD // nil: erased
+	mu keyMutex // guards the fields below
+	keyedCipher
 	nonce          [chacha20poly1305.NonceSize]byte
 	counters       CounterRange
 	subrangesGiven int  // number of subranges of sealer.counters that have been exported
@@ -120,22 +118,21 @@ func (s *sealer) putHeader(b []byte, counter uint64) {
 	le.PutUint64(b[8:], counter)
 }
 
-// reserve writes a header with a unique counter into each message and copies the key. The caller must seal each message exactly
-// once. If seal would refuse any of the messages, reserve does nothing and returns false.
-func (s *sealer) reserve(messages [][]byte, key *Key) bool {
+// reserve writes a header with a unique counter into each message and lends the cipher. The caller must seal each message
+// exactly once. If seal would refuse any of the messages, reserve does nothing and returns false.
+func (s *sealer) reserve(messages [][]byte) (cipherLoan, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	first, raw := s.next.Load(), aeadKey(s.aead)
+	first := s.next.Load()
 	end := first + uint64(len(messages))
-	if raw == nil || s.stopped || end > s.limit.Load() {
-		return false
+	if s.aead == nil || s.stopped || end > s.limit.Load() {
+		return cipherLoan{}, false
 	}
 	s.next.Store(end)
 	for i, m := range messages {
 		s.putHeader(m, first+uint64(i))
 	}
-	*key = *raw
-	return true
+	return s.lend(), true
 }
 
 // exportKey returns the key and the next subrange of its counters, which this gateway will never use. If stop is set, sealing
@@ -143,13 +140,12 @@ func (s *sealer) reserve(messages [][]byte, key *Key) bool {
 func (s *sealer) exportKey(stop bool) (key Key, sub CounterRange, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	raw := aeadKey(s.aead)
-	if sub, ok = s.counters.Subrange(s.subrangesGiven + 1); !ok || raw == nil {
+	if sub, ok = s.counters.Subrange(s.subrangesGiven + 1); !ok || s.aead == nil {
 		return key, CounterRange{}, false
 	}
 	s.subrangesGiven++
 	s.stopped = s.stopped || stop
-	return *raw, sub, true
+	return s.key, sub, true
 }
 
 // advance switches to a counter range that another gateway has exported back to this gateway. The second argument is the next
@@ -185,17 +181,16 @@ func (s *sealer) setStopped(stopped bool) {
 func (s *sealer) erase() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	eraseAEAD(s.aead)
-	s.aead = nil
+	s.keyedCipher.erase()
 }
 
 // opener is the receiving half of a keypair.
 type opener struct {
-	mu         keyMutex // guards the fields below
-	nonce      [chacha20poly1305.NonceSize]byte
-	aead       cipher.AEAD // nil: erased
-	minCounter uint64      // lower counters are refused
-	top        uint64      // one above the greatest accepted counter
+	mu    keyMutex // guards the fields below
+	nonce [chacha20poly1305.NonceSize]byte
+	keyedCipher
+	minCounter uint64 // lower counters are refused
+	top        uint64 // one above the greatest accepted counter
 	window     window
 	gaps       gaps
 }
@@ -237,7 +232,7 @@ func (o *opener) hasAccepted() bool {
 	return o.top > 0
 }
 
-// accept performs the same replay check as opener.open, for a message that was already authenticated with a copy of the key.
+// accept performs the same replay check as opener.open, for a message that was already authenticated with a borrowed cipher.
 func (o *opener) accept(m []byte) openResult {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -288,41 +283,27 @@ func (o *opener) raiseMinCounter(to uint64) {
 	o.minCounter = max(o.minCounter, to)
 }
 
-// key returns the receiving key, or false if the key has been erased.
-func (o *opener) key() (Key, bool) {
+// exportKey returns the receiving key, or false if the key has been erased.
+func (o *opener) exportKey() (Key, bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if raw := aeadKey(o.aead); raw != nil {
-		return *raw, true
+	return o.key, o.aead != nil
+}
+
+// borrow lends the cipher, or returns false if the key has been erased. Pass each authentic message to accept.
+func (o *opener) borrow() (cipherLoan, bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.aead == nil {
+		return cipherLoan{}, false
 	}
-	return Key{}, false
+	return o.lend(), true
 }
 
 func (o *opener) erase() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	eraseAEAD(o.aead)
-	o.aead = nil
-}
-
-// eraseAEAD overwrites the key inside x/crypto's cipher, which has no method for that. It relies on a struct whose
-// first field is the key. If that ever changes, only the reference is dropped, and a test fails.
-func eraseAEAD(aead cipher.AEAD) {
-	if key := aeadKey(aead); key != nil {
-		clear(key[:])
-	}
-}
-
-func aeadKey(aead cipher.AEAD) *[chacha20poly1305.KeySize]byte {
-	v := reflect.ValueOf(aead)
-	if v.Kind() != reflect.Pointer || v.Elem().Kind() != reflect.Struct || v.Elem().NumField() == 0 {
-		return nil
-	}
-	field := v.Elem().Field(0)
-	if field.Type() != reflect.TypeFor[[chacha20poly1305.KeySize]byte]() {
-		return nil
-	}
-	return (*[chacha20poly1305.KeySize]byte)(field.Addr().UnsafePointer())
+	o.keyedCipher.erase()
 }
 
 // smallWindow is the number of counters that a replay window covers before it allocates a full-size filter. An idle device sends

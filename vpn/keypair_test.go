@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"bytes"
+	"crypto/cipher"
 	"encoding/hex"
 	"math/rand/v2"
 	"slices"
@@ -100,7 +101,7 @@ func TestLimitsOfACounter(t *testing.T) {
 		}
 	}
 	// A peer that does not care for 2^60 is accepted, one that does not care for the end of all counters is refused.
-	aead := newAEAD(aeadKey(g.sealer.aead))
+	aead := newAEAD(&g.sealer.key)
 	for counter, want := range map[uint64]openResult{RejectAfterMessages - 1: opened, RejectAfterMessages: replayed} {
 		m := make([]byte, headerSize, keepaliveSize)
 		le.PutUint32(m, typeTransport)
@@ -149,7 +150,7 @@ func TestEraseOverwritesKeys(t *testing.T) {
 	}
 	d.erase()
 	d.erase()
-	if *send != (Key{}) || *receive != (Key{}) {
+	if *send != (Key{}) || *receive != (Key{}) || d.sealer.key != (Key{}) || d.opener.key != (Key{}) {
 		t.Error("keys are still there")
 	}
 	if _, ok := d.sealer.seal(make([]byte, 64), 16); ok {
@@ -160,9 +161,35 @@ func TestEraseOverwritesKeys(t *testing.T) {
 	}
 }
 
+// opaqueAEAD is a cipher in which aeadKey finds no key.
+type opaqueAEAD struct{ cipher.AEAD }
+
+func TestKeysAreExportedWhateverTheCiphersLayout(t *testing.T) {
+	d, g := twoEnds(t)
+	g.sealer.aead, g.opener.aead = &opaqueAEAD{g.sealer.aead}, &opaqueAEAD{g.opener.aead}
+	send, _, sendOK := g.sealer.exportKey(false)
+	receive, receiveOK := g.opener.exportKey()
+	if !sendOK || !receiveOK {
+		t.Fatal("not exported")
+	}
+	successor := newKeypair(nil, nil, &keys{send: send, receive: receive}, 0, false)
+	if _, v := d.opener.open(sealed(t, successor, "down")); v != opened {
+		t.Errorf("from the successor: %v", v)
+	}
+	if _, v := successor.opener.open(sealed(t, d, "up")); v != opened {
+		t.Errorf("to the successor: %v", v)
+	}
+	g.erase()
+	_, _, sendOK = g.sealer.exportKey(false)
+	_, receiveOK = g.opener.exportKey()
+	if sendOK || receiveOK || g.sealer.key != (Key{}) || g.opener.key != (Key{}) {
+		t.Error("keys are still there")
+	}
+}
+
 func TestEraseWhileSealing(t *testing.T) {
 	d, g := twoEnds(t)
-	key := *aeadKey(g.opener.aead)
+	key := g.opener.key
 	var wg sync.WaitGroup
 	for range 4 {
 		wg.Go(func() {

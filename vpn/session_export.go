@@ -126,7 +126,7 @@ func (p *peer) handshakePending(now time.Duration) bool {
 // exportKeypair is exportSession for one keypair.
 func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Duration) (exportedKeypair, bool) {
 	send, sub, ok := kp.sealer.exportKey(final)
-	receive, there := kp.opener.key()
+	receive, there := kp.opener.exportKey()
 	if !ok || !there {
 		return exportedKeypair{}, false
 	}

@@ -258,7 +258,7 @@ func TestExportIsWhole(t *testing.T) {
 		for i, kp := range []*keypair{q.current.Load(), q.previous} {
 			of := []*keypair{p.current.Load(), p.previous}[i]
 			next := kp.sealer.next.Load()
-			if kp.local != of.local || kp.sealer.remote != of.sealer.remote || kp.initiator != of.initiator || *aeadKey(kp.opener.aead) != *aeadKey(of.opener.aead) ||
+			if kp.local != of.local || kp.sealer.remote != of.sealer.remote || kp.initiator != of.initiator || kp.opener.key != of.opener.key ||
 				b.now()-kp.created < a.now()-of.created || next < 2<<55 || next > 2<<55+maxStartOffset || kp.sealer.limit.Load() != 2<<55+1<<50 {
 				t.Errorf("%d: %+v", i, kp)
 			}
