@@ -60,23 +60,23 @@ func startOurs(b *testing.B, e *engine, private [32]byte, publics [][32]byte) {
 		a := innerOf(i)
 		enrolled[public] = vpn.Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(a, 32)}}
 	}
-	g, err := vpn.New(vpn.Config{
+	ours, err := vpn.New(vpn.Config{
 		PrivateKey: private, Bind: e.wire, TUN: e.network,
 		Lookup: func(k vpn.Key) (vpn.Device, bool) { d, ok := enrolled[k]; return d, ok },
 	})
 	if err != nil {
 		b.Fatal(err)
 	}
-	g.SetSendDeadline(time.Now().Add(time.Hour))
+	ours.SetSendDeadline(time.Now().Add(time.Hour))
 	ended := make(chan error, 1)
 	ctx, cancel := context.WithCancel(context.Background())
-	go func() { ended <- g.Run(ctx) }()
+	go func() { ended <- ours.Run(ctx) }()
 	b.Cleanup(func() {
 		cancel()
 		if err := <-ended; err != nil {
 			b.Error(err)
 		}
-		g.Close()
+		ours.Close()
 	})
 	e.enrol = func(int, int) {}
 }

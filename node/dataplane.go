@@ -40,7 +40,7 @@ type dataplane struct {
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
 
-	engine    atomic.Pointer[vpn.Gateway]      // nil until the run method is called
+	engine    atomic.Pointer[vpn.Engine]       // nil until the run method is called
 	kernel    atomic.Pointer[kernel.Dataplane] // the current kernel TUN device; nil: none
 	userspace atomic.Pointer[netstack.Stack]   // the current userspace stack; nil: none
 	reported  kernel.Status                    // the state last passed to onHost
@@ -177,7 +177,7 @@ var reopenBackoff = loop.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Seco
 //	serving ────────────────────► DataplaneDown ────────────────────► DataplaneLost
 //	   ▲                               │ open again                        │
 //	   └───────────────────────────────┴───────────────────────────────────┘
-func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager) error {
+func (d *dataplane) run(ctx context.Context, engine *vpn.Engine, sessions *session.Manager) error {
 	d.engine.Store(engine)
 	pause, log := reopenBackoff.Min, d.cfg.Log
 	for {
@@ -210,7 +210,7 @@ func reopenHint(err error) string {
 }
 
 // recover retries until the data plane is open or ctx ends. It returns the initial backoff for the next failure.
-func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager, pause time.Duration) time.Duration {
+func (d *dataplane) recover(ctx context.Context, engine *vpn.Engine, sessions *session.Manager, pause time.Duration) time.Duration {
 	evacuate := time.NewTimer(evacuateAfter)
 	defer evacuate.Stop()
 	var last string
@@ -339,7 +339,7 @@ func portInUse(network, addr, flag string, err error) error {
 }
 
 // serve runs the engine on the current device, and maintains the host's network configuration meanwhile.
-func (d *dataplane) serve(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager) error {
+func (d *dataplane) serve(ctx context.Context, engine *vpn.Engine, sessions *session.Manager) error {
 	watch, stop := context.WithCancel(ctx)
 	defer stop()
 	var g errgroup.Group

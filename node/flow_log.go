@@ -20,7 +20,7 @@ import (
 const flowLogMargin = 32 << 20
 
 // newFlowLog creates the flow log, and connects it to the engine and the data plane, which must not be running yet.
-func (n *Node) newFlowLog(engine *vpn.Gateway) *flowlog.Log {
+func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 	l := flowlog.New(flowlog.Config{
 		Dir: filepath.Join(n.cfg.Data, datadir.FlowsDir), Engine: engine, Settings: n.flowLogSettings,
 		Spare: func() int64 { return n.spareForHistory() - flowLogMargin },

@@ -74,7 +74,7 @@ func (n *Node) spareForHistory() int64 {
 }
 
 // startHistory attaches the history to the engine and the mesh, and records the start event. The mesh must not be running yet.
-func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
+func (n *Node) startHistory(engine *vpn.Engine, peers *mesh.Mesh) {
 	n.history.Handle(peers)
 	e := history.Event{Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version}
 	if alive, stopped := n.history.LastRun(); !alive.IsZero() && !stopped {

@@ -285,7 +285,7 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 
 // openDNS creates the inside and outside DNS servers, and publishes the outside server's address. The gateway's store entry must
 // exist.
-func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Gateway, peers *mesh.Mesh) (*dns.Server, error) {
+func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Engine, peers *mesh.Mesh) (*dns.Server, error) {
 	if own, err := n.store.Gateway(n.self); err == nil && own.DNS != n.cfg.DNS {
 		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.DNS = n.cfg.DNS })
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -362,7 +362,7 @@ type devicePort struct {
 }
 
 // newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.
-func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*devicePort, error) {
+func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePort, error) {
 	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[cluster.Key]()}
 	if p.address == TCPAuto {
 		p.address = fmt.Sprintf(":%d", engine.Port())

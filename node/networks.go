@@ -28,7 +28,7 @@ import (
 
 // followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The mesh must
 // not be running yet.
-func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(context.Context) error {
+func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(context.Context) error {
 	owners := network.NewOwners(network.OwnersConfig{
 		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
 	})
@@ -89,7 +89,7 @@ func (n *Node) reportProbes(fenced bool) peers.Probes {
 }
 
 // newRules installs the packet filter in the engine, which must not be running yet.
-func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh, dataplane string) (*network.Rules, error) {
+func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) (*network.Rules, error) {
 	addresses := n.hostAddresses()
 	host := func() (network.OwnHost, error) {
 		h, err := addresses()
@@ -178,7 +178,7 @@ func (n *Node) newProbers() {
 }
 
 // newPoolProber creates the prober of routed networks. Neither the mesh nor the engine must be running yet.
-func (n *Node) newPoolProber(peers *mesh.Mesh, engine *vpn.Gateway) *network.PoolProber {
+func (n *Node) newPoolProber(peers *mesh.Mesh, engine *vpn.Engine) *network.PoolProber {
 	p := network.NewPoolProber(network.PoolProberConfig{Self: n.self, Mesh: peers, Write: engine.WriteHost})
 	network.KindProbeAnswered.Handle(peers, p.OnAnswered)
 	return p
@@ -212,7 +212,7 @@ func (n *Node) workingKernel() *kernel.Dataplane {
 }
 
 // newPaths creates the prober for the paths that device traffic takes.
-func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
+func (n *Node) newPaths(engine *vpn.Engine, plane *dataplane) *network.Paths {
 	return network.NewPaths(network.PathsConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
 		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit, Evacuation: n.evacuation,

@@ -218,7 +218,7 @@ type Components struct {
 	Store      *cluster.Store
 	Membership *membership.Manager
 	Sessions   *session.Manager
-	Engine     *vpn.Gateway // nil until the gateway has started
+	Engine     *vpn.Engine // nil until the gateway has started
 	Log        *slog.Logger
 }
 
@@ -480,7 +480,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 
 // reportStart calls Config.Started and logs the start.
 func (n *Node) reportStart(
-	ctx context.Context, joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh, web *api.AdminPort,
+	ctx context.Context, joined membership.Cluster, imported bool, dataplane string, engine *vpn.Engine, peers *mesh.Mesh, web *api.AdminPort,
 ) {
 	own := n.membership.Self()
 	if n.cfg.Started != nil {

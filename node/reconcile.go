@@ -26,7 +26,7 @@ import (
 type reconciler struct {
 	self       gateway.ID
 	store      *cluster.Store
-	engine     *vpn.Gateway
+	engine     *vpn.Engine
 	mesh       *mesh.Mesh
 	peers      *peers.Tracker
 	sessions   *session.Manager
@@ -39,7 +39,7 @@ type reconciler struct {
 	tagLimits atomic.Bool                // the speed limits of tags have changed
 }
 
-func newReconciler(n *Node, engine *vpn.Gateway, links *mesh.Mesh) *reconciler {
+func newReconciler(n *Node, engine *vpn.Engine, links *mesh.Mesh) *reconciler {
 	engine.SetGatewayDown(true) // until countInstances has seen all gateways
 	return &reconciler{
 		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions, membership: n.membership,
@@ -184,7 +184,7 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 }
 
 // run tracks the keys until ctx ends. It fails if the engine refuses them, because the engine might keep using a retired key.
-func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
+func (t *keyTracker) run(ctx context.Context, engine *vpn.Engine) error {
 	period := time.NewTicker(changePeriod)
 	defer period.Stop()
 	var due <-chan time.Time

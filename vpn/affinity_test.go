@@ -18,7 +18,7 @@ const rigDevice, rigServer, rigOtherServer = "10.0.0.2", "192.0.2.9", "192.0.2.1
 // exitRig is a gateway with a device, and a clock that the test advances.
 type exitRig struct {
 	*testing.T
-	g        *Gateway
+	engine   *Engine
 	device   *peer
 	now      time.Duration
 	network  *Network // nil: the servers are in no named network
@@ -34,10 +34,10 @@ func eachNetwork(t *testing.T, test func(*exitRig), modes ...NetworkMode) {
 	}
 	for name, network := range networks {
 		t.Run(name, func(t *testing.T) {
-			r := &exitRig{T: t, g: idle(t), network: network}
-			r.g.SetFilter(filter.Compile(openPolicy()), false)
-			r.device, _ = live(t, r.g, netip.MustParseAddr(rigDevice))
-			r.now = r.g.now()
+			r := &exitRig{T: t, engine: idle(t), network: network}
+			r.engine.SetFilter(filter.Compile(openPolicy()), false)
+			r.device, _ = live(t, r.engine, netip.MustParseAddr(rigDevice))
+			r.now = r.engine.now()
 			r.gateways = map[PartnerID]Exit{thisExit: {State: ExitUp}, firstExit: {State: ExitUp}, secondExit: {State: ExitUp}}
 			r.publish()
 			test(r)
@@ -57,7 +57,7 @@ func (r *exitRig) publish() {
 		}
 		e.Networks = []Network{n}
 	}
-	r.g.SetExits(e)
+	r.engine.SetExits(e)
 }
 
 func (r *exitRig) set(id PartnerID, e Exit) {
@@ -72,7 +72,7 @@ func (r *exitRig) beginAt(exit PartnerID, packets ...[]byte) {
 		e.Networks = []Network{*r.network}
 		e.Networks[0].Exits = []PartnerID{exit}
 	}
-	r.g.SetExits(e)
+	r.engine.SetExits(e)
 	for _, p := range packets {
 		r.exitOf(p)
 	}
@@ -80,7 +80,7 @@ func (r *exitRig) beginAt(exit PartnerID, packets ...[]byte) {
 }
 
 func (r *exitRig) exitOf(packet []byte) PartnerID {
-	switch h := r.g.fromDevice(r.device, parse(packet), r.now); h.kind {
+	switch h := r.engine.fromDevice(r.device, parse(packet), r.now); h.kind {
 	case toTUN:
 		return thisExit
 	case toTrunk:
@@ -107,9 +107,9 @@ func (r *exitRig) arrive(at PartnerID, packet []byte) {
 	r.Helper()
 	var h hop
 	if at == thisExit {
-		h = r.g.fromHost(parse(packet), r.now)
+		h = r.engine.fromHost(parse(packet), r.now)
 	} else {
-		h = r.g.fromGateway(r.g.trunkTo(at), parse(packet), r.now)
+		h = r.engine.fromGateway(r.engine.trunkTo(at), parse(packet), r.now)
 	}
 	if h.kind != toPeer {
 		r.Fatalf("a packet for the device takes hop %d", h.kind)
@@ -197,7 +197,7 @@ func TestAffinityIsForOneNetwork(t *testing.T) {
 		if r.network.Mode == Masqueraded {
 			want[firstExit] = 2 // the affinity and the UDP flow
 		}
-		if got := r.g.ExitsInUse(r.device.key); !maps.Equal(got, want) {
+		if got := r.engine.ExitsInUse(r.device.key); !maps.Equal(got, want) {
 			r.Errorf("the exits in use are %v, want %v", got, want)
 		}
 		r.want("the internet", thisExit, tcpPacket(rigDevice, "198.51.100.1", 1, 80, flagSYN))
@@ -220,7 +220,7 @@ func TestNoAffinityWithoutNAT(t *testing.T) {
 		r.beginAt(firstExit, r.newFlows()...)
 		r.want("the server sees the device's address", thisExit, r.newFlows()...)
 		syn := parse(r.newFlows()[0])
-		if n := testing.AllocsPerRun(10, func() { r.g.fromDevice(r.device, syn, r.now) }); n > 0 {
+		if n := testing.AllocsPerRun(10, func() { r.engine.fromDevice(r.device, syn, r.now) }); n > 0 {
 			r.Errorf("%v allocations for a new flow, which suggests a search of the device's connections", n)
 		}
 	}, Masqueraded)
@@ -234,7 +234,7 @@ func TestAffinityEndsWhereItWouldHarm(t *testing.T) {
 		r.set(firstExit, Exit{State: ExitUp, Distant: true})
 		r.want("a private address at another location", thisExit, private(3), pingOf(rigDevice, "192.168.0.9"))
 		r.want("other addresses, and old flows", firstExit, append(r.newFlows(), private(2))...)
-		r.g.trunkTo(firstExit).blocked.Store(true)
+		r.engine.trunkTo(firstExit).blocked.Store(true)
 		r.want("the trunk is blocked", thisExit, r.newFlows()...)
 	})
 }
@@ -271,7 +271,7 @@ func TestClosingExitCountsAllProtocols(t *testing.T) {
 			exit  PartnerID
 		}{{ExitClosing, 3, firstExit}, {ExitClosed, 0, thisExit}} {
 			r.set(firstExit, Exit{State: step.state})
-			if got := r.g.ConnectionsAt(firstExit); got != step.open {
+			if got := r.engine.ConnectionsAt(firstExit); got != step.open {
 				r.Errorf("in state %d: %d connections, want %d", step.state, got, step.open)
 			}
 			r.want("an endless flow", step.exit, endless...)

@@ -19,7 +19,7 @@ import (
 // persistent keepalive. A client uses one socket for all peers. These keepalives therefore keep the device's NAT mapping to
 // this gateway open, also for messages under the cluster key. They also tell this gateway the address of that mapping.
 //
-// The gateway only receives from a backup peer. It keeps no sending key, and none of the peer's packets reach the TUN.
+// The engine only receives from a backup peer. It keeps no sending key, and none of the peer's packets reach the TUN.
 
 const (
 	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one may be
@@ -105,8 +105,8 @@ func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 }
 
 // BackupPeer returns the source address of the keepalives of a device's backup peer, and whether its NAT mapping is open.
-func (g *Gateway) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
-	t := g.backupPeers
+func (e *Engine) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
+	t := e.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if h := t.byDevice[k]; h != nil {
@@ -117,8 +117,8 @@ func (g *Gateway) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
 
 // CloseBackupPeer reports that the device has left addr. If the NAT mapping of the device's backup peer still has that address,
 // the mapping is marked as closed. The next keepalive reopens it.
-func (g *Gateway) CloseBackupPeer(k Key, addr netip.AddrPort) {
-	t := g.backupPeers
+func (e *Engine) CloseBackupPeer(k Key, addr netip.AddrPort) {
+	t := e.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if h := t.byDevice[k]; h != nil && h.addr == addr {
@@ -128,10 +128,10 @@ func (g *Gateway) CloseBackupPeer(k Key, addr netip.AddrPort) {
 
 // watchBackupPeers expires silent backup peers, sends resumption handshakes, and passes events to Config.BackupPeer, until ctx
 // is done.
-func (g *Gateway) watchBackupPeers(ctx context.Context) error {
+func (e *Engine) watchBackupPeers(ctx context.Context) error {
 	var sweep <-chan time.Time
 	for began := time.Now(); ; {
-		if sweep == nil && g.backupPeers.needsSweep() {
+		if sweep == nil && e.backupPeers.needsSweep() {
 			sweep = time.After(BackupPeerDelay - time.Since(began)%BackupPeerDelay)
 		}
 		select {
@@ -139,21 +139,21 @@ func (g *Gateway) watchBackupPeers(ctx context.Context) error {
 			return nil
 		case <-sweep:
 			sweep = nil
-			g.backupPeers.expire(g.now())
-			if unknownSources := g.backupPeers.takeUnknownSources(); len(unknownSources) > 0 && g.cfg.UnknownBackupPeers != nil {
-				g.cfg.UnknownBackupPeers(unknownSources)
+			e.backupPeers.expire(e.now())
+			if unknownSources := e.backupPeers.takeUnknownSources(); len(unknownSources) > 0 && e.cfg.UnknownBackupPeers != nil {
+				e.cfg.UnknownBackupPeers(unknownSources)
 			}
-			for k, addr := range g.backupPeers.nextFormer(g.now()) {
-				if err := g.initiateBackupPeer(k, addr); err != nil {
-					g.cfg.Log.Debug("resume backup peer", "to", addr, "error", err)
+			for k, addr := range e.backupPeers.nextFormer(e.now()) {
+				if err := e.initiateBackupPeer(k, addr); err != nil {
+					e.cfg.Log.Debug("resume backup peer", "to", addr, "error", err)
 				}
 			}
-		case <-g.backupPeers.filled:
+		case <-e.backupPeers.filled:
 			continue
-		case <-g.backupPeers.wake:
+		case <-e.backupPeers.wake:
 		}
-		for _, e := range g.backupPeers.takeEvents() {
-			g.cfg.BackupPeer(e)
+		for _, event := range e.backupPeers.takeEvents() {
+			e.cfg.BackupPeer(event)
 		}
 	}
 }
@@ -273,7 +273,7 @@ const backupPeerLag = 2 * RekeyTimeout
 const restartReplayWindow = 5 * time.Minute
 
 // backupPeerBit is set in the receiver index of a backup peer. Such an index points into the upper half of the index table. Sessions
-// do not use that half unless the gateway has more than half a million keypairs.
+// do not use that half unless the engine has more than half a million keypairs.
 const backupPeerBit = 1 << (slotBits - 1)
 
 // addressed reports whether a handshake message is an initiation or an awaited response addressed to the gateway key.
@@ -285,36 +285,36 @@ func (t *backupPeerTable) addressed(m []byte) bool {
 
 // handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet, because
 // the initiation may be a replay.
-func (g *Gateway) handleBackupPeerInitiation(d *handshakeMessage) {
-	in, err := g.backupPeers.identity.openInitiation(d.message())
+func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
+	in, err := e.backupPeers.identity.openInitiation(d.message())
 	if err != nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	if t := g.trunks.index.Load().byKey[in.device]; t != nil {
-		g.answerTrunk(t, in, newEndpoint(d.from))
+	if t := e.trunks.index.Load().byKey[in.device]; t != nil {
+		e.answerTrunk(t, in, newEndpoint(d.from))
 		return
 	}
-	generation := g.generation.Load()
-	device, ok := g.cfg.Lookup(in.device)
+	generation := e.generation.Load()
+	device, ok := e.cfg.Lookup(in.device)
 	if !ok {
-		g.count.unknownDevice.Add(1)
+		e.count.unknownDevice.Add(1)
 		return
 	}
-	response, err := g.backupPeers.respond(in, device, d.addr, g.now())
-	g.refreshIfChanged(in.device, generation)
+	response, err := e.backupPeers.respond(in, device, d.addr, e.now())
+	e.refreshIfChanged(in.device, generation)
 	if err != nil {
-		g.countRefused(err)
+		e.countRefused(err)
 		return
 	}
-	g.handshakes.authentic()
+	e.handshakes.authentic()
 	// The response is sent even while the gateway is fenced. No other gateway has this key, and an isolated gateway relies on
 	// this handshake to learn that devices can reach it.
-	if err := g.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
-		g.sendFailed(newEndpoint(d.from), err)
+	if err := e.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
+		e.sendFailed(newEndpoint(d.from), err)
 	}
-	g.count.backupPeerResponses.Add(1)
-	g.repeatAtBackupPeer(in.device)
+	e.count.backupPeerResponses.Add(1)
+	e.repeatAtBackupPeer(in.device)
 }
 
 // handshakes returns the source of a backup peer's initiation, which is invalid once the device has confirmed the keys. It also
@@ -414,8 +414,8 @@ func (t *backupPeerTable) freeIndex() uint32 {
 
 // handleBackupPeerMessage handles a transport message if its receiver index belongs to a backup peer, and reports whether it
 // does.
-func (g *Gateway) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
-	t, index := g.backupPeers, le.Uint32(m[4:])
+func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
+	t, index := e.backupPeers, le.Uint32(m[4:])
 	if index&backupPeerBit == 0 || IsStream(addrPort(from)) {
 		return false
 	}
@@ -424,7 +424,7 @@ func (g *Gateway) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time
 	h := t.byIndex[index]
 	if h == nil {
 		t.noteUnknownSource(addrPort(from))
-		g.reportUnknownSource(from)
+		e.reportUnknownSource(from)
 		return false
 	}
 	k := &h.current
@@ -434,16 +434,16 @@ func (g *Gateway) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time
 	addr, counter := addrPort(from), le.Uint64(m[8:])
 	switch {
 	case len(m) != keepaliveSize:
-		g.count.badSource.Add(1) // a backup peer has no allowed IPs
+		e.count.badSource.Add(1) // a backup peer has no allowed IPs
 		t.reportPayload(h, k, m, now)
 	case now-k.created >= RejectAfterTime:
-		g.count.expired.Add(1)
+		e.count.expired.Add(1)
 	case !k.fresh(counter, addr, h.addr, k == &h.next):
-		g.count.replayed.Add(1)
+		e.count.replayed.Add(1)
 	case !k.authentic(m):
-		g.count.forged.Add(1)
+		e.count.forged.Add(1)
 	default:
-		g.count.backupPeerKeepalives.Add(1)
+		e.count.backupPeerKeepalives.Add(1)
 		silence := now - h.heard
 		k.counter, h.heard = counter+1, now
 		if k == &h.next {
@@ -495,7 +495,7 @@ func (k *backupPeerKey) open(m []byte) ([]byte, error) {
 }
 
 // A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two minutes
-// later. If the device roamed meanwhile, the gateway would lose its address. So the gateway initiates one handshake itself.
+// later. If the device roamed meanwhile, the engine would lose its address. So the engine initiates one handshake itself.
 
 // resumeBatch is how many backup peers are resumed per BackupPeerDelay. Each costs five X25519 operations.
 const resumeBatch = 500
@@ -510,8 +510,8 @@ type resumption struct {
 
 // ResumeBackupPeer queues a handshake with a device's backup peer at a likely address. The handshake is skipped if the NAT
 // mapping opens first. A response from addr opens the mapping. ResumeBackupPeer does not block.
-func (g *Gateway) ResumeBackupPeer(k Key, addr netip.AddrPort) {
-	t := g.backupPeers
+func (e *Engine) ResumeBackupPeer(k Key, addr netip.AddrPort) {
+	t := e.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.former == nil {
@@ -569,9 +569,9 @@ func (t *backupPeerTable) endResumption(r *resumption) {
 	clear(r.secret[:])
 }
 
-func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
-	t, static := g.backupPeers, newStaticKey(k)
-	to, err := g.parseEndpoint(addr)
+func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
+	t, static := e.backupPeers, newStaticKey(k)
+	to, err := e.parseEndpoint(addr)
 	if err != nil {
 		return err
 	}
@@ -579,17 +579,17 @@ func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 	if r.secret, err = t.secret(static); err != nil {
 		return err
 	}
-	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(g.initiationTime()))
+	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(e.initiationTime()))
 	if err != nil {
 		return err
 	}
 	t.mu.Lock()
-	out.local, out.created = t.freeIndex(), g.now()
+	out.local, out.created = t.freeIndex(), e.now()
 	r.outgoing, t.resuming[out.local] = out, r
 	t.mu.Unlock()
 	le.PutUint32(m[4:], out.local)
 	putMAC1(&static.mac1Key, m[:])
-	return g.cfg.Bind.Send([][]byte{m[:]}, to)
+	return e.cfg.Bind.Send([][]byte{m[:]}, to)
 }
 
 // resumed returns the resumption that m claims to answer, and a copy of the resumption's handshake state. r is nil if there is
@@ -606,27 +606,27 @@ func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	return r, state
 }
 
-// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the gateway ever
+// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the engine ever
 // sends under them.
-func (g *Gateway) handleBackupPeerResponse(d *handshakeMessage) {
-	r, state := g.backupPeers.resumed(d.message())
+func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
+	r, state := e.backupPeers.resumed(d.message())
 	defer state.erase()
 	if r == nil || d.addr != r.addr {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	defer g.refreshIfChanged(r.device, g.generation.Load())
-	device, enrolled := g.cfg.Lookup(r.device)
-	k, err := g.backupPeers.identity.finish(state, &device.PresharedKey, d.message())
-	if !enrolled || err != nil || !g.backupPeers.reopen(r, &k, g.now()) {
-		g.count.badHandshake.Add(1)
+	defer e.refreshIfChanged(r.device, e.generation.Load())
+	device, enrolled := e.cfg.Lookup(r.device)
+	k, err := e.backupPeers.identity.finish(state, &device.PresharedKey, d.message())
+	if !enrolled || err != nil || !e.backupPeers.reopen(r, &k, e.now()) {
+		e.count.badHandshake.Add(1)
 		return
 	}
 	kp := newKeypair(nil, nil, &k, 0, true)
 	defer kp.erase()
 	keepalive, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
-	if err := g.cfg.Bind.Send([][]byte{keepalive}, d.from); err != nil {
-		g.sendFailed(newEndpoint(d.from), err)
+	if err := e.cfg.Bind.Send([][]byte{keepalive}, d.from); err != nil {
+		e.sendFailed(newEndpoint(d.from), err)
 	}
 }
 

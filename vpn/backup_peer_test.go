@@ -24,7 +24,7 @@ var (
 type testBackupPeer struct {
 	conn.Bind
 	tb       testing.TB
-	g        *Gateway
+	engine   *Engine
 	device   Device
 	removed  bool
 	id       *identity
@@ -36,15 +36,15 @@ type testBackupPeer struct {
 }
 
 func newSparePeer(tb testing.TB) *testBackupPeer {
-	s := &testBackupPeer{tb: tb, g: idle(tb)}
+	s := &testBackupPeer{tb: tb, engine: idle(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
 	s.id, _ = newIdentity(private)
 	private, public = vpntest.NewKey()
-	s.g.backupPeers, _ = newBackupPeerTable(private)
+	s.engine.backupPeers, _ = newBackupPeerTable(private)
 	s.to, s.secret, _ = s.id.newRemote(public)
-	s.Bind, s.g.cfg.Bind = s.g.cfg.Bind, s
-	s.g.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
+	s.Bind, s.engine.cfg.Bind = s.engine.cfg.Bind, s
+	s.engine.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
 	return s
 }
 
@@ -57,23 +57,23 @@ func (s *testBackupPeer) Send(m [][]byte, _ conn.Endpoint) error {
 func (s *testBackupPeer) deliver(m []byte, from netip.AddrPort) []byte {
 	s.received = nil
 	s.wait(2 * initiationInterval)
-	r := &receiver{g: s.g}
-	r.datagram(bytes.Clone(m), len(m), &vpntest.Endpoint{AddrPort: from}, s.g.now())
+	r := &receiver{engine: s.engine}
+	r.datagram(bytes.Clone(m), len(m), &vpntest.Endpoint{AddrPort: from}, s.engine.now())
 	if len(r.out) > 0 {
 		s.tb.Fatal("a packet of a backup peer went to the TUN")
 	}
-	if d := s.g.takeHandshake(); d != nil {
-		s.g.handleHandshake(d)
+	if d := s.engine.takeHandshake(); d != nil {
+		s.engine.handleHandshake(d)
 	}
-	if d := s.g.handshakes.takeNeedCookie(); d != nil {
-		s.g.sendCookie(d)
+	if d := s.engine.handshakes.takeNeedCookie(); d != nil {
+		s.engine.sendCookie(d)
 	}
 	return s.received
 }
 
 func (s *testBackupPeer) wait(d time.Duration) {
-	s.g.AdvanceClock(d)
-	s.g.backupPeers.expire(s.g.now())
+	s.engine.AdvanceClock(d)
+	s.engine.backupPeers.expire(s.engine.now())
 }
 
 func atSecond(n int64) Timestamp { return stamp(time.Unix(1e9+n, 0)) }
@@ -90,7 +90,7 @@ func (s *testBackupPeer) handshake(initiation []byte) {
 	s.tb.Helper()
 	m := s.deliver(initiation, router)
 	if messageType(m) != typeResponse || !checkMAC1(&s.id.mac1Key, m) {
-		s.tb.Fatalf("the answer is %x, want a response: %+v", m, s.g.Stats())
+		s.tb.Fatalf("the answer is %x, want a response: %+v", m, s.engine.Stats())
 	}
 	k, err := s.id.finish(*s.pending, &s.device.PresharedKey, m)
 	if err != nil {
@@ -113,14 +113,14 @@ func (s *testBackupPeer) open(second int64) {
 
 func (s *testBackupPeer) leads(when string, want netip.AddrPort) {
 	s.tb.Helper()
-	if got, open := s.g.BackupPeer(s.device.Key); got != want || open != want.IsValid() {
+	if got, open := s.engine.BackupPeer(s.device.Key); got != want || open != want.IsValid() {
 		s.tb.Fatalf("%s the path leads to %v, want %v", when, got, want)
 	}
 }
 
 func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
 	s.tb.Helper()
-	if got := s.g.backupPeers.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].NewKeys != newKeys {
+	if got := s.engine.backupPeers.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].NewKeys != newKeys {
 		s.tb.Fatalf("events are %v, want one at %v with NewKeys %v", got, at, newKeys)
 	}
 }
@@ -128,7 +128,7 @@ func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
 func TestBackupPeerLife(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSparePeer(t)
-		s.g.SetSendDeadline(time.Time{})
+		s.engine.SetSendDeadline(time.Time{})
 		s.handshake(s.initiation(0))
 		s.leads("before the first keepalive", nowhere)
 		s.deliver(s.transport(0), router)
@@ -150,7 +150,7 @@ func TestBackupPeerLife(t *testing.T) {
 		s.deliver(s.transport(0), router)
 		s.leads("after a keepalive under expired keys", nowhere)
 		s.wait(eraseAfter)
-		if n := len(s.g.backupPeers.byDevice) + len(s.g.backupPeers.byIndex) + len(s.g.allPeers()); n != 0 {
+		if n := len(s.engine.backupPeers.byDevice) + len(s.engine.backupPeers.byIndex) + len(s.engine.allPeers()); n != 0 {
 			t.Errorf("%d entries are left", n)
 		}
 	})
@@ -176,7 +176,7 @@ func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 			s.deliver(s.transport(0), c.from)
 			s.wait(c.silence)
 			s.open(200)
-			if e := s.g.backupPeers.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
+			if e := s.engine.backupPeers.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
 				t.Errorf("%s: %+v", name, e)
 			}
 		}
@@ -186,10 +186,10 @@ func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
 	s := newSparePeer(t)
 	s.open(0)
-	s.g.CloseBackupPeer(s.device.Key, rebooted)
+	s.engine.CloseBackupPeer(s.device.Key, rebooted)
 	s.reported(router, true)
 	s.deliver(s.transport(0), router)
-	s.g.CloseBackupPeer(s.device.Key, router)
+	s.engine.CloseBackupPeer(s.device.Key, router)
 	s.reported(nowhere, false)
 	s.deliver(s.transport(0), rebooted)
 	s.reported(rebooted, false)
@@ -225,7 +225,7 @@ func TestBackupPeerTimestamps(t *testing.T) {
 	if s.deliver(s.initiation(900), elsewhere) != nil {
 		t.Error("a gateway that has just started answers an old recording")
 	}
-	s.g.backupPeers.started = TimeOf(atSecond(1000))
+	s.engine.backupPeers.started = TimeOf(atSecond(1000))
 	if s.deliver(s.initiation(999), elsewhere) != nil {
 		t.Error("it answers one from just before its start")
 	}
@@ -240,7 +240,7 @@ func TestBackupPeerOfRemovedDevice(t *testing.T) {
 	s := newSparePeer(t)
 	s.open(0)
 	s.removed = true
-	s.g.Refresh()
+	s.engine.Refresh()
 	s.reported(nowhere, false)
 	s.deliver(s.transport(0), router)
 	if s.deliver(s.initiation(1), router) != nil {
@@ -251,7 +251,7 @@ func TestBackupPeerOfRemovedDevice(t *testing.T) {
 
 func TestBackupPeerUnderLoad(t *testing.T) {
 	s := newSparePeer(t)
-	s.g.handshakes.loadedUntil = s.g.now() + time.Hour
+	s.engine.handshakes.loadedUntil = s.engine.now() + time.Hour
 	m := s.initiation(0)
 	reply := s.deliver(m, router)
 	if messageType(reply) != typeCookie {
@@ -268,7 +268,7 @@ func TestBackupPeerUnderLoad(t *testing.T) {
 	for _, backupPeer := range []bool{false, true} {
 		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router})
 		d.backupPeer = backupPeer
-		if replaced, _ := s.g.handshakes.put(&s.g.handshakes.priority, d, s.g.now()); replaced {
+		if replaced, _ := s.engine.handshakes.put(&s.engine.handshakes.priority, d, s.engine.now()); replaced {
 			t.Error("a device's initiations to two keys displace each other")
 		}
 	}

@@ -14,7 +14,7 @@ import (
 // victim is a gateway with a device that is connected, one that is enrolled and one whose response is awaited. Its
 // the test calls its functions.
 type victim struct {
-	*Gateway
+	*Engine
 	t              *testing.T
 	p              *peer    // connected
 	far            *keypair // its end
@@ -33,13 +33,13 @@ var (
 func newVictim(t *testing.T) *victim {
 	v := &victim{t: t}
 	var enrolled []Device
-	v.Gateway = idle(t)
+	v.Engine = idle(t)
 	v.cfg.Lookup = func(k Key) (Device, bool) {
 		i := slices.IndexFunc(enrolled, func(d Device) bool { return d.Key == k })
 		return Device{Key: k}, i >= 0
 	}
-	v.p, v.far = live(t, v.Gateway, innerOfVictim)
-	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Gateway), newScriptedDevice(t, v.Gateway)
+	v.p, v.far = live(t, v.Engine, innerOfVictim)
+	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Engine), newScriptedDevice(t, v.Engine)
 	enrolled = []Device{{Key: v.scriptedDevice.identity.public}, {Key: v.asked.identity.public}}
 	waiting, err := v.newPeer(Device{Key: v.asked.identity.public}, v.identities.current())
 	if err != nil {
@@ -57,7 +57,7 @@ func newVictim(t *testing.T) *victim {
 // hear hands the gateway a datagram, and lets a worker do what it asks for.
 func (v *victim) hear(m []byte) {
 	buffer := make([]byte, bufferSize)
-	r := &receiver{g: v.Gateway}
+	r := &receiver{engine: v.Engine}
 	r.datagram(buffer, copy(buffer, m), intruder, v.now())
 	r.flush(v.now())
 	for d := v.takeHandshake(); d != nil; d = v.takeHandshake() {
@@ -87,7 +87,7 @@ func (v *victim) response() []byte {
 
 // macked completes a handshake message whose other bytes were tampered with.
 func (v *victim) macked(m []byte) []byte {
-	putMAC1(&v.Gateway.identities.current().mac1Key, m)
+	putMAC1(&v.Engine.identities.current().mac1Key, m)
 	return m
 }
 
@@ -151,7 +151,7 @@ func TestBadInput(t *testing.T) {
 		"initiation, zero ephemeral":     {"BadHandshake", func(v *victim) { v.hear(v.macked(append(v.initiation()[:8], make([]byte, 140)...))) }},
 		"initiation, forged static":      {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.initiation(), 40))) }},
 		"initiation, forged timestamp":   {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.initiation(), 88))) }},
-		"initiation of unknown device":   {"UnknownDevice", func(v *victim) { v.hear(newScriptedDevice(v.t, v.Gateway).initiation(v.t).message()) }},
+		"initiation of unknown device":   {"UnknownDevice", func(v *victim) { v.hear(newScriptedDevice(v.t, v.Engine).initiation(v.t).message()) }},
 		"response that nobody awaits":    {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 8))) }},
 		"response, forged ephemeral":     {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 12))) }},
 		"response, forged tag":           {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 44))) }},

@@ -26,28 +26,28 @@ const (
 )
 
 // SetBehindBalancer tells the engine whether devices reach it through a load balancer.
-func (g *Gateway) SetBehindBalancer(is bool) { g.behindBalancer.Store(is) }
+func (e *Engine) SetBehindBalancer(is bool) { e.behindBalancer.Store(is) }
 
 // Renew starts a handshake with a device that has a session, unless one was started within RekeyTimeout. It does not block.
-func (g *Gateway) Renew(k Key) {
-	if p := g.peer(k); p != nil {
-		g.requestHandshake(p, g.now())
+func (e *Engine) Renew(k Key) {
+	if p := e.peer(k); p != nil {
+		e.requestHandshake(p, e.now())
 	}
 }
 
 // PassedWithin reports whether this gateway has proxied a datagram from the device within the last d.
-func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
-	return slices.ContainsFunc(g.channels.list([]Key{k}), func(c *channel) bool {
+func (e *Engine) PassedWithin(k Key, d time.Duration) bool {
+	return slices.ContainsFunc(e.channels.list([]Key{k}), func(c *channel) bool {
 		at := time.Duration(c.passed.Load())
-		return at != 0 && g.now()-at < d
+		return at != 0 && e.now()-at < d
 	})
 }
 
 // initiateToCandidate starts a handshake, and sends the initiation to a candidate address as well as to the known address. It
 // does not wait for RekeyTimeout, because the last initiation probably went to an address that the device has left. Called with
 // p.mu held.
-func (g *Gateway) initiateToCandidate(p *peer, from *endpoint) {
-	now := g.now()
+func (e *Engine) initiateToCandidate(p *peer, from *endpoint) {
+	now := e.now()
 	age := now - time.Duration(p.sentHandshake.Load())
 	known := p.candidate
 	if known == nil {
@@ -60,7 +60,7 @@ func (g *Gateway) initiateToCandidate(p *peer, from *endpoint) {
 	}
 	p.candidate, p.candidateAttempts = from, min(p.candidateAttempts+1, maxCandidateAttempts)
 	p.sentHandshake.Store(0)
-	g.requestHandshake(p, now)
+	e.requestHandshake(p, now)
 }
 
 // destinations returns where an initiation goes: to the candidate address, if there is one, and always to the known address.
@@ -115,26 +115,26 @@ func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][
 
 // holdEarly buffers a message for a channel that is not open yet, and reports whether it did. header is the datagram's channel
 // header.
-func (g *Gateway) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
+func (e *Engine) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
 	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize {
 		return false
 	}
 	id := channelID{from, header >> 8, true}
-	g.early.put(id, m, now)
-	g.passEarly(id) // the channel may have been opened meanwhile
+	e.early.put(id, m, now)
+	e.passEarly(id) // the channel may have been opened meanwhile
 	return true
 }
 
 // passEarly forwards a channel's buffered messages if the channel is open.
-func (g *Gateway) passEarly(id channelID) {
-	g.channels.mu.RLock()
-	c := g.channels.byID[id]
-	g.channels.mu.RUnlock()
+func (e *Engine) passEarly(id channelID) {
+	e.channels.mu.RLock()
+	c := e.channels.byID[id]
+	e.channels.mu.RUnlock()
 	if c == nil {
 		return
 	}
-	if messages := g.early.take(id, g.now()); len(messages) > 0 {
-		g.count.stripes[sharedStripe].passedToDevices.Add(uint64(len(messages)))
-		g.send(messages, c.device)
+	if messages := e.early.take(id, e.now()); len(messages) > 0 {
+		e.count.stripes[sharedStripe].passedToDevices.Add(uint64(len(messages)))
+		e.send(messages, c.device)
 	}
 }

@@ -47,20 +47,20 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 func TestMoveDuringRenewal(t *testing.T) {
 	for _, usedNewKeys := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			g, p, far, sent := takenOver(t)
-			local, _ := g.indices.reserve()
-			renewed := newKeypair(p, g.identities.current(), &keys{local: local, remote: 9}, g.now(), true)
+			e, p, far, sent := takenOver(t)
+			local, _ := e.indices.reserve()
+			renewed := newKeypair(p, e.identities.current(), &keys{local: local, remote: 9}, e.now(), true)
 			p.mu.Lock()
 			p.install(renewed)
-			g.indices.put(renewed)
+			e.indices.put(renewed)
 			p.mu.Unlock()
 			if usedNewKeys {
-				g.receiveOne(sealed(t, newKeypair(nil, nil, &keys{local: 9, remote: local}, g.now(), false), ""), deviceAddr)
+				e.receiveOne(sealed(t, newKeypair(nil, nil, &keys{local: 9, remote: local}, e.now(), false), ""), deviceAddr)
 			}
 			elsewhere := netip.MustParseAddrPort("203.0.113.77:7")
-			g.receiveOne(sealed(t, far, ""), elsewhere)
-			if q, ok := g.initiations.take(); ok {
-				g.initiate(q)
+			e.receiveOne(sealed(t, far, ""), elsewhere)
+			if q, ok := e.initiations.take(); ok {
+				e.initiate(q)
 			}
 			called := slices.ContainsFunc(*sent, func(m sentMessage) bool { return m.kind == typeInitiation && m.to == elsewhere })
 			if called == usedNewKeys {
@@ -78,13 +78,13 @@ func TestReplaysDoNotStarveRenewal(t *testing.T) {
 		1000: {0, 200 * ms, 600 * ms, 1400 * ms, 3000 * ms, 6200 * ms},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			g, _, far, sent := takenOver(t)
+			e, _, far, sent := takenOver(t)
 			var got []time.Duration
 			for i, begin := 0, time.Now(); i < 100; i++ {
 				*sent = nil
-				g.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), uint16(1+i%ports)))
-				if q, ok := g.initiations.take(); ok {
-					g.initiate(q)
+				e.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), uint16(1+i%ports)))
+				if q, ok := e.initiations.take(); ok {
+					e.initiate(q)
 				}
 				if slices.ContainsFunc(*sent, func(m sentMessage) bool { return m.kind == typeInitiation && m.to == deviceAddr }) {
 					got = append(got, time.Since(begin))

@@ -32,39 +32,39 @@ const sealBuffer = 2 << 16
 const maxSealed = 512
 
 // movePackets starts the goroutines that move packets.
-func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
+func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 	var queues []tun.Queue
 	var mergesUDP bool
 	level := slog.LevelDebug
-	if dev, ok := g.tun().(tun.MultiQueue); ok && !g.cfg.Portable {
+	if dev, ok := e.tun().(tun.MultiQueue); ok && !e.cfg.Portable {
 		if queues, mergesUDP = dev.Queues(tun.MaxQueues()); !mergesUDP {
 			level = slog.LevelInfo // the kernel is too old
 		}
 	}
-	offers := g.startHelpers(ctx, group, runtime.GOMAXPROCS(0)-1)
-	queues = g.startOffload(group, queues, mergesUDP, offers)
+	offers := e.startHelpers(ctx, group, runtime.GOMAXPROCS(0)-1)
+	queues = e.startOffload(group, queues, mergesUDP, offers)
 	for _, q := range queues {
-		group.Go(func() error { return g.transmitSupers(ctx, q, offers) })
+		group.Go(func() error { return e.transmitSupers(ctx, q, offers) })
 	}
 	if len(queues) == 0 {
-		group.Go(func() error { return g.transmit(ctx) })
+		group.Go(func() error { return e.transmit(ctx) })
 	}
-	group.Go(func() error { return g.runShapers(ctx, writerOf(queues, 0, mergesUDP)) })
-	g.startStreams(queues, mergesUDP)
+	group.Go(func() error { return e.runShapers(ctx, writerOf(queues, 0, mergesUDP)) })
+	e.startStreams(queues, mergesUDP)
 	var sockets []udp.Socket
 	families := 1
-	if bind, ok := g.cfg.Bind.(udp.SegmentBind); ok && !g.cfg.Portable {
+	if bind, ok := e.cfg.Bind.(udp.SegmentBind); ok && !e.cfg.Portable {
 		sockets, families = bind.SegmentSockets()
 	}
 	for i, s := range sockets {
-		group.Go(func() error { return g.receiveSegments(ctx, s, writerOf(queues, i/families, mergesUDP), offers) })
+		group.Go(func() error { return e.receiveSegments(ctx, s, writerOf(queues, i/families, mergesUDP), offers) })
 	}
 	if len(sockets) == 0 {
-		for i, receive := range g.receive {
-			group.Go(func() error { return g.receiveFrom(ctx, receive, writerOf(queues, i, mergesUDP)) })
+		for i, receive := range e.receive {
+			group.Go(func() error { return e.receiveFrom(ctx, receive, writerOf(queues, i, mergesUDP)) })
 		}
 	}
-	g.cfg.Log.Log(ctx, level, "data plane runs", "sockets", len(sockets), "queues", len(queues), "udp", mergesUDP) // 0: portable
+	e.cfg.Log.Log(ctx, level, "data plane runs", "sockets", len(sockets), "queues", len(queues), "udp", mergesUDP) // 0: portable
 }
 
 // writerOf returns the writer for shard i, or nil if the TUN has no queues.
@@ -76,23 +76,23 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 }
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
-func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
+func (e *Engine) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
-	r := &receiver{g: g, stripe: g.count.newStripe(), super: out, offload: g.cfg.Offload}
-	pause := backoff{log: g.cfg.Log}
+	r := &receiver{engine: e, stripe: e.count.newStripe(), super: out, offload: e.cfg.Offload}
+	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := socket.Receive(batch)
 		if err != nil {
-			if end, err := g.receiveFailed(ctx, err, &pause); end {
+			if end, err := e.receiveFailed(ctx, err, &pause); end {
 				return err
 			}
 			continue
 		}
 		pause.succeeded()
-		now := g.now()
+		now := e.now()
 		r.fair.setCongested(socket.Congested())
 		r.receiveBatch(t, batch[:n], now)
-		t.worked(now, g.now())
+		t.worked(now, e.now())
 	}
 }
 
@@ -125,17 +125,17 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 
 // transmitSupers is like transmit, for a TUN queue that delivers GSO super-packets. Packets that are ready together are sent as
 // a batch.
-func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
+func (e *Engine) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, packet.VnetSize+1<<16)
-	t := &superTransmitter{transmitter: transmitter{g: g, stripe: g.count.newStripe(), team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
-	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
-	pause := backoff{log: g.cfg.Log}
+	t := &superTransmitter{transmitter: transmitter{engine: e, stripe: e.count.newStripe(), team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
+	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := q.ReadSuper(in, len(t.sizes) == 0 && t.backlog.packets == 0)
 		switch {
 		case err != nil:
 			t.flush()
-			if end, err := g.readFailed(ctx, err, &pause); end {
+			if end, err := e.readFailed(ctx, err, &pause); end {
 				return err
 			}
 		case n == 0:
@@ -163,19 +163,19 @@ type superTransmitter struct {
 // take splits a super-packet, which starts with its vnet header, and collects the pieces.
 func (t *superTransmitter) take(b []byte) {
 	if t.splitter.Begin(b) != nil {
-		t.g.count.badPacket.Add(1)
+		t.engine.count.badPacket.Add(1)
 		return
 	}
 	if t.throttles(b[packet.VnetSize:]) {
 		return
 	}
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {
-		room := headerSize + padded(n, t.g.cfg.MTU) + tagSize
+		room := headerSize + padded(n, t.engine.cfg.MTU) + tagSize
 		if t.used+room > len(t.buffer) || len(t.sizes) == maxSealed {
 			t.flush()
 		}
 		if t.used == 0 {
-			t.began = t.g.now()
+			t.began = t.engine.now()
 		}
 		slot := t.buffer[t.used : t.used+room : t.used+room]
 		t.splitter.Next(slot[headerSize:][:n])
@@ -189,8 +189,8 @@ func (t *superTransmitter) flush() {
 	if t.used == 0 {
 		return
 	}
-	t.sendBatch(t.packets, t.sizes, t.g.now())
-	t.team.worked(t.began, t.g.now())
+	t.sendBatch(t.packets, t.sizes, t.engine.now())
+	t.team.worked(t.began, t.engine.now())
 	t.packets, t.sizes, t.used = t.packets[:0], t.sizes[:0], 0
 	size := sealBuffer
 	if t.team.shares() {
@@ -242,19 +242,19 @@ func (p *part) run() {
 }
 
 // startHelpers starts n helpers and returns the channel on which to offer them parts; nil if n is 0.
-func (g *Gateway) startHelpers(ctx context.Context, group *errgroup.Group, n int) chan<- *part {
+func (e *Engine) startHelpers(ctx context.Context, group *errgroup.Group, n int) chan<- *part {
 	if n == 0 {
 		return nil
 	}
 	offers := make(chan *part, n*maxParts)
 	for range n {
-		group.Go(func() error { return g.help(ctx, offers) })
+		group.Go(func() error { return e.help(ctx, offers) })
 	}
 	return offers
 }
 
 // help runs the parts that are offered.
-func (g *Gateway) help(ctx context.Context, offers <-chan *part) error {
+func (e *Engine) help(ctx context.Context, offers <-chan *part) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -263,7 +263,7 @@ func (g *Gateway) help(ctx context.Context, offers <-chan *part) error {
 			if p.free.CompareAndSwap(true, false) { // after a stale offer, p may be part of a later batch; running it is harmless
 				began := time.Now()
 				p.run()
-				g.count.helped.Add(uint64(len(p.messages)))
+				e.count.helped.Add(uint64(len(p.messages)))
 				p.done <- time.Since(began)
 			}
 		}
@@ -364,19 +364,19 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 		r.flush(now)
 	}
 	r.flush(now)
-	t.finish(now, r.g.now())
+	t.finish(now, r.engine.now())
 }
 
 // offer turns a buffer into a part, offers the part to the helpers, and returns the keypair of its messages. It returns nil instead
 // unless the buffer holds only transport messages under one keypair. It also returns nil if a message may have to be proxied, or
 // tried under a second keypair. Both need the intact message, but a failed decryption in the part would overwrite it.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
-	g, b := r.g, s.Buffer[:s.N]
-	if len(b) < keepaliveSize || (g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{})) {
+	e, b := r.engine, s.Buffer[:s.N]
+	if len(b) < keepaliveSize || (e.channels.proxying.Load() && e.channels.uplinksOf(addrPort(s.From)) != (uplinks{})) {
 		return nil
 	}
 	index := le.Uint32(b[4:])
-	kp, p := g.indices.get(index), t.next(false)
+	kp, p := e.indices.get(index), t.next(false)
 	if kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
 		return nil
 	}
@@ -398,10 +398,10 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 // sendShared is like sendRun, but uses helpers. It sends each part while the helpers encrypt the following parts. It returns the
 // number of packets handled, which is less than len(buffers) if kp runs out of counters.
 func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
-	g, began := t.g, t.g.now()
+	e, began := t.engine, t.engine.now()
 	for done < len(buffers) {
 		p := t.team.next(true)
-		n := p.fill(buffers[done:], sizes[done:], g.mtuOf(to))
+		n := p.fill(buffers[done:], sizes[done:], e.mtuOf(to))
 		if len(p.messages) == 0 {
 			break
 		}
@@ -418,9 +418,9 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 		for _, m := range p.messages {
 			bytes += len(m)
 		}
-		g.sendData(t.stripe, to, kp, p.messages, bytes, true, now)
+		e.sendData(t.stripe, to, kp, p.messages, bytes, true, now)
 	}
-	t.team.finish(began, g.now())
+	t.team.finish(began, e.now())
 	return done
 }
 

@@ -20,26 +20,26 @@ var (
 
 const testNumber = 0xabcdef
 
-// idleProxy is an idle gateway with testChannel in use. It is its own bind, and keeps what would leave.
+// idleProxy is an idle engine with testChannel in use. It is its own bind, and keeps what would leave.
 type idleProxy struct {
 	conn.Bind
-	g    *Gateway
-	sent []vpntest.Datagram
+	engine *Engine
+	sent   []vpntest.Datagram
 }
 
 func newIdleProxy(tb testing.TB) *idleProxy {
-	g := idle(tb)
-	g.Probe(testChannel.Partner, partnerAddr.AddrPort, netip.Addr{})
-	p := &idleProxy{Bind: g.cfg.Bind, g: g}
-	g.cfg.Bind = p
+	e := idle(tb)
+	e.Probe(testChannel.Partner, partnerAddr.AddrPort, netip.Addr{})
+	p := &idleProxy{Bind: e.cfg.Bind, engine: e}
+	e.cfg.Bind = p
 	p.open(tb, testChannel, testNumber)
-	g.ReviewChannels(func(Channel) bool { return true })
+	e.ReviewChannels(func(Channel) bool { return true })
 	return p
 }
 
 func (p *idleProxy) open(tb testing.TB, c Channel, number uint32) {
 	tb.Helper()
-	if _, err := p.g.OpenChannel(c, number); err != nil {
+	if _, err := p.engine.OpenChannel(c, number); err != nil {
 		tb.Fatal(err)
 	}
 }
@@ -54,9 +54,9 @@ func (p *idleProxy) Send(messages [][]byte, to conn.Endpoint) error {
 // hear returns what leaves because of a datagram.
 func (p *idleProxy) hear(m []byte, from conn.Endpoint) []vpntest.Datagram {
 	p.sent = nil
-	r := &receiver{g: p.g}
-	r.datagram(bytes.Clone(m), len(m), from, p.g.now())
-	r.flush(p.g.now())
+	r := &receiver{engine: p.engine}
+	r.datagram(bytes.Clone(m), len(m), from, p.engine.now())
+	r.flush(p.engine.now())
 	return p.sent
 }
 
@@ -69,9 +69,9 @@ func (p *idleProxy) passes(m []byte) bool {
 
 func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 	p := newIdleProxy(t)
-	_, far := live(t, p.g, innerOfVictim)
+	_, far := live(t, p.engine, innerOfVictim)
 	own, _ := far.sealer.seal(make([]byte, 64), 32)
-	if p.passes(own) || p.g.Stats().RxPackets != 1 {
+	if p.passes(own) || p.engine.Stats().RxPackets != 1 {
 		t.Error("a message under the proxy's own keys was not opened there")
 	}
 	if !p.passes(flip(own, 20)) {
@@ -80,7 +80,7 @@ func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 	if !p.passes(message(typeCookie, cookieSize)) || p.passes(message(typeInitiation, initiationSize)) {
 		t.Error("cookie replies are for the owner, initiations are not")
 	}
-	if !p.g.hasPriority(proxiedAddr.AddrPort, p.g.now()) {
+	if !p.engine.hasPriority(proxiedAddr.AddrPort, p.engine.now()) {
 		t.Error("under load a rekey of the device would need a cookie")
 	}
 }
@@ -88,12 +88,12 @@ func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 // Another device initiates under the forged address of a proxied one, and is passed to another gateway.
 func TestNewChannelDivertsNothing(t *testing.T) {
 	p := newIdleProxy(t)
-	p.g.Probe(PartnerID{3}, netip.MustParseAddrPort("192.0.2.3:51820"), netip.Addr{})
+	p.engine.Probe(PartnerID{3}, netip.MustParseAddrPort("192.0.2.3:51820"), netip.Addr{})
 	p.open(t, Channel{Device: Key{8}, Addr: proxiedAddr.AddrPort, Partner: PartnerID{3}, AtProxy: true}, 0)
 	if !p.passes(message(typeTransport, 64)) {
 		t.Errorf("sent: %v", p.sent)
 	}
-	p.g.ReviewChannels(func(Channel) bool { return true }, Key{8})
+	p.engine.ReviewChannels(func(Channel) bool { return true }, Key{8})
 	if !p.passes(message(typeTransport, 64)) {
 		t.Errorf("sent once the other device's session has moved there: %v", p.sent)
 	}
@@ -101,7 +101,7 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 
 func TestChannelCarriesOneDevice(t *testing.T) {
 	p := newIdleProxy(t)
-	device, far := live(t, p.g, innerOfVictim)
+	device, far := live(t, p.engine, innerOfVictim)
 	for i, k := range []Key{{8}, device.key} {
 		number := uint32(i + 1)
 		p.open(t, Channel{Device: k, Addr: proxiedAddr.AddrPort, Partner: testChannel.Partner}, number)
@@ -122,26 +122,26 @@ func TestChannelBounds(t *testing.T) {
 	}
 	c.Addr = intruder.AddrPort
 	for number, want := range map[uint32]error{0: errChannels, testNumber: errChannelNumber, 1 << 24: errChannelNumber} {
-		if _, err := p.g.OpenChannel(c, number); !errors.Is(err, want) {
+		if _, err := p.engine.OpenChannel(c, number); !errors.Is(err, want) {
 			t.Errorf("number %#x: %v, want %v", number, err, want)
 		}
 	}
-	if number, err := p.g.OpenChannel(testChannel, 0); number != testNumber {
+	if number, err := p.engine.OpenChannel(testChannel, 0); number != testNumber {
 		t.Errorf("opened again: %#x, %v", number, err)
 	}
 }
 
 func TestProxyDoesNotAllocate(t *testing.T) {
-	g := newIdleProxy(t).g
-	discardEdges(g)
-	r, up, down := &receiver{g: g}, message(typeTransport, 1000), make([]byte, 1000)
+	e := newIdleProxy(t).engine
+	discardEdges(e)
+	r, up, down := &receiver{engine: e}, message(typeTransport, 1000), make([]byte, 1000)
 	n := testing.AllocsPerRun(100, func() {
 		le.PutUint32(down, testNumber<<8|toProxy|typeTransport)
-		r.datagram(up, len(up), proxiedAddr, g.now())
-		r.datagram(down, len(down), partnerAddr, g.now())
-		r.flush(g.now())
+		r.datagram(up, len(up), proxiedAddr, e.now())
+		r.datagram(down, len(down), partnerAddr, e.now())
+		r.flush(e.now())
 	})
-	if s := g.Stats(); n != 0 || s.PassedToOwners < 100 || s.PassedToDevices < 100 {
+	if s := e.Stats(); n != 0 || s.PassedToOwners < 100 || s.PassedToDevices < 100 {
 		t.Errorf("%v allocations, %+v", n, s)
 	}
 }
@@ -165,7 +165,7 @@ func FuzzProxy(f *testing.F) {
 				}
 			}
 		}
-		if p.g.Reaches(testChannel.Partner) {
+		if p.engine.Reaches(testChannel.Partner) {
 			t.Error("an answer without the token counts")
 		}
 	})

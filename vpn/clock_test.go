@@ -16,36 +16,36 @@ import (
 // What the monotonic clock has not seen makes keys as old as what it has, and closes the fence.
 func TestSleepAgesKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		p, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
+		e := idle(t)
+		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		kp := p.current.Load()
-		g.AdvanceClock(-time.Hour)
-		g.AdvanceClock(0)
-		g.AdvanceClock(RejectAfterTime - 1)
-		if kp.expired(g.now()) || g.fenced() {
+		e.AdvanceClock(-time.Hour)
+		e.AdvanceClock(0)
+		e.AdvanceClock(RejectAfterTime - 1)
+		if kp.expired(e.now()) || e.fenced() {
 			t.Fatal("too early")
 		}
-		g.AdvanceClock(time.Second)
-		if !kp.expired(g.now()) {
+		e.AdvanceClock(time.Second)
+		if !kp.expired(e.now()) {
 			t.Error("keys did not age")
 		}
-		r := &receiver{g: g}
+		r := &receiver{engine: e}
 		m := sealed(t, far, "late")
-		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, g.now())
-		if g.Stats().Expired != 1 {
-			t.Errorf("%+v", g.Stats())
+		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, e.now())
+		if e.Stats().Expired != 1 {
+			t.Errorf("%+v", e.Stats())
 		}
-		g.SetSendDeadline(time.Now().Add(time.Second)) // deadlines are made from the monotonic clock all the same
-		if g.fenced() {
+		e.SetSendDeadline(time.Now().Add(time.Second)) // deadlines are made from the monotonic clock all the same
+		if e.fenced() {
 			t.Error("the fence does not open again")
 		}
 		time.Sleep(time.Second)
-		if !g.fenced() {
+		if !e.fenced() {
 			t.Error("the fence does not close")
 		}
-		g.SetSendDeadline(time.Now().Add(time.Second))
-		g.AdvanceClock(2 * time.Second)
-		if !g.fenced() {
+		e.SetSendDeadline(time.Now().Add(time.Second))
+		e.AdvanceClock(2 * time.Second)
+		if !e.fenced() {
 			t.Error("the fence is open after a sleep beyond its deadline")
 		}
 	})
@@ -54,12 +54,12 @@ func TestSleepAgesKeys(t *testing.T) {
 // The sweeper, which waits by the monotonic clock, finds out at once.
 func TestAdvanceClockFiresTimers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		live(t, g, netip.MustParseAddr("10.0.0.9"))
-		stop := sweeping(t, g)
-		g.AdvanceClock(3*RejectAfterTime + time.Second)
+		e := idle(t)
+		live(t, e, netip.MustParseAddr("10.0.0.9"))
+		stop := sweeping(t, e)
+		e.AdvanceClock(3*RejectAfterTime + time.Second)
 		synctest.Wait()
-		if n := len(g.allPeers()); n != 0 || g.Count() != 0 {
+		if n := len(e.allPeers()); n != 0 || e.Count() != 0 {
 			t.Errorf("%d devices", n)
 		}
 		stop()
@@ -84,16 +84,16 @@ func (b *sourceBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 
 func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 	for _, refusal := range []error{syscall.EINVAL, syscall.ENODEV, syscall.EADDRNOTAVAIL, syscall.ENETUNREACH} {
-		g := idle(t)
-		bind := &sourceBind{recorder: recorder{Bind: g.cfg.Bind}, err: refusal}
-		g.cfg.Bind, g.batch = bind, 8
-		p, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
+		e := idle(t)
+		bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: refusal}
+		e.cfg.Bind, e.batch = bind, 8
+		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		from := sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}}
-		r := &receiver{g: g}
+		r := &receiver{engine: e}
 		hear := func() {
 			m := sealed(t, far, "")
-			r.datagram(m, len(m), from, g.now())
-			r.flush(g.now())
+			r.datagram(m, len(m), from, e.now())
+			r.flush(e.now())
 		}
 		batch := func() [][]byte {
 			return [][]byte{sealed(t, p.current.Load(), "one"), sealed(t, p.current.Load(), "two")}
@@ -101,15 +101,15 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 		hear()
 		bind.lost = true
 		for range 2 {
-			if g.send(batch(), p.endpoint.Load()); p.endpoint.Load().single.Load() {
+			if e.send(batch(), p.endpoint.Load()); p.endpoint.Load().single.Load() {
 				t.Errorf("%v: batches are taken apart for ever", refusal)
 			}
 		}
-		if len(bind.sent) != 4 || g.count.sendErrors.Load() != 0 {
-			t.Fatalf("%v: %d messages left, %d errors", refusal, len(bind.sent), g.count.sendErrors.Load())
+		if len(bind.sent) != 4 || e.count.sendErrors.Load() != 0 {
+			t.Fatalf("%v: %d messages left, %d errors", refusal, len(bind.sent), e.count.sendErrors.Load())
 		}
 		bind.lost = false
-		if g.send(batch(), p.endpoint.Load()); bind.last != from.SrcIP() {
+		if e.send(batch(), p.endpoint.Load()); bind.last != from.SrcIP() {
 			t.Errorf("%v: our address is back, but messages leave from %v", refusal, bind.last)
 		}
 		hear() // it talks to that address again
@@ -117,22 +117,22 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 			t.Errorf("%v: our address is forgotten", refusal)
 		}
 	}
-	g := idle(t) // an error of another kind is none of the source's
-	bind := &sourceBind{recorder: recorder{Bind: g.cfg.Bind}, err: syscall.ENOBUFS, lost: true}
-	g.cfg.Bind = bind
+	e := idle(t) // an error of another kind is none of the source's
+	bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENOBUFS, lost: true}
+	e.cfg.Bind = bind
 	to := newEndpoint(sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}})
-	g.send([][]byte{{1}}, to)
-	if to.bare.Load() != nil || g.count.sendErrors.Load() != 1 {
+	e.send([][]byte{{1}}, to)
+	if to.bare.Load() != nil || e.count.sendErrors.Load() != 1 {
 		t.Error("the source was taken for the cause")
 	}
 }
 
 // sweeping runs the timers until the returned function is called.
-func sweeping(t *testing.T, g *Gateway) (stop func()) {
+func sweeping(t *testing.T, e *Engine) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- g.runTimers(ctx) }()
+	go func() { done <- e.runTimers(ctx) }()
 	synctest.Wait()
 	return func() {
 		cancel()

@@ -21,7 +21,7 @@ type clusterIdentity struct {
 	retired atomic.Bool // set before the keypairs under this key are erased; check it under the peer's lock before adding one
 }
 
-// clusterIdentities holds the cluster keys that the gateway accepts handshakes for.
+// clusterIdentities holds the cluster keys that the engine accepts handshakes for.
 type clusterIdentities struct {
 	list atomic.Pointer[[]*clusterIdentity] // the current one first; never empty
 	mu   sync.Mutex                         // held by SetClusterKeys
@@ -59,20 +59,20 @@ func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	return all[0]
 }
 
-// SetClusterKeys replaces the cluster keys that the gateway accepts; the initial keys come from Config. keys[0] is the current key.
+// SetClusterKeys replaces the cluster keys that the engine accepts; the initial keys come from Config. keys[0] is the current key.
 // Sessions and imports that use a removed key are closed before SetClusterKeys returns. On error, nothing changes.
 //
 // If an initiation uses an old key, its timestamp is recorded only once the handshake is confirmed. The reason is that an old key
 // may have leaked. Anyone with a cluster private key can forge a device's initiation, but cannot finish the handshake. If the
 // gateway recorded a forged timestamp from the future, it would refuse the device's real initiations as too old.
-func (g *Gateway) SetClusterKeys(keys ...ClusterKey) error {
-	g.identities.mu.Lock()
-	defer g.identities.mu.Unlock()
+func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
+	e.identities.mu.Lock()
+	defer e.identities.mu.Unlock()
 	if len(keys) == 0 {
 		keys = []ClusterKey{{Private: newEphemeral().scalar}} // a random key that no device knows
 	}
 	var before, after []*clusterIdentity
-	if list := g.identities.list.Load(); list != nil {
+	if list := e.identities.list.Load(); list != nil {
 		before = *list
 	}
 	for _, k := range keys {
@@ -86,10 +86,10 @@ func (g *Gateway) SetClusterKeys(keys ...ClusterKey) error {
 		}
 		after = append(after, id)
 	}
-	g.identities.list.Store(&after)
+	e.identities.list.Store(&after)
 	for _, id := range before {
 		if !slices.Contains(after, id) {
-			g.retire(id)
+			e.retire(id)
 		}
 	}
 	return nil
@@ -109,30 +109,30 @@ func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
 
 // retire erases all state derived from a key. The key itself is left to the garbage collector, because crypto/ecdh cannot erase
 // it.
-func (g *Gateway) retire(id *clusterIdentity) {
+func (e *Engine) retire(id *clusterIdentity) {
 	id.retired.Store(true)
-	g.imports.dropUnder(id)
-	for _, p := range g.allPeers() {
-		if inUse := g.eraseUnder(p, id); inUse {
-			g.endSession(p, false)
+	e.imports.dropUnder(id)
+	for _, p := range e.allPeers() {
+		if inUse := e.eraseUnder(p, id); inUse {
+			e.endSession(p, false)
 		}
 	}
-	g.staticSecrets.erase()
+	e.staticSecrets.erase()
 }
 
 // eraseUnder erases the keypairs and the secret that p has derived from the cluster key id. It leaves p's current keypair in place,
 // and reports whether that keypair was derived from id.
-func (g *Gateway) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
+func (e *Engine) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, kp := range [...]**keypair{&p.previous, &p.next} {
 		if *kp != nil && (*kp).identity == id {
-			g.eraseKeypairs(*kp)
+			e.eraseKeypairs(*kp)
 			*kp = nil
 		}
 	}
 	if len(p.alternates) > 0 && p.alternates[0].identity == id {
-		g.eraseAlternates(p)
+		e.eraseAlternates(p)
 	}
 	if p.secretOf == id {
 		p.secret, p.secretOf = [32]byte{}, nil
@@ -153,32 +153,32 @@ func (m *importedSessions) dropUnder(id *clusterIdentity) {
 }
 
 // likelyIdentity returns the key of p's session, or the current key if there is none.
-func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
+func (e *Engine) likelyIdentity(p *peer) *clusterIdentity {
 	if p.trunk != nil {
-		return g.trunks.identity
+		return e.trunks.identity
 	}
 	if kp := p.current.Load(); kp != nil {
 		return kp.identity
 	}
-	return g.identities.current()
+	return e.identities.current()
 }
 
-// initiateUnderOtherKeys repeats the initiation that was just sent, once for each of the other cluster keys. The gateway does
+// initiateUnderOtherKeys repeats the initiation that was just sent, once for each of the other cluster keys. The engine does
 // not know which key a silent device has in its configuration file. The device answers the initiation under its key and
 // ignores the rest. Nothing is sent for an ordinary rekey.
-func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
+func (e *Engine) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
 	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
 		return
 	}
-	for _, id := range g.identities.all() {
-		if m := g.addInitiation(p, id); m != nil {
-			g.sendInitiation(p, m, to)
+	for _, id := range e.identities.all() {
+		if m := e.addInitiation(p, id); m != nil {
+			e.sendInitiation(p, m, to)
 		}
 	}
 }
 
 // addInitiation adds an initiation under a key to p's pending handshake. It returns nil if none is needed.
-func (g *Gateway) addInitiation(p *peer, id *clusterIdentity) []byte {
+func (e *Engine) addInitiation(p *peer, id *clusterIdentity) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.pending == nil || p.paused.Load() || p.pending.under(id) != nil || p.ensureSecret(id) != nil {
@@ -189,7 +189,7 @@ func (g *Gateway) addInitiation(p *peer, id *clusterIdentity) []byte {
 		return nil
 	}
 	out.other, p.pending.other = p.pending.other, out
-	g.putMACs(p, m[:])
+	e.putMACs(p, m[:])
 	return m[:]
 }
 

@@ -63,12 +63,12 @@ func TestInitiateIsNotDelayedByEarlierAttempts(t *testing.T) {
 
 // A client ignores an initiation right after another, so a second request must wait.
 func TestInitiationsAreSpaced(t *testing.T) {
-	type request func(*vpn.Gateway, vpn.Key, vpn.Route)
-	initiate, initiateNow := (*vpn.Gateway).Initiate, (*vpn.Gateway).InitiateNow
-	rehandshake := func(g *vpn.Gateway, k vpn.Key, _ vpn.Route) { g.Rehandshake(k, 0) }
+	type request func(*vpn.Engine, vpn.Key, vpn.Route)
+	initiate, initiateNow := (*vpn.Engine).Initiate, (*vpn.Engine).InitiateNow
+	rehandshake := func(e *vpn.Engine, k vpn.Key, _ vpn.Route) { e.Rehandshake(k, 0) }
 	toWrongPort := func(port uint16) request {
-		return func(g *vpn.Gateway, k vpn.Key, to vpn.Route) {
-			g.InitiateOnce(k, vpn.Route{Addr: netip.AddrPortFrom(to.Addr.Addr(), port)})
+		return func(e *vpn.Engine, k vpn.Key, to vpn.Route) {
+			e.InitiateOnce(k, vpn.Route{Addr: netip.AddrPortFrom(to.Addr.Addr(), port)})
 		}
 	}
 	for name, tt := range map[string]struct {
@@ -89,9 +89,9 @@ func TestInitiationsAreSpaced(t *testing.T) {
 				c.ping(t)
 				time.Sleep(time.Second)
 				w.net.SetFaults(vpntest.Faults{Latency: 5 * time.Millisecond})
-				tt.first(g.Gateway, c.key, vpn.Route{Addr: c.addr})
+				tt.first(g.Engine, c.key, vpn.Route{Addr: c.addr})
 				time.Sleep(tt.pause)
-				tt.second(g.Gateway, c.key, vpn.Route{Addr: c.addr})
+				tt.second(g.Engine, c.key, vpn.Route{Addr: c.addr})
 				time.Sleep(time.Millisecond)
 				for _, wait := range []time.Duration{100 * time.Millisecond, 2 * vpn.RekeyTimeout} {
 					g.Rehandshake(c.key, 0) // too soon, so it does nothing

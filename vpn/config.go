@@ -14,7 +14,7 @@ import (
 
 const defaultMTU = 1420
 
-// Config holds the arguments of New. The Gateway takes ownership of Bind and TUN, even if New fails.
+// Config holds the arguments of New. The Engine takes ownership of Bind and TUN, even if New fails.
 type Config struct {
 	PrivateKey         Key                    // the cluster's first WireGuard key
 	ClusterKeys        []ClusterKey           // if not nil, used instead of PrivateKey; see SetClusterKeys
@@ -57,9 +57,9 @@ type Config struct {
 	// Undelivered is called with a packet from the TUN for an address without a session. It returns true if it has used
 	// the packet, which then causes no ICMP error. It must neither block nor retain the packet; nil: none.
 	Undelivered func(packet []byte) bool
-	// Answered is called when another gateway answers a probe; see [Gateway.Probe]. It must not block; nil: none.
+	// Answered is called when another gateway answers a probe; see [Engine.Probe]. It must not block; nil: none.
 	Answered func(PartnerID)
-	// Replied is called with each reply to [Gateway.AskLiveness], and the age of the request. It must not block; nil: none.
+	// Replied is called with each reply to [Engine.AskLiveness], and the age of the request. It must not block; nil: none.
 	Replied func(from PartnerID, says Liveness, age time.Duration)
 
 	// Control receives the packets that devices send to ControlAddrs, bypassing the filter rules. The engine drops every packet
@@ -69,7 +69,7 @@ type Config struct {
 }
 
 // ControlFunc is like [QueryFunc], but handles a packet from device k. The packet may have any source address except those in
-// Config.ControlAddrs. To answer later, use [Gateway.Deliver].
+// Config.ControlAddrs. To answer later, use [Engine.Deliver].
 type ControlFunc func(k Key, answer, packet []byte) []byte
 
 // Key is an X25519 key, or a preshared key.
@@ -121,7 +121,7 @@ type ForwardFunc func(k Key, packet []byte)
 // it must not block, and must copy what it keeps.
 type UnknownFunc func(index uint32, from Route, message []byte)
 
-// BackupPeerFunc receives backup peer events in order, from one goroutine. It must return soon, and may call any Gateway method
+// BackupPeerFunc receives backup peer events in order, from one goroutine. It must return soon, and may call any Engine method
 // except Close.
 type BackupPeerFunc func(BackupPeerEvent)
 
@@ -134,16 +134,16 @@ type UnknownBackupPeersFunc func(from []netip.AddrPort)
 type EventKind int
 
 const (
-	// Answered: the gateway accepted an initiation of the device and is about to send the response. The device is not
+	// Answered: the engine accepted an initiation of the device and is about to send the response. The device is not
 	// known to have received it.
 	Answered EventKind = iota + 1
-	// Confirmed: new keys are in use. The event is also reported after each rekey. If the gateway is the responder, it has
+	// Confirmed: new keys are in use. The event is also reported after each rekey. If the engine is the responder, it has
 	// received the first transport message under the keys; if it is the initiator, it has received the response. If
 	// Event.Imported is set, the first message after a takeover has arrived; this is reported once per takeover.
 	Confirmed
 	// Roamed: the confirmed route changed without new keys. Several changes may be reported as one.
 	Roamed
-	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. The initiation is sent after Notify
+	// Initiating: the engine is about to send an initiation with the timestamp Event.Sent. The initiation is sent after Notify
 	// returns.
 	Initiating
 	// HeardWhilePaused: a device that another gateway serves still sends to this one (see Pause and Export).
@@ -181,7 +181,7 @@ type Event struct {
 	Received   Timestamp      // latest TAI64N that any gateway is known to have received from the device
 	ClockReset uint64         // the Device.ClockReset that Received belongs to
 	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to the device
-	Initiator  bool           // the gateway started the handshake
+	Initiator  bool           // the engine started the handshake
 	Index      uint32         // receiver index of the current keys; 0: none
 	ClusterKey Key            // public cluster key with which the current keys were negotiated
 	Imported   bool           // for Confirmed: the keys come from a takeover

@@ -99,54 +99,54 @@ func (c *cookies) reply(d *handshakeMessage, now time.Time) (m [cookieSize]byte)
 }
 
 // sendCookies sends cookie replies, at most cookieRate per second. A reply is less than half the size of an initiation.
-func (g *Gateway) sendCookies(ctx context.Context) error {
+func (e *Engine) sendCookies(ctx context.Context) error {
 	var limit tokenBucket
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-g.handshakes.wakeCookies:
+		case <-e.handshakes.wakeCookies:
 		}
-		switch d := g.handshakes.takeNeedCookie(); {
+		switch d := e.handshakes.takeNeedCookie(); {
 		case d == nil:
-		case !limit.take(cookieRate, cookieRate, g.now()):
-			g.count.cookiesHeld.Add(1)
+		case !limit.take(cookieRate, cookieRate, e.now()):
+			e.count.cookiesHeld.Add(1)
 		default:
-			g.sendCookie(d)
+			e.sendCookie(d)
 		}
 	}
 }
 
 // cookiesFor returns the cookies of the key that an initiation is addressed to.
-func (g *Gateway) cookiesFor(d *handshakeMessage) *cookies {
+func (e *Engine) cookiesFor(d *handshakeMessage) *cookies {
 	if d.backupPeer {
-		return g.backupPeers.cookies
+		return e.backupPeers.cookies
 	}
-	return g.identities.of(d.message()).cookies
+	return e.identities.of(d.message()).cookies
 }
 
-func (g *Gateway) sendCookie(d *handshakeMessage) {
-	m := g.cookiesFor(d).reply(d, time.Now())
-	if g.send([][]byte{m[:]}, newEndpoint(d.from)) {
-		g.count.cookiesSent.Add(1)
+func (e *Engine) sendCookie(d *handshakeMessage) {
+	m := e.cookiesFor(d).reply(d, time.Now())
+	if e.send([][]byte{m[:]}, newEndpoint(d.from)) {
+		e.count.cookiesSent.Add(1)
 	}
 }
 
 // putMACs adds mac1 to a handshake message for p, and mac2 if there is a fresh cookie (whitepaper §5.4.4). Called with p.mu
 // held.
-func (g *Gateway) putMACs(p *peer, m []byte) {
+func (e *Engine) putMACs(p *peer, m []byte) {
 	p.lastMAC1, p.hasLastMAC1 = putMAC1(&p.mac1Key, m), true
-	if p.cookieAt != 0 && g.now()-p.cookieAt < cookieLifetime {
+	if p.cookieAt != 0 && e.now()-p.cookieAt < cookieLifetime {
 		sum := mac(p.cookie[:], m[:len(m)-macSize])
 		copy(m[len(m)-macSize:], sum[:])
 	}
 }
 
 // handleCookie stores the cookie from a device that is under load. The next retransmission uses it (whitepaper §5.4.7).
-func (g *Gateway) handleCookie(m []byte) {
-	p := g.awaitingPeer(m)
+func (e *Engine) handleCookie(m []byte) {
+	p := e.awaitingPeer(m)
 	if p == nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
 	aead, err := chacha20poly1305.NewX(p.cookieKey[:])
@@ -157,13 +157,13 @@ func (g *Gateway) handleCookie(m []byte) {
 	defer p.mu.Unlock()
 	var cookie [macSize]byte
 	if !p.hasLastMAC1 {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
 	if _, err := aead.Open(cookie[:0], m[8:32], m[32:64], p.lastMAC1[:]); err != nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	p.cookie, p.cookieAt = cookie, g.now()
-	g.count.cookiesReceived.Add(1)
+	p.cookie, p.cookieAt = cookie, e.now()
+	e.count.cookiesReceived.Add(1)
 }

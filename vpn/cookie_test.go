@@ -106,52 +106,52 @@ func TestTokenBucket(t *testing.T) {
 // one X25519 less from the second time on.
 func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	_, public := vpntest.NewKey()
-	g := idle(t, Device{Key: public})
-	g.cfg.Steer = func(Key, Route, []byte) bool {
+	e := idle(t, Device{Key: public})
+	e.cfg.Steer = func(Key, Route, []byte) bool {
 		t.Error("asked who answers what nobody has proven")
 		return true
 	}
-	forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
+	forger := vpntest.NewForger(e.identities.current().public, [][32]byte{public})
 	for range 3 {
-		g.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
+		e.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 	}
-	if s := g.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(g.allPeers()) != 0 {
+	if s := e.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(e.allPeers()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	g.staticSecrets.young[public].secret[0]++ // a new one would differ
-	d, ok := g.staticSecrets.get(public)
-	if p, err := g.newPeer(Device{Key: public}, g.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret == [32]byte{} {
+	e.staticSecrets.young[public].secret[0]++ // a new one would differ
+	d, ok := e.staticSecrets.get(public)
+	if p, err := e.newPeer(Device{Key: public}, e.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret == [32]byte{} {
 		t.Error("what was derived was not kept")
 	}
 }
 
 // TestReplaysAreNotSteered replays an initiation where there is no state of the device any more, or never was.
 func TestReplaysAreNotSteered(t *testing.T) {
-	g := idle(t)
-	out := &recorder{Bind: g.cfg.Bind}
-	g.cfg.Bind = out
-	k := newScriptedDevice(t, g)
+	e := idle(t)
+	out := &recorder{Bind: e.cfg.Bind}
+	e.cfg.Bind = out
+	k := newScriptedDevice(t, e)
 	device, asked := Device{Key: k.public}, 0
-	g.cfg.Lookup = func(Key) (Device, bool) { return device, true }
-	g.cfg.Steer = func(Key, Route, []byte) bool { asked++; return true }
+	e.cfg.Lookup = func(Key) (Device, bool) { return device, true }
+	e.cfg.Steer = func(Key, Route, []byte) bool { asked++; return true }
 	d := k.initiation(t)
-	g.handleHandshake(d)
-	if len(out.sent) != 1 || asked != 1 || len(g.allPeers()) != 1 {
-		t.Fatalf("%d answers, asked %d times, %d sessions", len(out.sent), asked, len(g.allPeers()))
+	e.handleHandshake(d)
+	if len(out.sent) != 1 || asked != 1 || len(e.allPeers()) != 1 {
+		t.Fatalf("%d answers, asked %d times, %d sessions", len(out.sent), asked, len(e.allPeers()))
 	}
-	device.Received = g.allPeers()[0].received
-	g.Drop(k.public)
-	g.handleHandshake(newHandshakeMessage(d.message(), intruder))
-	g.Inject(k.public, g.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
-	g.handleHandshake(g.takeHandshake())
-	if s := g.Stats(); s.StaleTimestamp != 2 || len(out.sent) != 1 || asked != 1 || len(g.allPeers()) != 0 {
-		t.Errorf("%d answers, asked %d times, %d sessions: %+v", len(out.sent), asked, len(g.allPeers()), s)
+	device.Received = e.allPeers()[0].received
+	e.Drop(k.public)
+	e.handleHandshake(newHandshakeMessage(d.message(), intruder))
+	e.Inject(k.public, e.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
+	e.handleHandshake(e.takeHandshake())
+	if s := e.Stats(); s.StaleTimestamp != 2 || len(out.sent) != 1 || asked != 1 || len(e.allPeers()) != 0 {
+		t.Errorf("%d answers, asked %d times, %d sessions: %+v", len(out.sent), asked, len(e.allPeers()), s)
 	}
-	if n := g.indices.made<<entryBits - uint32(len(g.indices.free)); n != 0 {
+	if n := e.indices.made<<entryBits - uint32(len(e.indices.free)); n != 0 {
 		t.Errorf("%d indices in use", n)
 	}
 	device.Received = Timestamp{} // to show that nothing else refuses it
-	g.handleHandshake(d)
+	e.handleHandshake(d)
 	if len(out.sent) != 2 {
 		t.Error("not answered without the memory")
 	}
@@ -160,19 +160,19 @@ func TestReplaysAreNotSteered(t *testing.T) {
 // TestSteeredReplaysAreAFlood sends one recorded initiation from many addresses to a gateway that passes it on.
 func TestSteeredReplaysAreAFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		k := newScriptedDevice(t, g)
-		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
-		g.cfg.Steer = func(Key, Route, []byte) bool { return false }
+		e := idle(t)
+		k := newScriptedDevice(t, e)
+		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
+		e.cfg.Steer = func(Key, Route, []byte) bool { return false }
 		m := k.initiation(t).message()
 		for i := range 2 * loadThreshold {
-			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)})
+			e.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)})
 			if i%8 == 7 {
-				g.handleHandshake(g.takeHandshake())
+				e.handleHandshake(e.takeHandshake())
 			}
 		}
-		if s := g.Stats(); s.InitiationsSteered == 0 || g.handshakes.loadedUntil == 0 || g.Waiting() != 0 {
-			t.Errorf("%d count as devices: %+v", g.Waiting(), s)
+		if s := e.Stats(); s.InitiationsSteered == 0 || e.handshakes.loadedUntil == 0 || e.Waiting() != 0 {
+			t.Errorf("%d count as devices: %+v", e.Waiting(), s)
 		}
 	})
 }
@@ -195,25 +195,25 @@ func TestSecretCacheIsBounded(t *testing.T) {
 // TestFloodInTheNameOfADevice comes from the address and port of a connected one, which has precedence.
 func TestFloodInTheNameOfADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		live(t, g, netip.MustParseAddr("10.0.0.9"))
-		flood := vpntest.NewForger(g.identities.current().public, nil)
+		e := idle(t)
+		live(t, e, netip.MustParseAddr("10.0.0.9"))
+		flood := vpntest.NewForger(e.identities.current().public, nil)
 		for range 20_000 {
-			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
+			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
-		if n := g.handshakes.priority.size; n != 1 || !g.handshakes.underLoad(g.now()) {
-			t.Errorf("%d wait before others, under load: %v", n, g.handshakes.underLoad(g.now()))
+		if n := e.handshakes.priority.size; n != 1 || !e.handshakes.underLoad(e.now()) {
+			t.Errorf("%d wait before others, under load: %v", n, e.handshakes.underLoad(e.now()))
 		}
-		if n := g.handshakes.regular.size; n != loadThreshold {
+		if n := e.handshakes.regular.size; n != loadThreshold {
 			t.Errorf("%d wait without a cookie", n)
 		}
-		replaced := g.count.replaced.Load()
+		replaced := e.count.replaced.Load()
 		time.Sleep(time.Second)
 		for range 100 {
-			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
+			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
-		if n := g.count.replaced.Load() - replaced; g.handshakes.priority.size != 1 || n < priorityRate {
-			t.Errorf("%d wait before others, %d were replaced", g.handshakes.priority.size, n)
+		if n := e.count.replaced.Load() - replaced; e.handshakes.priority.size != 1 || n < priorityRate {
+			t.Errorf("%d wait before others, %d were replaced", e.handshakes.priority.size, n)
 		}
 	})
 }
@@ -221,14 +221,14 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 // Config.Now stands still after the host's clock was set back.
 func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, stopped := idle(t), time.Now()
-		out := &recorder{Bind: g.cfg.Bind}
-		g.cfg.Bind, g.cfg.Now = out, func() time.Time { return stopped }
-		d := newScriptedDevice(t, g).initiation(t)
-		g.sendCookie(d)
-		first := g.identities.current().cookies.secrets.Load().current
+		e, stopped := idle(t), time.Now()
+		out := &recorder{Bind: e.cfg.Bind}
+		e.cfg.Bind, e.cfg.Now = out, func() time.Time { return stopped }
+		d := newScriptedDevice(t, e).initiation(t)
+		e.sendCookie(d)
+		first := e.identities.current().cookies.secrets.Load().current
 		time.Sleep(cookieSlot * time.Second)
-		if g.sendCookie(d); g.identities.current().cookies.secrets.Load().current == first {
+		if e.sendCookie(d); e.identities.current().cookies.secrets.Load().current == first {
 			t.Error("the secret was not replaced")
 		}
 	})

@@ -26,7 +26,7 @@ type holding struct {
 // tree has every range of one session's keys that any gateway has ever used.
 type tree struct {
 	t        *rapid.T
-	gateways [4]*Gateway
+	gateways [4]*Engine
 	device   Device
 	at       [4]map[uint32]*holding // by receiver index
 	held     [4]*parcel
@@ -63,13 +63,13 @@ func (b tapBind) Send(messages [][]byte, _ conn.Endpoint) error {
 }
 
 func (x *tree) start(t *testing.T, i int) {
-	g := idle(t)
-	g.start = g.start.Add(-x.clock)
-	g.SetSendDeadline(time.Now().Add(time.Hour))
-	g.cfg.Bind = tapBind{g.cfg.Bind, func(receiver uint32, counter uint64) { x.sealed(i, receiver, counter) }}
-	g.cfg.Lookup = func(k Key) (Device, bool) { return x.device, k == x.device.Key }
-	g.cfg.Forward = func(Key, []byte) {}
-	x.gateways[i], x.at[i], x.held[i] = g, make(map[uint32]*holding), nil
+	e := idle(t)
+	e.start = e.start.Add(-x.clock)
+	e.SetSendDeadline(time.Now().Add(time.Hour))
+	e.cfg.Bind = tapBind{e.cfg.Bind, func(receiver uint32, counter uint64) { x.sealed(i, receiver, counter) }}
+	e.cfg.Lookup = func(k Key) (Device, bool) { return x.device, k == x.device.Key }
+	e.cfg.Forward = func(Key, []byte) {}
+	x.gateways[i], x.at[i], x.held[i] = e, make(map[uint32]*holding), nil
 }
 
 func (x *tree) sealed(i int, receiver uint32, counter uint64) {
@@ -96,15 +96,15 @@ func (x *tree) hold(i int, receiver uint32, lo uint64, parent *holding) {
 
 // begin gives gateway 0 a session with two keypairs.
 func (x *tree) begin(t *testing.T) {
-	g := x.gateways[0]
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	local, _ := g.indices.reserve()
+	e := x.gateways[0]
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, g.identities.current(), &keys{send: a, receive: b, local: local, remote: 8}, g.now(), true)
+	kp := newKeypair(p, e.identities.current(), &keys{send: a, receive: b, local: local, remote: 8}, e.now(), true)
 	p.mu.Lock()
 	p.install(kp)
-	g.indices.put(kp)
+	e.indices.put(kp)
 	p.mu.Unlock()
 	x.device = Device{Key: p.key, Addresses: p.addresses}
 	x.hold(0, 7, 0, nil)
@@ -112,8 +112,8 @@ func (x *tree) begin(t *testing.T) {
 }
 
 func (x *tree) export(i, j int, final bool) {
-	g := x.gateways[i]
-	m, err := g.Export(x.device.Key, x.gateways[j].Incarnation(), final)
+	e := x.gateways[i]
+	m, err := e.Export(x.device.Key, x.gateways[j].Incarnation(), final)
 	if err != nil {
 		return
 	}
@@ -121,16 +121,16 @@ func (x *tree) export(i, j int, final bool) {
 	if err != nil {
 		x.t.Fatal(err)
 	}
-	e := &parcel{export: m, to: s.to, target: j, made: x.clock, parent: make(map[uint32]*holding)}
+	sent := &parcel{export: m, to: s.to, target: j, made: x.clock, parent: make(map[uint32]*holding)}
 	for _, q := range s.pairs[:s.n] {
 		if n := [2]uint64{uint64(q.remote), q.counters.first}; x.given[n] {
 			x.t.Fatalf("gateway %d gave part %x of key %d away again", i, q.counters.first, q.remote)
 		} else {
 			x.given[n] = true
 		}
-		e.parent[q.remote] = x.at[i][q.remote]
+		sent.parent[q.remote] = x.at[i][q.remote]
 	}
-	x.flying = append(x.flying, e)
+	x.flying = append(x.flying, sent)
 }
 
 // arrive imports an export, which may arrive again.
@@ -153,10 +153,10 @@ func (x *tree) arrive(n int, again bool) {
 }
 
 func (x *tree) takeOver(i int) {
-	e, g := x.held[i], x.gateways[i]
+	sent, e := x.held[i], x.gateways[i]
 	x.held[i] = nil
 	before := make(map[uint32]CounterRange)
-	if p := g.peer(x.device.Key); p != nil {
+	if p := e.peer(x.device.Key); p != nil {
 		for _, kp := range [...]*keypair{p.current.Load(), p.previous} {
 			if kp != nil {
 				before[kp.sealer.remote] = kp.sealer.counters
@@ -169,21 +169,21 @@ func (x *tree) takeOver(i int) {
 	for r, h := range old {
 		x.at[i][r] = h
 	}
-	if e != nil {
-		s, _ := decode(e.export)
+	if sent != nil {
+		s, _ := decode(sent.export)
 		for _, q := range s.pairs[:s.n] {
-			x.hold(i, q.remote, q.counters.first, e.parent[q.remote])
+			x.hold(i, q.remote, q.counters.first, sent.parent[q.remote])
 		}
 	}
-	if err := g.TakeOver(x.device.Key, Route{}); err != nil {
+	if err := e.TakeOver(x.device.Key, Route{}); err != nil {
 		x.at[i] = old
 		return
 	}
-	if e == nil {
+	if sent == nil {
 		x.t.Fatal("took over what was not imported")
 	}
 	x.last = i
-	p := g.peer(x.device.Key)
+	p := e.peer(x.device.Key)
 	for _, kp := range [...]*keypair{p.current.Load(), p.previous} {
 		if kp != nil && x.at[i][kp.sealer.remote].lo != kp.sealer.counters.first {
 			x.at[i][kp.sealer.remote] = old[kp.sealer.remote]
@@ -194,20 +194,20 @@ func (x *tree) takeOver(i int) {
 // age lets time pass everywhere.
 func (x *tree) age(d time.Duration) {
 	x.clock += d
-	for _, g := range x.gateways {
-		g.start = g.start.Add(-d)
-		g.SetSendDeadline(time.Now().Add(time.Hour))
-		now := g.now()
-		g.imports.expire(now)
-		for p, _ := g.schedule.pop(now); p != nil; p, _ = g.schedule.pop(now) {
-			g.fireTimers(p, now)
+	for _, e := range x.gateways {
+		e.start = e.start.Add(-d)
+		e.SetSendDeadline(time.Now().Add(time.Hour))
+		now := e.now()
+		e.imports.expire(now)
+		for p, _ := e.schedule.pop(now); p != nil; p, _ = e.schedule.pop(now) {
+			e.fireTimers(p, now)
 		}
 	}
 }
 
 func (x *tree) step(t *testing.T) {
 	i, j := rapid.IntRange(0, 3).Draw(x.t, "i"), rapid.IntRange(0, 3).Draw(x.t, "j")
-	g, k := x.gateways[i], x.device.Key
+	e, k := x.gateways[i], x.device.Key
 	switch rapid.IntRange(0, 18).Draw(x.t, "step") {
 	case 0, 1, 2:
 		x.export(i, j, false)
@@ -220,16 +220,16 @@ func (x *tree) step(t *testing.T) {
 	case 7, 8, 9:
 		x.takeOver(i)
 	case 10:
-		g.Drop(k)
+		e.Drop(k)
 	case 11:
-		g.Pause(k)
+		e.Pause(k)
 	case 12:
-		g.Unpause(k)
+		e.Unpause(k)
 	case 13:
 		x.age(time.Duration(rapid.IntRange(0, 10_000).Draw(x.t, "ms")) * time.Millisecond)
 	case 14:
 		if rapid.IntRange(0, 3).Draw(x.t, "restart") == 0 {
-			g.Close()
+			e.Close()
 			x.start(t, i)
 		}
 	default: // in sequence, from the last owner
@@ -239,9 +239,9 @@ func (x *tree) step(t *testing.T) {
 			x.takeOver(j)
 		}
 	}
-	for _, g := range x.gateways {
-		g.Keepalive(k)
-		g.Deliver(k, vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, make([]byte, 8)))
+	for _, e := range x.gateways {
+		e.Keepalive(k)
+		e.Deliver(k, vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, make([]byte, 8)))
 	}
 }
 
@@ -302,8 +302,8 @@ func TestNoHistoryUsesACounterTwice(t *testing.T) {
 				taken++
 			}
 		}
-		for _, g := range x.gateways {
-			g.Close()
+		for _, e := range x.gateways {
+			e.Close()
 		}
 	})
 	if taken == 0 || deep == 0 {

@@ -11,14 +11,14 @@ import (
 )
 
 func TestDeviceMTU(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	annaAddr, benAddr := netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
-	narrow, anna := live(t, g, annaAddr)
-	_, ben := live(t, g, benAddr)
+	narrow, anna := live(t, e, annaAddr)
+	_, ben := live(t, e, benAddr)
 	narrow.mtu.Store(1300)
-	g.SetFilter(filter.Compile(openPolicy()), false)
+	e.SetFilter(filter.Compile(openPolicy()), false)
 	got := map[*keypair][]byte{}
-	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			for _, kp := range []*keypair{anna, ben} {
 				if plain, result := kp.opener.open(append([]byte{}, m...)); result == opened {
@@ -31,9 +31,9 @@ func TestDeviceMTU(t *testing.T) {
 	send := func(kp *keypair, packet []byte) {
 		clear(got)
 		m, _ := kp.sealer.seal(withRoom(packet), len(packet))
-		r := &receiver{g: g}
-		r.datagram(m[:cap(m)], len(m), from, g.now())
-		r.flush(g.now())
+		r := &receiver{engine: e}
+		r.datagram(m[:cap(m)], len(m), from, e.now())
+		r.flush(e.now())
 	}
 	syn := []byte{0, 1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 6 << 4, 2, 0, 0, 0, 0, 0, 0, 2, 4, 0x05, 0xb4}
 	send(anna, vpntest.Packet(annaAddr, benAddr, filter.TCP, syn))
@@ -64,22 +64,22 @@ func TestDeviceMTU(t *testing.T) {
 
 // A sender that ignores the errors gets a limited number of them, and uses up none of those about another device.
 func TestTooBigIsLimitedForEachDevice(t *testing.T) {
-	g := idle(t)
-	_, sender := live(t, g, netip.MustParseAddr("fd00::2"))
+	e := idle(t)
+	_, sender := live(t, e, netip.MustParseAddr("fd00::2"))
 	policy := openPolicy()
 	policy.Devices = []netip.Prefix{netip.MustParsePrefix("fd00::/64")}
-	g.SetFilter(filter.Compile(policy), false)
+	e.SetFilter(filter.Compile(policy), false)
 	told := 0
-	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			if p, result := sender.opener.open(append([]byte{}, m...)); result == opened && len(p) > 48 && p[40] == 2 && be.Uint32(p[44:]) == 1280 {
 				told++
 			}
 		}
 	}}
-	from, r, now := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, &receiver{g: g}, g.now()
+	from, r, now := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, &receiver{engine: e}, e.now()
 	for _, address := range []string{"fd00::3", "fd00::4"} {
-		narrow, _ := live(t, g, netip.MustParseAddr(address))
+		narrow, _ := live(t, e, netip.MustParseAddr(address))
 		narrow.mtu.Store(1280)
 		packet := udpPacket("fd00::2", address, 1, 7, 1300)
 		told = 0

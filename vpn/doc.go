@@ -3,7 +3,7 @@
 // Donenfeld, "WireGuard: Next Generation Kernel Network Tunnel", the whitepaper, revision e2da747).
 //
 // The package knows nothing about clusters. Callbacks in [Config] say which devices are enrolled ([LookupFunc]) and which
-// gateway answers an initiation ([SteerFunc]). The caller uses [Gateway.Pause], [Gateway.Drop] and [Gateway.Initiate] when a
+// gateway answers an initiation ([SteerFunc]). The caller uses [Engine.Pause], [Engine.Drop] and [Engine.Initiate] when a
 // device moves to another gateway.
 //
 //	UDP ─► transport  ─► index ─► decrypt ─► replay window ─► allowed IP ─► TUN      receive.go, one goroutine per socket
@@ -25,8 +25,8 @@
 // confirmed address until a packet proves possession of the new keys.
 //
 // Locks are never held across a callback or a system call. Lock order: peer.mu before any other lock, and importedSessions.mu
-// before opener.mu. Gateway.mu, handshakeQueue.mu and Gateway.life are held alone. As an exception, Reopen opens the port under
-// Gateway.life.
+// before opener.mu. Engine.mu, handshakeQueue.mu and Engine.life are held alone. As an exception, Reopen opens the port under
+// Engine.life.
 //
 // docs/design/engine.md explains floods, batching, faults and the transfer of sessions. docs/design/wireguard.md lists every rule of the
 // protocol with its file and tests.

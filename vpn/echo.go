@@ -62,10 +62,10 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 // EchoHost writes an ICMP echo request of the given size in bytes to the TUN, as if a device had sent it. It reports whether the
 // reply arrives before ctx is done. The source address must not belong to a device. Like a device, EchoHost retries with a
 // smaller size if path MTU discovery (RFC 1191) requires it.
-func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
+func (e *Engine) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
-		mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
-			g.WriteHost(packet.EchoRequest(from, to, id, size, 0))
+		mtu, responded := e.echoes.exchange(ctx, func(id uint32) {
+			e.WriteHost(packet.EchoRequest(from, to, id, size, 0))
 		})
 		if !responded || mtu == 0 || mtu >= size {
 			return responded && mtu == 0
@@ -76,38 +76,38 @@ func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) b
 }
 
 // WriteHost writes a copy of an IP packet to the TUN, past the filter. A failure shows only as a missing reply.
-func (g *Gateway) WriteHost(pkt []byte) {
-	_, _ = g.tun().Write([][]byte{withRoom(pkt)[:headerSize+len(pkt)]}, headerSize)
+func (e *Engine) WriteHost(pkt []byte) {
+	_, _ = e.tun().Write([][]byte{withRoom(pkt)[:headerSize+len(pkt)]}, headerSize)
 }
 
 // takeUndelivered reports whether a packet that the hop drops is the response to an echo, or of use to
 // Config.Undelivered.
-func (g *Gateway) takeUndelivered(h hop, pkt []byte) bool {
-	return g.takeEcho(pkt) || (h.kind == unreachable && g.cfg.Undelivered != nil && g.cfg.Undelivered(pkt))
+func (e *Engine) takeUndelivered(h hop, pkt []byte) bool {
+	return e.takeEcho(pkt) || (h.kind == unreachable && e.cfg.Undelivered != nil && e.cfg.Undelivered(pkt))
 }
 
 // takeEcho reports whether a packet is a response to EchoHost or EchoDevice, and delivers it if so.
-func (g *Gateway) takeEcho(pkt []byte) bool {
+func (e *Engine) takeEcho(pkt []byte) bool {
 	id, mtu, ok := packet.EchoResponse(pkt)
-	return ok && g.echoes.respond(id, mtu)
+	return ok && e.echoes.respond(id, mtu)
 }
 
 // EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether the complete echo returns before ctx is
 // done. The echo's datagram is as large as a datagram that carries a packet of the given size in bytes. The size must be at
 // least MinEchoSize.
-func (g *Gateway) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
-	p := g.channels.partner(id)
+func (e *Engine) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
+	p := e.channels.partner(id)
 	if p == nil {
 		return false
 	}
-	_, responded := g.echoes.exchange(ctx, func(id uint32) {
+	_, responded := e.echoes.exchange(ctx, func(id uint32) {
 		body := make([]byte, len(p.token)+size)
 		le.PutUint32(body[copy(body, p.token[:]):], id)
-		g.sendProbe(p, typeProbe, body)
+		e.sendProbe(p, typeProbe, body)
 	})
 	return responded
 }
 
 // SetLinkMTU sets the size of the largest packet that fits into a datagram to another gateway; 0: no limit. The trunk then
 // clamps the TCP MSS, and sends larger packets over the mesh fallback.
-func (g *Gateway) SetLinkMTU(id PartnerID, size int) { g.trunkTo(id).mtu.Store(int32(size)) }
+func (e *Engine) SetLinkMTU(id PartnerID, size int) { e.trunkTo(id).mtu.Store(int32(size)) }

@@ -37,28 +37,28 @@ type Route struct {
 var errNoChannel = errors.New("no proxy channel for that route")
 
 // endpointOf returns the endpoint of a route to device k.
-func (g *Gateway) endpointOf(k Key, r Route) (*endpoint, error) {
+func (e *Engine) endpointOf(k Key, r Route) (*endpoint, error) {
 	if r.Proxy == (PartnerID{}) {
-		return g.directEndpoint(r.Addr, r.Local)
+		return e.directEndpoint(r.Addr, r.Local)
 	}
-	c := g.channels.find(Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy})
+	c := e.channels.find(Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy})
 	if c == nil {
 		return nil, errNoChannel
 	}
-	return g.withTrial(c, Route{Addr: r.Direct, Local: r.DirectLocal}, DirectTrial), nil
+	return e.withTrial(c, Route{Addr: r.Direct, Local: r.DirectLocal}, DirectTrial), nil
 }
 
 // directEndpoint returns an endpoint that uses no proxy. It ignores local if the bind cannot choose its source address.
-func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoint, error) {
-	ep, err := g.parseEndpoint(addr)
+func (e *Engine) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoint, error) {
+	ep, err := e.parseEndpoint(addr)
 	if err != nil {
 		return nil, err
 	}
 	type sourced interface {
 		WithSource(netip.Addr) conn.Endpoint
 	}
-	if e, ok := ep.(sourced); ok && local.BitLen() == addr.Addr().Unmap().BitLen() {
-		ep = e.WithSource(local)
+	if s, ok := ep.(sourced); ok && local.BitLen() == addr.Addr().Unmap().BitLen() {
+		ep = s.WithSource(local)
 	}
 	return newEndpoint(ep), nil
 }
@@ -66,12 +66,12 @@ func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoi
 // withTrial returns an endpoint that sends on the given direct route first, and then through channel c (see Route.Direct). It
 // returns the channel's plain endpoint if the direct route is unusable, or if the device is on a TCP stream. Such a device may be
 // able to receive UDP but unable to answer over UDP.
-func (g *Gateway) withTrial(c *channel, to Route, d time.Duration) *endpoint {
-	direct, err := g.directEndpoint(to.Addr, to.Local)
+func (e *Engine) withTrial(c *channel, to Route, d time.Duration) *endpoint {
+	direct, err := e.directEndpoint(to.Addr, to.Local)
 	if err != nil || IsStream(c.Addr) || IsStream(to.Addr) {
 		return c.device
 	}
-	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: g.now() + d}
+	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: e.now() + d}
 }
 
 // route returns e as a Route, without Direct.
@@ -97,8 +97,8 @@ func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
 
 // TryDirect starts a trial of a direct route (see Route.Direct) for at least d, and sends a keepalive. It does nothing unless
 // the device is proxied.
-func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
-	p := g.peer(k)
+func (e *Engine) TryDirect(k Key, to Route, d time.Duration) {
+	p := e.peer(k)
 	if p == nil {
 		return
 	}
@@ -106,11 +106,11 @@ func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	at := p.endpoint.Load()
 	proxied := at != nil && at.via != nil
 	if proxied {
-		p.endpoint.Store(g.withTrial(at.via, to, max(d, at.trialEnd-g.now())))
+		p.endpoint.Store(e.withTrial(at.via, to, max(d, at.trialEnd-e.now())))
 	}
 	p.mu.Unlock()
 	if proxied {
-		g.sendKeepalive(p)
+		e.sendKeepalive(p)
 	}
 }
 
@@ -121,9 +121,9 @@ func (p *peer) mayHaveHeldBack(from *endpoint) bool {
 }
 
 // Reroute switches a device to another route, sends a keepalive on it, and reports Roamed.
-func (g *Gateway) Reroute(k Key, r Route) {
-	to, err := g.endpointOf(k, r)
-	p := g.peer(k)
+func (e *Engine) Reroute(k Key, r Route) {
+	to, err := e.endpointOf(k, r)
+	p := e.peer(k)
 	if err != nil || p == nil {
 		return
 	}
@@ -132,22 +132,22 @@ func (g *Gateway) Reroute(k Key, r Route) {
 		p.target = to
 	}
 	if p.endpoint.Load() != nil {
-		g.moveEndpoint(p, to)
+		e.moveEndpoint(p, to)
 	}
 	p.mu.Unlock()
-	g.sendKeepalive(p)
+	e.sendKeepalive(p)
 }
 
 // moveEndpoint calls setEndpoint and reports Roamed if the route changes. Called with p.mu held.
-func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
+func (e *Engine) moveEndpoint(p *peer, to *endpoint) {
 	if p.dead.Load() {
 		return
 	}
 	old := p.endpoint.Load()
-	g.setEndpoint(p, to)
+	e.setEndpoint(p, to)
 	if old != nil && old.route() != to.route() && p.roamedEvent == nil {
-		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, g.cfg.Now()), roamer: p}
-		g.events.put(p.roamedEvent)
+		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, e.cfg.Now()), roamer: p}
+		e.events.put(p.roamedEvent)
 	}
 }
 
@@ -159,24 +159,24 @@ type heldHandshake struct {
 }
 
 // sendHandshake sends an initiation or a response. During a trial it sends directly, and delays the copy through the proxy.
-func (g *Gateway) sendHandshake(p *peer, m []byte, to *endpoint) bool {
+func (e *Engine) sendHandshake(p *peer, m []byte, to *endpoint) bool {
 	if to.direct == nil {
-		return g.send([][]byte{m}, to)
+		return e.send([][]byte{m}, to)
 	}
 	p.mu.Lock()
 	if index := le.Uint32(m[4:]); p.held == nil || p.held.index != index {
 		p.held = &heldHandshake{index: index, via: to.via}
 	}
 	p.held.messages = append(p.held.messages, slices.Clone(m))
-	at := g.now() + headStart
+	at := e.now() + headStart
 	p.timers.held.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 	p.mu.Unlock()
-	return g.send([][]byte{m}, to.direct)
+	return e.send([][]byte{m}, to.direct)
 }
 
 // sendHeld sends the held handshake through the proxy, unless it was answered or replaced.
-func (g *Gateway) sendHeld(p *peer) {
+func (e *Engine) sendHeld(p *peer) {
 	p.mu.Lock()
 	h := p.held
 	p.held = nil
@@ -185,9 +185,9 @@ func (g *Gateway) sendHeld(p *peer) {
 	switch {
 	case !awaited:
 	case messageType(h.messages[0]) == typeResponse:
-		g.respondAgain(p, h.via.device)
+		e.respondAgain(p, h.via.device)
 	default:
-		g.sendThrough(h.via, h.messages)
+		e.sendThrough(h.via, h.messages)
 	}
 }
 
@@ -215,21 +215,21 @@ func newEndpoint(ep conn.Endpoint) *endpoint {
 	return &endpoint{Endpoint: ep, addr: addrPort(ep), src: ep.SrcIP()}
 }
 
-// withoutSource returns e in a form that lets the kernel choose the source address, or nil if e has no source. It is called after
-// sending from e.src has failed, since the host may have lost that address or its interface. Each send tries e.src first. The
-// address may return, and a device whose firewall admits no other address cannot send until it has heard from e.src again.
-func (g *Gateway) withoutSource(e *endpoint) conn.Endpoint {
-	if bare := e.bare.Load(); bare != nil {
+// withoutSource returns ep in a form that lets the kernel choose the source address, or nil if ep has no source. It is called after
+// sending from ep.src has failed, since the host may have lost that address or its interface. Each send tries ep.src first. The
+// address may return, and a device whose firewall admits no other address cannot send until it has heard from ep.src again.
+func (e *Engine) withoutSource(ep *endpoint) conn.Endpoint {
+	if bare := ep.bare.Load(); bare != nil {
 		return *bare
 	}
-	if !e.src.IsValid() {
+	if !ep.src.IsValid() {
 		return nil
 	}
-	bare, err := g.parseEndpoint(e.addr)
+	bare, err := e.parseEndpoint(ep.addr)
 	if err != nil {
 		return nil
 	}
-	e.bare.Store(&bare)
+	ep.bare.Store(&bare)
 	return bare
 }
 

@@ -15,11 +15,11 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// idle is a gateway that is not running; its the test calls its functions.
-func idle(tb testing.TB, devices ...Device) *Gateway {
+// idle is an engine that is not running; its the test calls its functions.
+func idle(tb testing.TB, devices ...Device) *Engine {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
-	g, err := New(Config{
+	e, err := New(Config{
 		PrivateKey: private,
 		Bind:       vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
 		TUN:        vpntest.NewTUN(0),
@@ -34,34 +34,34 @@ func idle(tb testing.TB, devices ...Device) *Gateway {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	tb.Cleanup(func() { g.Close() })
-	g.SetSendDeadline(time.Now().Add(time.Hour))
-	return g
+	tb.Cleanup(func() { e.Close() })
+	e.SetSendDeadline(time.Now().Add(time.Hour))
+	return e
 }
 
-// live gives g a confirmed session with a device at that inner address and returns the device's end of it.
-func live(tb testing.TB, g *Gateway, inner netip.Addr) (p *peer, far *keypair) {
+// live gives e a confirmed session with a device at that inner address and returns the device's end of it.
+func live(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
 	tb.Helper()
 	_, public := vpntest.NewKey()
-	p, err := g.newPeer(Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, inner.BitLen())}}, g.identities.current())
+	p, err := e.newPeer(Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, inner.BitLen())}}, e.identities.current())
 	if err != nil {
 		tb.Fatal(err)
 	}
-	p = g.addPeer(p)
-	local, err := g.indices.reserve()
+	p = e.addPeer(p)
+	local, err := e.indices.reserve()
 	if err != nil {
 		tb.Fatal(err)
 	}
 	var a, b Key
 	cryptorand.Read(a[:])
 	cryptorand.Read(b[:])
-	far = newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
-	kp := newKeypair(p, g.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
+	far = newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, e.now(), true)
+	kp := newKeypair(p, e.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, e.now(), false)
 	p.mu.Lock()
 	p.install(kp)
-	g.indices.put(kp)
+	e.indices.put(kp)
 	p.mu.Unlock()
-	g.confirmKeypair(kp, newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
+	e.confirmKeypair(kp, newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 	return p, far
 }
 
@@ -220,86 +220,86 @@ func TestRequestsAreBounded(t *testing.T) {
 }
 
 func TestEndedSessionLeavesNoSecrets(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	kp := p.current.Load()
 	send, receive := aeadKey(kp.sealer.aead), aeadKey(kp.opener.aead)
-	g.staged.Add(1)
+	e.staged.Add(1)
 	p.staged = [][]byte{make([]byte, 32)}
 	if p.secret == (Key{}) || *send == (Key{}) || *receive == (Key{}) {
 		t.Fatal("no secrets to begin with")
 	}
-	g.Drop(p.key)
+	e.Drop(p.key)
 	if p.secret != (Key{}) || p.psk != (Key{}) || *send != (Key{}) || *receive != (Key{}) {
 		t.Error("secrets are left")
 	}
-	if g.indices.get(kp.local) != nil || g.peer(p.key) != nil || g.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
+	if e.indices.get(kp.local) != nil || e.peer(p.key) != nil || e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
 		t.Error("the device is still found")
 	}
-	if len(g.schedule.heap) != 0 || g.staged.Load() != 0 || g.confirmed.Load() != 0 {
+	if len(e.schedule.heap) != 0 || e.staged.Load() != 0 || e.confirmed.Load() != 0 {
 		t.Error("something is left")
 	}
 }
 
 func TestExpiredKeysAreErased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
+		e := idle(t)
+		p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		kp := p.current.Load()
 		send := aeadKey(kp.sealer.aead)
 		time.Sleep(RejectAfterTime - time.Nanosecond)
-		g.fireTimers(p, g.now())
+		e.fireTimers(p, e.now())
 		if *send == (Key{}) || p.current.Load() != kp {
 			t.Error("erased too early")
 		}
 		time.Sleep(time.Nanosecond)
-		g.fireTimers(p, g.now())
-		if *send != (Key{}) || p.current.Load() != nil || g.indices.get(kp.local) != nil {
+		e.fireTimers(p, e.now())
+		if *send != (Key{}) || p.current.Load() != nil || e.indices.get(kp.local) != nil {
 			t.Error("expired keys are left")
 		}
 	})
 }
 
 func TestCloseErasesKeys(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	send := aeadKey(p.current.Load().sealer.aead)
-	if err := g.Close(); err != nil {
+	if err := e.Close(); err != nil {
 		t.Error(err)
 	}
-	if err := g.Close(); err != nil {
+	if err := e.Close(); err != nil {
 		t.Error(err)
 	}
-	if *send != (Key{}) || len(g.Sessions()) != 0 {
+	if *send != (Key{}) || len(e.Sessions()) != 0 {
 		t.Error("keys are left")
 	}
-	if err := g.Run(t.Context()); err != ErrClosed {
+	if err := e.Run(t.Context()); err != ErrClosed {
 		t.Errorf("Run after Close: %v", err)
 	}
 }
 
 func TestStagingIsBounded(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	packet := vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, make([]byte, 100))
 	var peers []*peer
 	for i := range stagedTotal/stagedPerPeer + 10 {
-		p, _ := live(t, g, netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", i>>8, i&255)))
+		p, _ := live(t, e, netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", i>>8, i&255)))
 		p.current.Store(nil)
 		for range stagedPerPeer + 3 {
-			g.stage(p, packet, g.now())
+			e.stage(p, packet, e.now())
 		}
 		if len(p.staged) > stagedPerPeer {
 			t.Fatalf("%d packets wait", len(p.staged))
 		}
 		peers = append(peers, p)
 	}
-	if n := g.staged.Load(); n != stagedTotal {
+	if n := e.staged.Load(); n != stagedTotal {
 		t.Errorf("%d packets wait", n)
 	}
 	for _, p := range peers {
-		g.endSession(p, true)
+		e.endSession(p, true)
 	}
-	if n := g.staged.Load(); n != 0 {
+	if n := e.staged.Load(); n != 0 {
 		t.Errorf("%d packets wait for nobody", n)
 	}
 }
@@ -308,18 +308,18 @@ func TestCookie(t *testing.T) {
 	// The stock device's own checker shows what a device under load does.
 	private, public := vpntest.NewKey()
 	_ = private
-	g := idle(t, Device{Key: public})
-	p, err := g.newPeer(Device{Key: public}, g.identities.current())
+	e := idle(t, Device{Key: public})
+	p, err := e.newPeer(Device{Key: public}, e.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
-	p = g.addPeer(p)
+	p = e.addPeer(p)
 	to := newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
 	var checker device.CookieChecker
 	checker.Init(public)
 	source := []byte("source address")
 
-	m, _, err := g.makeInitiation(p, to)
+	m, _, err := e.makeInitiation(p, to)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -337,21 +337,21 @@ func TestCookie(t *testing.T) {
 	copy(b[32:], reply.Cookie[:])
 	bad := slices.Clone(b)
 	bad[40] ^= 1
-	g.handleCookie(bad)
+	e.handleCookie(bad)
 	le.PutUint32(bad[4:], ^reply.Receiver)
-	g.handleCookie(bad)
-	if s := g.Stats(); s.BadHandshake != 2 || s.CookiesReceived != 0 {
+	e.handleCookie(bad)
+	if s := e.Stats(); s.BadHandshake != 2 || s.CookiesReceived != 0 {
 		t.Errorf("%+v", s)
 	}
-	g.handleCookie(b)
-	if m, _, err = g.makeInitiation(p, to); err != nil {
+	e.handleCookie(b)
+	if m, _, err = e.makeInitiation(p, to); err != nil {
 		t.Fatal(err)
 	}
 	if !checker.CheckMAC1(m[:]) || !checker.CheckMAC2(m[:], source) {
 		t.Error("mac2 is wrong")
 	}
-	g.start = g.start.Add(-cookieLifetime)
-	if m, _, err = g.makeInitiation(p, to); err != nil {
+	e.start = e.start.Add(-cookieLifetime)
+	if m, _, err = e.makeInitiation(p, to); err != nil {
 		t.Fatal(err)
 	}
 	if checker.CheckMAC2(m[:], source) {
@@ -361,15 +361,15 @@ func TestCookie(t *testing.T) {
 
 func TestInitiationTime(t *testing.T) {
 	_, public := vpntest.NewKey()
-	g, date := idle(t, Device{Key: public}), time.Now().Add(time.Hour)
-	g.cfg.InitiationTime = func() time.Time { return date }
-	p, err := g.newPeer(Device{Key: public}, g.identities.current())
+	e, date := idle(t, Device{Key: public}), time.Now().Add(time.Hour)
+	e.cfg.InitiationTime = func() time.Time { return date }
+	p, err := e.newPeer(Device{Key: public}, e.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
-	p = g.addPeer(p)
+	p = e.addPeer(p)
 	to := newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
-	if _, _, err := g.makeInitiation(p, to); err != nil || p.sent != stamp(date) {
+	if _, _, err := e.makeInitiation(p, to); err != nil || p.sent != stamp(date) {
 		t.Errorf("the initiation is dated %v, want %v: %v", TimeOf(p.sent), date, err)
 	}
 }
@@ -377,12 +377,12 @@ func TestInitiationTime(t *testing.T) {
 func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		private, public := vpntest.NewKey()
-		g := idle(t, Device{Key: public})
+		e := idle(t, Device{Key: public})
 		far, err := newIdentity(private)
 		if err != nil {
 			t.Fatal(err)
 		}
-		to, secret, err := far.newRemote(g.identities.current().public)
+		to, secret, err := far.newRemote(e.identities.current().public)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -394,24 +394,24 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 				t.Fatal(err)
 			}
 			putMAC1(&to.mac1Key, m[:])
-			g.handleHandshake(newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
+			e.handleHandshake(newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 		}
 		for range 5 {
 			initiation()
 		}
-		if s := g.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 1 {
+		if s := e.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 1 {
 			t.Errorf("%+v", s)
 		}
 		for range 5 {
 			time.Sleep(initiationInterval + 1)
 			initiation()
 		}
-		if s := g.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 6 {
+		if s := e.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 6 {
 			t.Errorf("%+v", s)
 		}
 		// Unconfirmed ones replace each other: one index, one session.
-		if g.indices.made<<entryBits-uint32(len(g.indices.free)) != 1 || len(g.Sessions()) != 1 {
-			t.Errorf("%d indices in use", g.indices.made<<entryBits-uint32(len(g.indices.free)))
+		if e.indices.made<<entryBits-uint32(len(e.indices.free)) != 1 || len(e.Sessions()) != 1 {
+			t.Errorf("%d indices in use", e.indices.made<<entryBits-uint32(len(e.indices.free)))
 		}
 	})
 }
@@ -425,7 +425,7 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 			net.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 			inner := netip.MustParseAddr("10.0.0.9")
 			at := netip.MustParseAddrPort("203.0.113.1:9")
-			g, err := New(Config{
+			e, err := New(Config{
 				PrivateKey: gatewayPrivate, Port: 51820, Bind: net.Bind(netip.MustParseAddr("192.0.2.1")), TUN: vpntest.NewEchoTUN(0),
 				Lookup: func(Key) (Device, bool) {
 					return Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, 32)}}, true
@@ -434,9 +434,9 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			g.SetSendDeadline(time.Now().Add(time.Hour))
-			go g.Run(t.Context())
-			t.Cleanup(func() { g.Close() })
+			e.SetSendDeadline(time.Now().Add(time.Hour))
+			go e.Run(t.Context())
+			t.Cleanup(func() { e.Close() })
 			c := vpntest.NewClient(t, vpntest.ClientConfig{
 				Bind: net.Bind(at.Addr()), Port: at.Port(), PrivateKey: private, PeerKey: gatewayPublic,
 				Endpoint: netip.MustParseAddrPort("192.0.2.1:51820"), Addresses: []netip.Addr{inner},
@@ -444,14 +444,14 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 			to := netip.MustParseAddr("10.255.0.1")
 			c.Ping(to, time.Second)
 			time.Sleep(30 * time.Second)
-			g.peer(public).current.Load().sealer.next.Store(next)
+			e.peer(public).current.Load().sealer.next.Store(next)
 			for range 10 {
 				if !c.Ping(to, time.Second) {
 					t.Errorf("ping lost after %d messages", next)
 				}
 			}
 			time.Sleep(time.Second)
-			if s := g.Stats(); s.InitiationsSent != 1 || s.ResponsesReceived != 1 || s.Overflow != 0 {
+			if s := e.Stats(); s.InitiationsSent != 1 || s.ResponsesReceived != 1 || s.Overflow != 0 {
 				t.Errorf("%+v", s)
 			}
 		})
@@ -459,18 +459,18 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 }
 
 func TestNoDatagramAllocates(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(t, g, inner)
-	r := &receiver{g: g, out: make([][]byte, 0, 8)}
-	tx := &transmitter{g: g, out: make([][]byte, 0, 8)}
+	_, far := live(t, e, inner)
+	r := &receiver{engine: e, out: make([][]byte, 0, 8)}
+	tx := &transmitter{engine: e, out: make([][]byte, 0, 8)}
 	packet := vpntest.Packet(inner, netip.MustParseAddr("10.0.0.1"), 17, make([]byte, 1000))
 	reply := vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, make([]byte, 1000))
 	buffers, sizes := makeBuffers(8), make([]int, 8)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
-	discardEdges(g)
+	discardEdges(e)
 	if n := testing.AllocsPerRun(1000, func() {
-		now := g.now()
+		now := e.now()
 		for _, b := range buffers {
 			copy(b[headerSize:], packet)
 			m, _ := sealPacket(far, b, len(packet), defaultMTU)
@@ -484,7 +484,7 @@ func TestNoDatagramAllocates(t *testing.T) {
 	}); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
-	if s := g.Stats(); s.RxPackets != 8*1001 || s.TxPackets != 8*1001 || s.BadSource+s.BadPacket+s.NoSession != 0 {
+	if s := e.Stats(); s.RxPackets != 8*1001 || s.TxPackets != 8*1001 || s.BadSource+s.BadPacket+s.NoSession != 0 {
 		t.Errorf("%+v", s)
 	}
 }

@@ -84,9 +84,9 @@ const (
 )
 
 // SetExits replaces the exits. It does not retain e. Before the first call, all flows leave at this gateway.
-func (g *Gateway) SetExits(e Exits) {
-	g.routes.exits.Store(newExitTable(e, g.trunkTo))
-	g.tickles.request(func(r *tickleRequest) { r.allPeers = true })
+func (e *Engine) SetExits(exits Exits) {
+	e.routes.exits.Store(newExitTable(exits, e.trunkTo))
+	e.tickles.request(func(r *tickleRequest) { r.allPeers = true })
 }
 
 // exitTable is the packet path's form of Exits. It is immutable.
@@ -237,8 +237,8 @@ func (n *network) mayKeep(e exit) bool {
 	return true
 }
 
-// needs reports whether a flow from a device's address to the network works only at the exit e to which it is pinned. That is so
-// unless both e and the exit for new flows keep the device's address. Nothing is known about a gateway that has left the cluster, so
+// needs reports whether a flow from a device's address to the network works only at the exit ex to which it is pinned. That is so
+// unless both ex and the exit for new flows keep the device's address. Nothing is known about a gateway that has left the cluster, so
 // the new exit alone decides then. In a SharedNAT network, only the flows that are older than that mode have pins.
 func (n *network) needs(e exit, device netip.Addr) bool {
 	switch {
@@ -251,22 +251,22 @@ func (n *network) needs(e exit, device netip.Addr) bool {
 }
 
 // exitHop returns the next hop for a device's packet to an address behind gateways, and pins the packet's flow.
-func (g *Gateway) exitHop(f *policy, from *peer, p *filter.Packet, now time.Duration) hop {
-	t, flows := g.routes.exits.Load(), &from.flows
+func (e *Engine) exitHop(f *policy, from *peer, p *filter.Packet, now time.Duration) hop {
+	t, flows := e.routes.exits.Load(), &from.flows
 	n := t.networkOf(p.Dst)
 	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
 	if pin.Exit != 0 && !p.Starts() {
-		switch e := t.exitOfFlow(n, pin, p.Protocol); {
-		case p.IsFragment() && !pin.Inbound && !n.needs(e, p.Src): // later fragments may come first, and must take the same way
-		case e.state.carries():
+		switch ex := t.exitOfFlow(n, pin, p.Protocol); {
+		case p.IsFragment() && !pin.Inbound && !n.needs(ex, p.Src): // later fragments may come first, and must take the same way
+		case ex.state.carries():
 			if renewed {
 				n.renewAffinity(flows, pin, now)
 			}
-			return e.hop()
-		case p.Protocol == filter.ICMP || !n.needs(e, p.Src):
-		case pin.Inbound && e.state != ExitRestarting && g.moveToHeir(f, n, from, p, e):
+			return ex.hop()
+		case p.Protocol == filter.ICMP || !n.needs(ex, p.Src):
+		case pin.Inbound && ex.state != ExitRestarting && e.moveToHeir(f, n, from, p, ex):
 			return hop{kind: exitAway}
-		case e.state != ExitLost:
+		case ex.state != ExitLost:
 			return hop{kind: exitAway}
 		case p.Protocol == filter.TCP:
 			flows.End(p, filter.FromDevice, now)
@@ -276,22 +276,22 @@ func (g *Gateway) exitHop(f *policy, from *peer, p *filter.Packet, now time.Dura
 	if len(n.exits) == 0 {
 		return hop{kind: unreachable}
 	}
-	e := n.exits[0]
+	ex := n.exits[0]
 	if p.Starts() && p.Protocol != filter.TCP {
 		return t.exitForQuery(f, n, flows, p, now).hop()
 	}
 	if n.id != 0 && !f.IsInner(p.Dst) { // each gateway has the inner address
-		e = t.exitForFlow(n, flows, p.Src, now)
+		ex = t.exitForFlow(n, flows, p.Src, now)
 	}
 	switch {
-	case e.state == ExitRestarting:
+	case ex.state == ExitRestarting:
 		return hop{kind: exitAway}
 	case n.mode != SharedNAT:
-		flows.Pin(p, filter.FromDevice, filter.Pin{Exit: e.name}, now)
+		flows.Pin(p, filter.FromDevice, filter.Pin{Exit: ex.name}, now)
 	case pin.Exit != 0:
 		flows.Pin(p, filter.FromDevice, filter.Pin{}, now)
 	}
-	return e.hop()
+	return ex.hop()
 }
 
 // exitForQuery returns the exit for a ping or a DNS query to a network that has exits.
@@ -385,33 +385,33 @@ func (t *exitTable) exitOf(c filter.Connection) (e exit, ok bool) {
 
 // ExitsInUse counts what ties a device that this gateway serves to each exit: its affinities and its open connections. The result
 // is nil if nothing does.
-func (g *Gateway) ExitsInUse(device Key) (byExit map[PartnerID]int) {
-	p := g.peer(device)
+func (e *Engine) ExitsInUse(device Key) (byExit map[PartnerID]int) {
+	p := e.peer(device)
 	if p == nil || p.paused.Load() {
 		return nil
 	}
-	g.eachTie(p, func(e exit) {
+	e.eachTie(p, func(ex exit) {
 		if byExit == nil {
 			byExit = map[PartnerID]int{}
 		}
-		byExit[e.id]++
+		byExit[ex.id]++
 	})
 	return byExit
 }
 
 // eachTie calls visit with the exit of each affinity and each open connection of a device, unless that exit is lost.
-func (g *Gateway) eachTie(p *peer, visit func(exit)) {
-	t, now := g.routes.exits.Load(), g.now()
+func (e *Engine) eachTie(p *peer, visit func(exit)) {
+	t, now := e.routes.exits.Load(), e.now()
 	for id, n := range t.byID {
 		if name := p.flows.Affinity(id, now); name != 0 {
-			if e := t.pinned(n, name); n.mayKeep(e) {
-				visit(e)
+			if ex := t.pinned(n, name); n.mayKeep(ex) {
+				visit(ex)
 			}
 		}
 	}
-	g.eachConnection([]*peer{p}, func(_ *peer, _ filter.Connection, e exit) {
-		if e.state != ExitLost {
-			visit(e)
+	e.eachConnection([]*peer{p}, func(_ *peer, _ filter.Connection, ex exit) {
+		if ex.state != ExitLost {
+			visit(ex)
 		}
 	})
 }
@@ -419,11 +419,11 @@ func (g *Gateway) eachTie(p *peer, visit func(exit)) {
 // ConnectionsAt counts the connections that a reboot of an exit's host would break, for all devices that this gateway serves.
 // Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
 // After the grace period of a closing exit, those other flows count only if the network has no other exit.
-func (g *Gateway) ConnectionsAt(id PartnerID) (n int) {
-	g.eachConnection(g.allPeers(), func(_ *peer, c filter.Connection, e exit) {
+func (e *Engine) ConnectionsAt(id PartnerID) (n int) {
+	e.eachConnection(e.allPeers(), func(_ *peer, c filter.Connection, ex exit) {
 		switch {
-		case e.id != id || e.state == ExitLost:
-		case c.Inbound && e.state == ExitClosed && c.Protocol != filter.TCP: // only a route in the network can move the flow
+		case ex.id != id || ex.state == ExitLost:
+		case c.Inbound && ex.state == ExitClosed && c.Protocol != filter.TCP: // only a route in the network can move the flow
 		default:
 			n++
 		}
@@ -432,15 +432,15 @@ func (g *Gateway) ConnectionsAt(id PartnerID) (n int) {
 }
 
 // eachConnection calls visit for each connection that depends on its exit. It skips paused peers, which another gateway serves.
-func (g *Gateway) eachConnection(peers []*peer, visit func(*peer, filter.Connection, exit)) {
-	t, now := g.routes.exits.Load(), g.now()
+func (e *Engine) eachConnection(peers []*peer, visit func(*peer, filter.Connection, exit)) {
+	t, now := e.routes.exits.Load(), e.now()
 	for _, p := range peers {
 		if p.paused.Load() {
 			continue
 		}
 		for _, c := range p.flows.Connections(now) {
-			if e, ok := t.exitOf(c); ok {
-				visit(p, c, e)
+			if ex, ok := t.exitOf(c); ok {
+				visit(p, c, ex)
 			}
 		}
 	}

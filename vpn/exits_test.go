@@ -52,13 +52,13 @@ func TestPinnedFlows(t *testing.T) {
 		"NAT only here":         {state: ExitAway, noNAT: []PartnerID{exit}, tcp: away, udp: away, counted: 2},
 		"older than shared NAT": {state: ExitUp, networks: named(SharedNAT, self), tcp: there, udp: there, counted: 2},
 	} {
-		g := idle(t)
-		g.SetFilter(filter.Compile(openPolicy()), false)
-		anna, _ := live(t, g, netip.MustParseAddr(device))
-		next := func(packet []byte) hopKind { return g.fromDevice(anna, parse(packet), g.now()).kind }
+		e := idle(t)
+		e.SetFilter(filter.Compile(openPolicy()), false)
+		anna, _ := live(t, e, netip.MustParseAddr(device))
+		next := func(packet []byte) hopKind { return e.fromDevice(anna, parse(packet), e.now()).kind }
 		segment, datagram := tcpPacket(device, server, 1, 22, flagACK), udpPacket(device, server, 1, 7, 0)
 		query, ping := udpPacket(device, server, 1, dnsPort, 0), vpntest.EchoRequest(netip.MustParseAddr(device), netip.MustParseAddr(server), 1, 1, nil)
-		g.SetExits(Exits{Self: self, Networks: named(Masqueraded, exit)})
+		e.SetExits(Exits{Self: self, Networks: named(Masqueraded, exit)})
 		for _, packet := range [][]byte{tcpPacket(device, server, 1, 22, flagSYN), segment, datagram, query, ping} {
 			next(packet)
 		}
@@ -67,8 +67,8 @@ func TestPinnedFlows(t *testing.T) {
 		for _, id := range c.noNAT {
 			gateways[id] = Exit{State: gateways[id].State, NoNAT: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}}
 		}
-		g.SetExits(Exits{Self: self, Networks: c.networks, Gateways: gateways})
-		if got := g.ConnectionsAt(exit); got != c.counted {
+		e.SetExits(Exits{Self: self, Networks: c.networks, Gateways: gateways})
+		if got := e.ConnectionsAt(exit); got != c.counted {
 			t.Errorf("%s: %d connections at the exit, want %d", name, got, c.counted)
 		}
 		if tcp, udp := next(segment), next(datagram); tcp != c.tcp || udp != c.udp {
@@ -91,15 +91,15 @@ func TestPinnedFlows(t *testing.T) {
 }
 
 func TestSharedNATFollowsTheHolder(t *testing.T) {
-	g, self, other := idle(t), PartnerID{1}, PartnerID{2}
-	g.SetFilter(filter.Compile(openPolicy()), false)
-	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	e, self, other := idle(t), PartnerID{1}, PartnerID{2}
+	e.SetFilter(filter.Compile(openPolicy()), false)
+	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
 	for _, step := range []struct {
 		exits []PartnerID
 		want  hopKind
 	}{{[]PartnerID{other, self}, toTrunk}, {[]PartnerID{self, other}, toTUN}, {[]PartnerID{other}, toTrunk}} {
-		g.SetExits(Exits{Self: self, Networks: []Network{{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: step.exits, Mode: SharedNAT}}})
-		if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.kind != step.want {
+		e.SetExits(Exits{Self: self, Networks: []Network{{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: step.exits, Mode: SharedNAT}}})
+		if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.kind != step.want {
 			t.Errorf("with the exits %v: hop %d, want %d", step.exits, got.kind, step.want)
 		}
 	}
@@ -109,17 +109,17 @@ func TestSharedNATFollowsTheHolder(t *testing.T) {
 func TestConnectionOpenedDuringATransfer(t *testing.T) {
 	self, former := PartnerID{1}, PartnerID{2}
 	synACK := tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, flagSYN|flagACK)
-	for name, arrive := range map[string]func(*Gateway, *peer){
-		"forwarded":  func(g *Gateway, p *peer) { g.DeliverFrom(former, p.key, synACK) },
-		"by a trunk": func(g *Gateway, _ *peer) { g.fromGateway(g.trunkTo(former), parse(synACK), g.now()) },
+	for name, arrive := range map[string]func(*Engine, *peer){
+		"forwarded":  func(e *Engine, p *peer) { e.DeliverFrom(former, p.key, synACK) },
+		"by a trunk": func(e *Engine, _ *peer) { e.fromGateway(e.trunkTo(former), parse(synACK), e.now()) },
 	} {
 		for _, networks := range [][]Network{nil, {{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: []PartnerID{self, former}}}} {
-			g := idle(t)
-			g.SetFilter(filter.Compile(openPolicy()), false)
-			g.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]Exit{former: {State: ExitUp}}})
-			anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
-			arrive(g, anna)
-			if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.trunk != g.trunkTo(former) {
+			e := idle(t)
+			e.SetFilter(filter.Compile(openPolicy()), false)
+			e.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]Exit{former: {State: ExitUp}}})
+			anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+			arrive(e, anna)
+			if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.trunk != e.trunkTo(former) {
 				t.Errorf("%s, with %d networks: the connection continues by hop %d", name, len(networks), got.kind)
 			}
 		}
@@ -128,26 +128,26 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 
 // The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
-	g, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}
-	g.SetFilter(filter.Compile(openPolicy()), false)
-	g.SetExits(Exits{Self: self, Gateways: map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: ExitUp}, former: {State: ExitUp}}})
-	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	e, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}
+	e.SetFilter(filter.Compile(openPolicy()), false)
+	e.SetExits(Exits{Self: self, Gateways: map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: ExitUp}, former: {State: ExitUp}}})
+	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
 	for _, step := range []struct {
 		from  PartnerID
 		flags byte
 		want  PartnerID
 	}{{exit, flagACK, exit}, {former, flagACK, exit}, {former, flagSYN, former}} {
-		g.fromGateway(g.trunkTo(step.from), parse(tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, step.flags)), g.now())
-		if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.trunk != g.trunkTo(step.want) {
+		e.fromGateway(e.trunkTo(step.from), parse(tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, step.flags)), e.now())
+		if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.trunk != e.trunkTo(step.want) {
 			t.Errorf("after flags %#x from gateway %d, the device's segment does not go to gateway %d", step.flags, step.from[0], step.want[0])
 		}
 	}
 }
 
 func TestExitsWithTheSameName(t *testing.T) {
-	g, first, second := idle(t), PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
+	e, first, second := idle(t), PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
 	for range 50 {
-		table := newExitTable(Exits{Gateways: map[PartnerID]Exit{first: {State: ExitUp}, second: {State: ExitUp}}}, g.trunkTo)
+		table := newExitTable(Exits{Gateways: map[PartnerID]Exit{first: {State: ExitUp}, second: {State: ExitUp}}}, e.trunkTo)
 		if got := table.pinned(&table.elsewhere, filter.ExitOf(first)).id; got != second {
 			t.Fatalf("the name stands for %x, want always %x", got, second)
 		}

@@ -30,7 +30,7 @@ type scriptedDevice struct {
 	ts     Timestamp
 }
 
-func newScriptedDevice(tb testing.TB, g *Gateway) *scriptedDevice {
+func newScriptedDevice(tb testing.TB, e *Engine) *scriptedDevice {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
 	id, err := newIdentity(private)
@@ -38,7 +38,7 @@ func newScriptedDevice(tb testing.TB, g *Gateway) *scriptedDevice {
 		tb.Fatal(err)
 	}
 	k := &scriptedDevice{identity: id, ts: stamp(time.Now())}
-	if k.to, k.secret, err = id.newRemote(g.identities.current().public); err != nil {
+	if k.to, k.secret, err = id.newRemote(e.identities.current().public); err != nil {
 		tb.Fatal(err)
 	}
 	return k
@@ -72,17 +72,17 @@ func (b *kernelBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 
 func TestBatchBeyondThePathIsSentOneByOne(t *testing.T) {
 	for _, refusal := range []error{syscall.EMSGSIZE, syscall.EINVAL} {
-		g := idle(t)
-		bind := &kernelBind{recorder: recorder{Bind: g.cfg.Bind}, err: refusal}
-		g.cfg.Bind, g.batch = bind, 8
-		p, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
+		e := idle(t)
+		bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: refusal}
+		e.cfg.Bind, e.batch = bind, 8
+		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		messages := [][]byte{sealed(t, p.current.Load(), "one"), sealed(t, p.current.Load(), "two")}
 		for range 2 {
-			if !g.send(messages, p.endpoint.Load()) {
+			if !e.send(messages, p.endpoint.Load()) {
 				t.Fatal("not sent")
 			}
 		}
-		if bind.calls != 1+2+2 || len(bind.sent) != 4 || g.count.sendErrors.Load() != 0 {
+		if bind.calls != 1+2+2 || len(bind.sent) != 4 || e.count.sendErrors.Load() != 0 {
 			t.Fatalf("%v: %d calls, %d messages", refusal, bind.calls, len(bind.sent))
 		}
 		for i, want := range []string{"one", "two"} {
@@ -91,12 +91,12 @@ func TestBatchBeyondThePathIsSentOneByOne(t *testing.T) {
 			}
 		}
 	}
-	g := idle(t) // what is no matter of size is not tried again
-	bind := &kernelBind{recorder: recorder{Bind: g.cfg.Bind}, err: syscall.ENETUNREACH}
-	g.cfg.Bind, g.batch = bind, 8
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	g.send([][]byte{{1}, {2}}, p.endpoint.Load())
-	if bind.calls != 1 || g.count.sendErrors.Load() != 1 {
+	e := idle(t) // what is no matter of size is not tried again
+	bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENETUNREACH}
+	e.cfg.Bind, e.batch = bind, 8
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e.send([][]byte{{1}, {2}}, p.endpoint.Load())
+	if bind.calls != 1 || e.count.sendErrors.Load() != 1 {
 		t.Errorf("%d calls", bind.calls)
 	}
 }
@@ -120,25 +120,25 @@ var _ tun.Device = (*troubledTUN)(nil)
 
 func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		out := &recorder{Bind: g.cfg.Bind}
+		e := idle(t)
+		out := &recorder{Bind: e.cfg.Bind}
 		inner := netip.MustParseAddr("10.0.0.9")
 		dev := &troubledTUN{vpntest.NewTUN(0), make(chan error, 100)}
 		for range 30 {
 			dev.errs <- errors.New("read len 70000 overflows bufs element len 65535")
 		}
-		g.cfg.Bind = out
+		e.cfg.Bind = out
 		var failing tun.Device = dev
-		g.dev.Store(&failing)
-		live(t, g, inner)
+		e.dev.Store(&failing)
+		live(t, e, inner)
 		begin := time.Now()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
-		go func() { done <- g.transmit(ctx) }()
+		go func() { done <- e.transmit(ctx) }()
 		dev.Inject(vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, nil))
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		if n := g.Stats().ReadErrors; n != 30 || len(out.sent) != 1 {
+		if n := e.Stats().ReadErrors; n != 30 || len(out.sent) != 1 {
 			t.Errorf("%d errors, %d messages after %v", n, len(out.sent), time.Since(begin))
 		}
 		dev.Close()
@@ -177,11 +177,11 @@ func TestBackoffGrowsToASecond(t *testing.T) {
 // TestAddressComesBack lends a live device's address to another one, in both orders of what Refresh sees.
 func TestAddressComesBack(t *testing.T) {
 	shared, other := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
-	g := idle(t)
+	e := idle(t)
 	devices := make(map[Key]Device)
-	g.cfg.Lookup = func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
-	p, _ := live(t, g, shared)
-	q, _ := live(t, g, other)
+	e.cfg.Lookup = func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
+	p, _ := live(t, e, shared)
+	q, _ := live(t, e, other)
 	set := func(p *peer, addrs ...netip.Addr) {
 		d := Device{Key: p.key}
 		for _, a := range addrs {
@@ -191,98 +191,98 @@ func TestAddressComesBack(t *testing.T) {
 	}
 	check := func(when string, want *peer) {
 		t.Helper()
-		if g.allowed.lookup(shared) != want {
+		if e.allowed.lookup(shared) != want {
 			t.Errorf("%s: the address is not where it belongs", when)
 		}
 	}
 	for _, keys := range [][]Key{{p.key, q.key}, {q.key, p.key}, nil} {
 		set(p, shared)
 		set(q, other, shared)
-		g.Refresh(q.key)
+		e.Refresh(q.key)
 		check("lent", q)
 		set(q, other)
-		g.Refresh(keys...)
+		e.Refresh(keys...)
 		check("given back", p)
-		if g.allowed.lookup(other) != q {
+		if e.allowed.lookup(other) != q {
 			t.Error("the other address is lost")
 		}
 	}
 	// Neither is named by Refresh again: the next handshake of its owner does.
 	set(q, other, shared)
-	g.Refresh(q.key)
+	e.Refresh(q.key)
 	check("lent", q)
 	p.mu.Lock()
-	g.markConfirmed(p, p.endpoint.Load())
+	e.markConfirmed(p, p.endpoint.Load())
 	p.mu.Unlock()
 	check("confirmed", p)
 }
 
 func TestDeviceDisabledWhileItIsAnswered(t *testing.T) {
-	g := idle(t)
-	out := &recorder{Bind: g.cfg.Bind}
-	g.cfg.Bind = out
-	k := newScriptedDevice(t, g)
+	e := idle(t)
+	out := &recorder{Bind: e.cfg.Bind}
+	e.cfg.Bind = out
+	k := newScriptedDevice(t, e)
 	enabled, interfere := true, true
-	g.cfg.Lookup = func(key Key) (Device, bool) {
+	e.cfg.Lookup = func(key Key) (Device, bool) {
 		if !enabled {
 			return Device{}, false
 		}
 		if interfere { // the store changes right after it has been read
 			interfere, enabled = false, false
-			g.Refresh(key)
+			e.Refresh(key)
 			return Device{Key: k.public}, true
 		}
 		return Device{Key: k.public}, true
 	}
-	g.handleHandshake(k.initiation(t))
-	if len(g.allPeers()) != 0 || len(out.sent) != 0 || g.indices.made<<entryBits != uint32(len(g.indices.free)) {
-		t.Errorf("a disabled device has %d sessions and got %d messages", len(g.allPeers()), len(out.sent))
+	e.handleHandshake(k.initiation(t))
+	if len(e.allPeers()) != 0 || len(out.sent) != 0 || e.indices.made<<entryBits != uint32(len(e.indices.free)) {
+		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
 	}
 	enabled, interfere = true, true
-	g.initiate(initiationRequest{key: k.public, target: newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})})
-	if len(g.allPeers()) != 0 || len(out.sent) != 0 {
-		t.Errorf("a disabled device has %d sessions and got %d messages", len(g.allPeers()), len(out.sent))
+	e.initiate(initiationRequest{key: k.public, target: newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})})
+	if len(e.allPeers()) != 0 || len(out.sent) != 0 {
+		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
 	}
 	enabled = true // and it is answered when it may be
-	g.handleHandshake(k.initiation(t))
-	if len(g.allPeers()) != 1 || len(out.sent) != 1 {
-		t.Errorf("%d sessions, %d messages", len(g.allPeers()), len(out.sent))
+	e.handleHandshake(k.initiation(t))
+	if len(e.allPeers()) != 1 || len(out.sent) != 1 {
+		t.Errorf("%d sessions, %d messages", len(e.allPeers()), len(out.sent))
 	}
 }
 
 func TestDropCancelsInitiate(t *testing.T) {
 	at := netip.MustParseAddrPort("203.0.113.1:9")
-	g := idle(t)
-	out := &recorder{Bind: g.cfg.Bind}
-	g.cfg.Bind = out
-	k := newScriptedDevice(t, g)
+	e := idle(t)
+	out := &recorder{Bind: e.cfg.Bind}
+	e.cfg.Bind = out
+	k := newScriptedDevice(t, e)
 	during := func() {}
-	g.cfg.Lookup = func(key Key) (Device, bool) { during(); return Device{Key: key}, true }
-	g.cfg.Notify = func(e Event) {
-		if e.Kind == Initiating {
+	e.cfg.Lookup = func(key Key) (Device, bool) { during(); return Device{Key: key}, true }
+	e.cfg.Notify = func(event Event) {
+		if event.Kind == Initiating {
 			during()
 		}
 	}
 	work := func() {
 		for {
-			q, ok := g.initiations.take()
+			q, ok := e.initiations.take()
 			if !ok {
 				return
 			}
-			g.initiate(q)
+			e.initiate(q)
 		}
 	}
 	nothing := func(when string) {
 		t.Helper()
-		for p, _ := g.schedule.pop(g.now()); p != nil; p, _ = g.schedule.pop(g.now()) {
-			g.fireTimers(p, g.now())
+		for p, _ := e.schedule.pop(e.now()); p != nil; p, _ = e.schedule.pop(e.now()) {
+			e.fireTimers(p, e.now())
 		}
-		if len(out.sent) != 0 || len(g.allPeers()) != 0 || len(g.initiations.calls) != 0 {
-			t.Errorf("dropped %s: %d messages, %d sessions, %d calls", when, len(out.sent), len(g.allPeers()), len(g.initiations.calls))
+		if len(out.sent) != 0 || len(e.allPeers()) != 0 || len(e.initiations.calls) != 0 {
+			t.Errorf("dropped %s: %d messages, %d sessions, %d calls", when, len(out.sent), len(e.allPeers()), len(e.initiations.calls))
 		}
 	}
-	g.Initiate(k.public, Route{Addr: at})
-	g.Drop(k.public)
+	e.Initiate(k.public, Route{Addr: at})
+	e.Drop(k.public)
 	work()
 	nothing("in the queue")
 
@@ -290,21 +290,21 @@ func TestDropCancelsInitiate(t *testing.T) {
 		calls := 0
 		during = func() {
 			if calls++; calls == i+1 {
-				g.Drop(k.public)
+				e.Drop(k.public)
 			}
 		}
-		g.Initiate(k.public, Route{Addr: at})
+		e.Initiate(k.public, Route{Addr: at})
 		work()
 		nothing(when)
 	}
 
 	during = func() {} // called again with another address
-	g.Initiate(k.public, Route{Addr: at})
-	g.Drop(k.public)
-	g.Initiate(k.public, Route{Addr: at})
+	e.Initiate(k.public, Route{Addr: at})
+	e.Drop(k.public)
+	e.Initiate(k.public, Route{Addr: at})
 	work()
-	if len(out.sent) != 1 || len(g.allPeers()) != 1 || len(g.initiations.calls) != 0 {
-		t.Errorf("%d messages, %d sessions", len(out.sent), len(g.allPeers()))
+	if len(out.sent) != 1 || len(e.allPeers()) != 1 || len(e.initiations.calls) != 0 {
+		t.Errorf("%d messages, %d sessions", len(out.sent), len(e.allPeers()))
 	}
 }
 
@@ -327,17 +327,17 @@ func TestInitiateCalledTwice(t *testing.T) {
 func TestResponseHeldBackCompletesNothing(t *testing.T) {
 	for _, after := range []time.Duration{time.Second, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			g := idle(t)
-			p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-			k := newScriptedDevice(t, g)
-			far, err := g.newPeer(Device{Key: k.public}, g.identities.current())
+			e := idle(t)
+			p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+			k := newScriptedDevice(t, e)
+			far, err := e.newPeer(Device{Key: k.public}, e.identities.current())
 			if err != nil {
 				t.Fatal(err)
 			}
 			p.mu.Lock() // so that k holds its private key
 			p.staticKey, p.secret = far.staticKey, far.secret
 			p.mu.Unlock()
-			m, _, err := g.makeInitiation(p, p.endpoint.Load())
+			m, _, err := e.makeInitiation(p, p.endpoint.Load())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -355,14 +355,14 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 			}
 			putMAC1(&k.to.mac1Key, response[:])
 			p.mu.Lock()
-			g.markConfirmed(p, p.endpoint.Load()) // the device's own handshake
+			e.markConfirmed(p, p.endpoint.Load()) // the device's own handshake
 			p.mu.Unlock()
 
 			time.Sleep(after)
 			attacker := newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.66:666")})
 			before := p.current.Load()
-			g.fireTimers(p, g.now())
-			g.handleResponse(response[:], attacker)
+			e.fireTimers(p, e.now())
+			e.handleResponse(response[:], attacker)
 			late := after > RekeyTimeout+rekeyTimeoutJitter
 			if completed := p.current.Load() != before; completed == late || p.pending != nil || (p.endpoint.Load() == attacker) == late {
 				t.Errorf("after %v: completed %v", after, completed)
@@ -372,32 +372,32 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 }
 
 func TestGoneIsToldBeforeTheNextSession(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	g.events.take()
-	g.cfg.Now = func() time.Time { // is called while Ended is made
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e.events.take()
+	e.cfg.Now = func() time.Time { // is called while Ended is made
 		if p.dead.Load() {
 			t.Error("the next session could begin before Gone is told")
 		}
 		return time.Now()
 	}
-	g.Drop(p.key)
-	if told := g.events.take(); len(told) != 1 || told[0].Kind != Ended || !p.dead.Load() {
+	e.Drop(p.key)
+	if told := e.events.take(); len(told) != 1 || told[0].Kind != Ended || !p.dead.Load() {
 		t.Errorf("%+v", told)
 	}
 }
 
 func TestRoamingIsReportedOnce(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	g.events.take()
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e.events.take()
 	roam := func(port uint16) netip.AddrPort {
 		a := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), port)
-		g.roam(p, newEndpoint(&vpntest.Endpoint{AddrPort: a}))
+		e.roam(p, newEndpoint(&vpntest.Endpoint{AddrPort: a}))
 		return a
 	}
 	told := func() (events []Event) {
-		for _, n := range g.events.take() {
+		for _, n := range e.events.take() {
 			events = append(events, n.current())
 		}
 		return events
@@ -406,18 +406,18 @@ func TestRoamingIsReportedOnce(t *testing.T) {
 	for port := range uint16(1000) {
 		last = roam(port + 1000)
 	}
-	if e := told(); len(e) != 1 || e[0].Kind != Roamed || e[0].Endpoint != last {
-		t.Errorf("%+v", e)
+	if events := told(); len(events) != 1 || events[0].Kind != Roamed || events[0].Endpoint != last {
+		t.Errorf("%+v", events)
 	}
 	roam(1) // later changes are reported after the new keys
 	p.mu.Lock()
-	g.markConfirmed(p, p.endpoint.Load())
+	e.markConfirmed(p, p.endpoint.Load())
 	p.mu.Unlock()
 	roam(2)
 	last = roam(3)
-	e := told()
-	if kinds := []EventKind{Roamed, Confirmed, Roamed}; len(e) != 3 || !slices.Equal(kinds, []EventKind{e[0].Kind, e[1].Kind, e[2].Kind}) || e[0].Endpoint.Port() != 1 || e[1].Endpoint.Port() != 1 || e[2].Endpoint != last {
-		t.Errorf("%+v", e)
+	events := told()
+	if kinds := []EventKind{Roamed, Confirmed, Roamed}; len(events) != 3 || !slices.Equal(kinds, []EventKind{events[0].Kind, events[1].Kind, events[2].Kind}) || events[0].Endpoint.Port() != 1 || events[1].Endpoint.Port() != 1 || events[2].Endpoint != last {
+		t.Errorf("%+v", events)
 	}
 	if roam(4); len(told()) != 1 {
 		t.Error("not told any more")
@@ -428,23 +428,23 @@ func TestRoamingIsReportedOnce(t *testing.T) {
 func TestNoHandshakeIsLeftWithoutATimer(t *testing.T) {
 	for _, what := range []string{"retransmission", "staged packet"} {
 		synctest.Test(t, func(t *testing.T) {
-			g := idle(t)
-			out := &recorder{Bind: g.cfg.Bind}
-			g.cfg.Bind = out
-			p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-			g.cfg.Lookup = func(k Key) (Device, bool) {
+			e := idle(t)
+			out := &recorder{Bind: e.cfg.Bind}
+			e.cfg.Bind = out
+			p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+			e.cfg.Lookup = func(k Key) (Device, bool) {
 				return Device{Key: k, Addresses: only(netip.MustParseAddr("10.0.0.9"))}, true
 			}
 			p.current.Store(nil)
-			p.sentHandshake.Store(int64(g.now())) // our response, which is lost
+			p.sentHandshake.Store(int64(e.now())) // our response, which is lost
 			if what == "retransmission" {
-				g.queueInitiation(p, true)
+				e.queueInitiation(p, true)
 			} else {
-				g.stage(p, vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, nil), g.now())
+				e.stage(p, vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, nil), e.now())
 			}
 			run := func() {
-				for q, ok := g.initiations.take(); ok; q, ok = g.initiations.take() {
-					g.initiate(q)
+				for q, ok := e.initiations.take(); ok; q, ok = e.initiations.take() {
+					e.initiate(q)
 				}
 			}
 			run()
@@ -452,8 +452,8 @@ func TestNoHandshakeIsLeftWithoutATimer(t *testing.T) {
 				t.Fatal("too soon")
 			}
 			time.Sleep(RekeyTimeout + rekeyTimeoutJitter)
-			for next, _ := g.schedule.pop(g.now()); next != nil; next, _ = g.schedule.pop(g.now()) {
-				g.fireTimers(next, g.now())
+			for next, _ := e.schedule.pop(e.now()); next != nil; next, _ = e.schedule.pop(e.now()) {
+				e.fireTimers(next, e.now())
 			}
 			run()
 			if len(out.sent) != 1 || messageType(out.sent[0]) != typeInitiation {
@@ -470,16 +470,16 @@ func (sourced) SrcIP() netip.Addr { return netip.MustParseAddr("192.0.2.1") }
 
 func TestSilenceClearsTheSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
-		p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
+		e := idle(t)
+		p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		p.endpoint.Store(newEndpoint(sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}}))
-		p.timers.dataSent(g.now())
-		g.fireTimers(p, g.now())
+		p.timers.dataSent(e.now())
+		e.fireTimers(p, e.now())
 		if !p.endpoint.Load().src.IsValid() {
 			t.Error("cleared too early")
 		}
 		time.Sleep(newHandshakeAfter + rekeyTimeoutJitter)
-		g.fireTimers(p, g.now())
+		e.fireTimers(p, e.now())
 		if p.endpoint.Load().src.IsValid() || !p.queued.Load() {
 			t.Error("the initiation goes where nobody hears")
 		}

@@ -67,7 +67,7 @@ type benchFlow struct {
 }
 
 // benchFlows connects devices with four flows each. Half are UDP, whose answers need state, and half are IPv6.
-func benchFlows(b *testing.B, g *Gateway, n, size int) (flows []benchFlow) {
+func benchFlows(b *testing.B, e *Engine, n, size int) (flows []benchFlow) {
 	packet := func(src, dst netip.Addr, protocol byte, from, to int) []byte {
 		payload := make([]byte, size-20-20*(src.BitLen()/128))
 		binary.BigEndian.PutUint32(payload, uint32(from<<16|to))
@@ -76,7 +76,7 @@ func benchFlows(b *testing.B, g *Gateway, n, size int) (flows []benchFlow) {
 	}
 	for i, device := range rand.Perm(benchDevices)[:(n+3)/4] {
 		addr := benchAddr(64, device, i%2 == 1)
-		_, far := live(b, g, addr)
+		_, far := live(b, e, addr)
 		for j, protocol := range []byte{filter.UDP, filter.TCP, filter.UDP, filter.TCP} {
 			rule := device%benchTags + j*benchTags
 			server, port := benchAddr(99, rule, addr.Is6()), 32768+rand.N(28000)
@@ -95,14 +95,14 @@ func BenchmarkFilter(b *testing.B) {
 		for _, size := range []int{64, 1420} {
 			for _, path := range []string{"receive", "transmit"} {
 				b.Run(fmt.Sprintf("flows=%d/bytes=%d/%s", flows, size, path), func(b *testing.B) {
-					g := idle(b)
-					all := benchFlows(b, g, flows, size)
-					discardEdges(g)
-					g.SetFilter(rules, false)
-					receive, transmit := benchPaths(g, all)
+					e := idle(b)
+					all := benchFlows(b, e, flows, size)
+					discardEdges(e)
+					e.SetFilter(rules, false)
+					receive, transmit := benchPaths(e, all)
 					receive() // opens the flows
-					compareRounds(b, g, rules, map[string]func() time.Duration{"receive": receive, "transmit": transmit}[path])
-					if s := g.Stats(); s.Denied+s.BadSource+s.BadPacket+s.NoSession+s.Replayed+s.Expired > 0 {
+					compareRounds(b, e, rules, map[string]func() time.Duration{"receive": receive, "transmit": transmit}[path])
+					if s := e.Stats(); s.Denied+s.BadSource+s.BadPacket+s.NoSession+s.Replayed+s.Expired > 0 {
 						b.Errorf("packets were dropped: %+v", s)
 					}
 				})
@@ -113,9 +113,9 @@ func BenchmarkFilter(b *testing.B) {
 
 // benchPaths returns functions that pass a round of packets through the engine, and return its median time for a batch:
 // other processes disturb that least.
-func benchPaths(g *Gateway, flows []benchFlow) (receive, transmit func() time.Duration) {
+func benchPaths(e *Engine, flows []benchFlow) (receive, transmit func() time.Duration) {
 	const batch = conn.IdealBatchSize
-	r, t := &receiver{g: g, out: make([][]byte, 0, batch)}, &transmitter{g: g, out: make([][]byte, 0, batch)}
+	r, t := &receiver{engine: e, out: make([][]byte, 0, batch)}, &transmitter{engine: e, out: make([][]byte, 0, batch)}
 	buffers, sizes := makeBuffers(batch), make([]int, batch)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	round := func(fill func(f benchFlow, buffer []byte) int, pass func(now time.Duration)) time.Duration {
@@ -125,7 +125,7 @@ func benchPaths(g *Gateway, flows []benchFlow) (receive, transmit func() time.Du
 				sizes[i] = fill(flows[flow%len(flows)], buffers[i])
 			}
 			begin := time.Now()
-			pass(g.now())
+			pass(e.now())
 			took = append(took, time.Since(begin))
 		}
 		slices.Sort(took)
@@ -149,12 +149,12 @@ func benchPaths(g *Gateway, flows []benchFlow) (receive, transmit func() time.Du
 	return receive, transmit
 }
 
-func compareRounds(b *testing.B, g *Gateway, rules *filter.Filter, round func() time.Duration) {
+func compareRounds(b *testing.B, e *Engine, rules *filter.Filter, round func() time.Duration) {
 	var ratios, added, rates []float64
 	for i := 0; b.Loop(); i++ {
 		took := map[bool]float64{}
 		for _, filtered := range []bool{i%2 == 0, i%2 != 0} {
-			g.SetFilter(map[bool]*filter.Filter{true: rules}[filtered], false)
+			e.SetFilter(map[bool]*filter.Filter{true: rules}[filtered], false)
 			round() // fills the processor's caches
 			took[filtered] = float64(round()) / conn.IdealBatchSize
 		}

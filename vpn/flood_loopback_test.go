@@ -232,19 +232,19 @@ func (r *role) gatemesh(t *testing.T, ended chan struct{}) {
 	for i, k := range r.Devices {
 		devices[k] = vpn.Device{Key: k, Addresses: []netip.Prefix{netip.PrefixFrom(loopInner(i), 32)}}
 	}
-	g, err := vpn.New(vpn.Config{
+	e, err := vpn.New(vpn.Config{
 		PrivateKey: r.Private, TUN: vpntest.NewEchoTUN(0, inner4),
 		Lookup: func(k vpn.Key) (vpn.Device, bool) { d, ok := devices[k]; return d, ok },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.SetSendDeadline(time.Now().Add(time.Hour))
-	done := run(func() error { return g.Run(context.Background()) })
-	fmt.Printf("127.0.0.1:%d\n", g.Port())
+	e.SetSendDeadline(time.Now().Add(time.Hour))
+	done := run(func() error { return e.Run(context.Background()) })
+	fmt.Printf("127.0.0.1:%d\n", e.Port())
 	<-ended
-	fmt.Println(flooded(g.Stats()))
-	g.Close()
+	fmt.Println(flooded(e.Stats()))
+	e.Close()
 	<-done
 }
 

@@ -114,25 +114,25 @@ func (d *dueFlows) lost(peers []*peer) {
 }
 
 // FlowsChanged returns a channel that receives a value when FlowsDue may have become true. It supports only one receiver.
-func (g *Gateway) FlowsChanged() <-chan struct{} { return g.dueFlows.wake }
+func (e *Engine) FlowsChanged() <-chan struct{} { return e.dueFlows.wake }
 
 // FlowsDue reports whether ExportFlows may have flows to send to the given incarnation.
-func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0 }
+func (e *Engine) FlowsDue(to uint64) bool { return len(e.dueFlows.list(to)) > 0 }
 
 // ExportFlows calls send with the flows that another gateway does not have yet. The first argument is that gateway's incarnation
-// (see [Gateway.Incarnation]). If devices are given, ExportFlows exports their flows and makes that gateway their successor.
+// (see [Engine.Incarnation]). If devices are given, ExportFlows exports their flows and makes that gateway their successor.
 // Otherwise it exports the flows of all devices that were last exported to that gateway.
 //
 // A chunk has at most size bytes; size must be at least 149. Chunks are secret input for ImportFlows, and send must not retain them.
 // ExportFlows returns at the first error from send; unsent flows stay due.
-func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
+func (e *Engine) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
 	var peers []*peer
 	if len(devices) == 0 {
-		peers = g.dueFlows.list(to)
+		peers = e.dueFlows.list(to)
 	}
 	for _, k := range devices {
-		if p := g.peer(k); p != nil {
-			g.dueFlows.direct(p, to, false)
+		if p := e.peer(k); p != nil {
+			e.dueFlows.direct(p, to, false)
 			peers = append(peers, p)
 		}
 	}
@@ -140,14 +140,14 @@ func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error
 	var chunk []byte
 	var inChunk []*peer
 	for _, p := range peers {
-		all, ok := g.dueFlows.take(p, to)
+		all, ok := e.dueFlows.take(p, to)
 		if !ok {
 			continue
 		}
-		for piece := range p.flows.Copies(all, size-flowRecordHeader, g.now()) {
+		for piece := range p.flows.Copies(all, size-flowRecordHeader, e.now()) {
 			if len(chunk)+flowRecordHeader+len(piece) > size {
 				if err := send(chunk); err != nil {
-					g.dueFlows.lost(append(inChunk, p))
+					e.dueFlows.lost(append(inChunk, p))
 					return err
 				}
 				chunk, inChunk = chunk[:0], inChunk[:0]
@@ -161,7 +161,7 @@ func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error
 	}
 	err := send(chunk)
 	if err != nil {
-		g.dueFlows.lost(inChunk)
+		e.dueFlows.lost(inChunk)
 	}
 	return err
 }
@@ -169,24 +169,24 @@ func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error
 // ImportFlows stores the flows in a chunk from another gateway's ExportFlows. A device's flows take effect once this gateway serves
 // the device, after TakeOver or any handshake. ImportFlows skips devices that are not enrolled, and stops at the first malformed
 // record.
-func (g *Gateway) ImportFlows(chunk []byte) error {
+func (e *Engine) ImportFlows(chunk []byte) error {
 	for len(chunk) > 0 {
 		if len(chunk) < flowRecordHeader || len(chunk) < flowRecordHeader+int(le.Uint16(chunk[32:])) {
 			return fmt.Errorf("import flows: %w", errMalformed)
 		}
 		k, piece := Key(chunk), chunk[flowRecordHeader:][:le.Uint16(chunk[32:])]
 		chunk = chunk[flowRecordHeader+len(piece):]
-		flows := g.importedFlows.renew(k, g.now(), false)
+		flows := e.importedFlows.renew(k, e.now(), false)
 		if flows == nil {
-			if _, ok := g.cfg.Lookup(k); !ok {
+			if _, ok := e.cfg.Lookup(k); !ok {
 				continue
 			}
-			if flows = g.importedFlows.renew(k, g.now(), true); flows == nil {
+			if flows = e.importedFlows.renew(k, e.now(), true); flows == nil {
 				return fmt.Errorf("import flows: %w", errFull)
 			}
-			wake(g.schedule.wake)
+			wake(e.schedule.wake)
 		}
-		if err := flows.Merge(piece, g.now()); err != nil {
+		if err := flows.Merge(piece, e.now()); err != nil {
 			return fmt.Errorf("import flows: %w", err)
 		}
 	}
@@ -195,12 +195,12 @@ func (g *Gateway) ImportFlows(chunk []byte) error {
 
 // keepPins keeps the flows of a device whose session has expired, if the device is tied to other exits than this gateway. The device
 // may only be asleep.
-func (g *Gateway) keepPins(p *peer, now time.Duration) {
+func (e *Engine) keepPins(p *peer, now time.Duration) {
 	elsewhere := false
 	if !p.paused.Load() {
-		g.eachTie(p, func(e exit) { elsewhere = elsewhere || e.trunk != nil })
+		e.eachTie(p, func(ex exit) { elsewhere = elsewhere || ex.trunk != nil })
 	}
-	m := &g.importedFlows
+	m := &e.importedFlows
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !elsewhere || m.byDevice[p.key] != nil || len(m.byDevice) >= maxImportedSessions/2 { // copies from other gateways come first

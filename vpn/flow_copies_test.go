@@ -15,16 +15,16 @@ var flowDevice, flowServer = benchAddr(64, 1, false), benchAddr(99, 1, false)
 
 // flowOwner is a gateway that serves flowDevice, which may send to anybody and gets only answers.
 type flowOwner struct {
-	*Gateway
+	*Engine
 	device *peer
 	far    *keypair
 	rules  *filter.Filter
 }
 
 func newFlowOwner(tb testing.TB) flowOwner {
-	o := flowOwner{Gateway: idle(tb)}
-	o.device, o.far = live(tb, o.Gateway, flowDevice)
-	discardEdges(o.Gateway)
+	o := flowOwner{Engine: idle(tb)}
+	o.device, o.far = live(tb, o.Engine, flowDevice)
+	discardEdges(o.Engine)
 	o.rules = filter.Compile(filter.Policy{Sets: []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}}}, Rules: []filter.Rule{{To: 1}}})
 	o.SetFilter(o.rules, false)
 	return o
@@ -33,7 +33,7 @@ func newFlowOwner(tb testing.TB) flowOwner {
 func (o flowOwner) receive(packet []byte) {
 	b := withRoom(packet)
 	m, _ := sealPacket(o.far, b, len(packet), defaultMTU)
-	r := &receiver{g: o.Gateway}
+	r := &receiver{engine: o.Engine}
 	r.datagram(b, len(m), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, o.now())
 	r.flush(o.now())
 }
@@ -60,7 +60,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	o := newFlowOwner(t)
 	k := o.device.key
 	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
-	copyTo := func(to *Gateway, want int) {
+	copyTo := func(to *Engine, want int) {
 		t.Helper()
 		if err := o.ExportFlows(to.Incarnation(), 300, to.ImportFlows); err != nil {
 			t.Fatal(err)
@@ -73,7 +73,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	}
 	o.ping(0, 50)
 	copyTo(a, 0)
-	for _, to := range []*Gateway{a, b} {
+	for _, to := range []*Engine{a, b} {
 		if _, err := o.Export(k, to.Incarnation(), false); err != nil {
 			t.Fatal(err)
 		}
@@ -123,10 +123,10 @@ func FuzzImportFlows(f *testing.F) {
 		f.Add(slices.Concat(k[:], chunk[len(k):], chunk)) // the second device is not enrolled
 		return nil
 	}, o.device.key)
-	g := idle(f, Device{Key: k})
+	e := idle(f, Device{Key: k})
 	f.Fuzz(func(t *testing.T, chunk []byte) {
-		_ = g.ImportFlows(chunk)
-		for held := range g.importedFlows.byDevice {
+		_ = e.ImportFlows(chunk)
+		for held := range e.importedFlows.byDevice {
 			if held != k {
 				t.Fatalf("flows of %v are kept", held)
 			}

@@ -46,10 +46,10 @@ const (
 )
 
 // deviceHop returns the next hop towards the device with address dst, or unreachable.
-func (g *Gateway) deviceHop(dst netip.Addr) hop {
-	p := g.allowed.lookup(dst)
+func (e *Engine) deviceHop(dst netip.Addr) hop {
+	p := e.allowed.lookup(dst)
 	if p == nil || (p.paused.Load() && !p.transferred.Load()) { // a transferred peer forwards its packets itself, in order
-		if t := g.routes.owners.lookup(dst); t != nil {
+		if t := e.routes.owners.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
 	}
@@ -81,25 +81,25 @@ func (f *policy) admits(to *peer, p *filter.Packet, d filter.Direction, now time
 
 // arrives reports whether the filter lets a packet pass that comes for a local device by a trunk, or from the TUN if the trunk is nil.
 // It pins the packet's flow where its replies need that.
-func (g *Gateway) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d filter.Direction, now time.Duration) bool {
+func (e *Engine) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d filter.Direction, now time.Duration) bool {
 	passes, facts := f.admits(to, p, d, now)
 	switch {
 	case !passes || facts.WithDevice:
 		return passes
 	case facts.Inbound:
-		g.pinInbound(to, by, p, now)
+		e.pinInbound(to, by, p, now)
 		return true
 	case facts.Uncached && p.Protocol != filter.TCP && p.Protocol != filter.ICMP:
-		g.routes.exits.Load().keepAlive(&to.flows, p, now)
+		e.routes.exits.Load().keepAlive(&to.flows, p, now)
 	}
 	if by != nil {
-		g.routes.exits.Load().pinToSender(&to.flows, p, by.id, now)
+		e.routes.exits.Load().pinToSender(&to.flows, p, by.id, now)
 	}
 	return true
 }
 
 // loops reports whether p is addressed to the outer endpoint of h's device. That happens if the device's endpoint is an address that
-// the host routes into the TUN. The gateway would then read its own datagrams from the TUN and encapsulate them again, without end.
+// the host routes into the TUN. The engine would then read its own datagrams from the TUN and encapsulate them again, without end.
 func (h hop) loops(p *filter.Packet) bool {
 	if h.kind != toPeer || p.Protocol != filter.UDP {
 		return false
@@ -109,19 +109,19 @@ func (h hop) loops(p *filter.Packet) bool {
 }
 
 // isControl reports whether a is one of Config.ControlAddrs.
-func (g *Gateway) isControl(a netip.Addr) bool {
-	return a == g.cfg.ControlAddrs[0] || a == g.cfg.ControlAddrs[1]
+func (e *Engine) isControl(a netip.Addr) bool {
+	return a == e.cfg.ControlAddrs[0] || a == e.cfg.ControlAddrs[1]
 }
 
 // fromDevice returns the next hop for a packet from a device.
-func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
-	f := g.routes.policy.Load()
+func (e *Engine) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
+	f := e.routes.policy.Load()
 	about, isError := p.About()
-	foreign := g.allowed.lookup(p.Src) != from || (isError && g.allowed.lookup(about) != from)
-	if (foreign && !g.isControl(p.Dst)) || g.isControl(p.Src) { // a client may send control requests from its former address
+	foreign := e.allowed.lookup(p.Src) != from || (isError && e.allowed.lookup(about) != from)
+	if (foreign && !e.isControl(p.Dst)) || e.isControl(p.Src) { // a client may send control requests from its former address
 		return hop{kind: badSource}
 	}
-	if g.isControl(p.Dst) {
+	if e.isControl(p.Dst) {
 		if !f.OffersServices() {
 			return hop{}
 		}
@@ -131,13 +131,13 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 	switch {
 	case !passes:
 		return hop{}
-	case p.DstPort == dnsPort && slices.Contains(g.routes.resolver.Load().addresses, p.Dst):
+	case p.DstPort == dnsPort && slices.Contains(e.routes.resolver.Load().addresses, p.Dst):
 		return hop{kind: toResolver}
 	}
-	h := g.deviceHop(p.Dst)
+	h := e.deviceHop(p.Dst)
 	switch {
 	case h.kind == unreachable && !facts.WithDevice:
-		return g.exitHop(f, from, p, now)
+		return e.exitHop(f, from, p, now)
 	case f.hairpin:
 		return hop{kind: toTUN}
 	}
@@ -145,14 +145,14 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 }
 
 // fromGateway returns the next hop for a packet from a trunk.
-func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) hop {
-	if g.isControl(p.Src) {
+func (e *Engine) fromGateway(from *trunk, p *filter.Packet, now time.Duration) hop {
+	if e.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
-	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
+	f, h := e.routes.policy.Load(), e.deviceHop(p.Dst)
 	switch {
 	case h.kind == toPeer:
-		if !g.arrives(f, h.peer, from, p, filter.ToDevice, now) {
+		if !e.arrives(f, h.peer, from, p, filter.ToDevice, now) {
 			return hop{}
 		}
 	case h.trunk == from: // each gateway thinks that the other one serves the device
@@ -167,19 +167,19 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 }
 
 // fromHost returns the next hop for a packet from the TUN.
-func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
-	if g.isControl(p.Src) {
+func (e *Engine) fromHost(p *filter.Packet, now time.Duration) hop {
+	if e.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
-	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
+	f, h := e.routes.policy.Load(), e.deviceHop(p.Dst)
 	switch {
-	case p.SrcPort == g.port && h.loops(p):
+	case p.SrcPort == e.port && h.loops(p):
 		return hop{}
 	case f.hairpin:
-		if h.kind == toPeer && !g.arrives(f, h.peer, nil, p, filter.ToDevice, now) {
+		if h.kind == toPeer && !e.arrives(f, h.peer, nil, p, filter.ToDevice, now) {
 			return hop{}
 		}
-	case h.kind == toPeer && g.arrives(f, h.peer, nil, p, filter.FromNetwork, now):
+	case h.kind == toPeer && e.arrives(f, h.peer, nil, p, filter.FromNetwork, now):
 	case f.IsDevice(p.Src): // a spoofed source would get that device's permissions
 		return hop{kind: badSource}
 	case h.kind == toPeer:
@@ -207,39 +207,39 @@ type onward struct {
 
 // fromPeer routes the packet in m, a decrypted message from a device.
 func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
-	g, last := r.g, &r.last
+	e, last := r.engine, &r.last
 	if mappings := from.mappings.Load(); mappings != nil {
 		mappings.FromLAN(m[headerSize : len(m)-tagSize])
 	}
 	var p filter.Packet
 	n := p.Parse(m[headerSize : len(m)-tagSize])
 	if n == 0 {
-		g.count.badPacket.Add(1)
+		e.count.badPacket.Add(1)
 		return
 	}
-	if p.SYN && g.mtuOf(from) < g.cfg.MTU { // hosts behind the device do not know its MTU
-		packet.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
+	if p.SYN && e.mtuOf(from) < e.cfg.MTU { // hosts behind the device do not know its MTU
+		packet.ClampMSS(m[headerSize:][:n], e.mtuOf(from))
 	}
 	if last.peer != from || last.packet != p {
-		if from.quality.echoes.Load() > 0 && g.takeEcho(m[headerSize:][:n]) {
+		if from.quality.echoes.Load() > 0 && e.takeEcho(m[headerSize:][:n]) {
 			return
 		}
 		last.peer, last.trunk, last.packet = from, nil, p
-		last.hop = g.fromDevice(from, &last.packet, now)
-		r.tally.begin(&g.routes, ofDevice, &last.packet, last.hop.kind, now)
+		last.hop = e.fromDevice(from, &last.packet, now)
+		r.tally.begin(&e.routes, ofDevice, &last.packet, last.hop.kind, now)
 	}
 	switch h, pkt := last.hop, m[headerSize:][:n]; {
-	case h.kind == toTUN && p.Src.Is6() && g.refuses(pkt), h.kind == unreachable && !g.wanted(pkt):
+	case h.kind == toTUN && p.Src.Is6() && e.refuses(pkt), h.kind == unreachable && !e.wanted(pkt):
 		r.finishRun(now)                               // update the endpoint first, so that the error goes to the device's current address
-		g.reply(from, packet.Unreachable(pkt, 0), now) // so that the application falls back to IPv4 at once
+		e.reply(from, packet.Unreachable(pkt, 0), now) // so that the application falls back to IPv4 at once
 	case h.kind == exitLost:
 		r.finishRun(now)
-		g.reply(from, packet.Reset(pkt), now)
+		e.reply(from, packet.Reset(pkt), now)
 	case h.kind == toResolver, h.kind == toControl:
 		r.answer(h.kind, from, pkt, now)
 	case h.kind == denied, h.kind == badSource:
 		from.noteDenial(&last.packet, h.kind == badSource, now)
-		g.countDropped(h)
+		e.countDropped(h)
 	default:
 		r.tally.add(n)
 		r.forward(h, m, n, now)
@@ -248,24 +248,24 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 
 // fromTrunk routes the packet in m, a decrypted message from another gateway.
 func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
-	g, last := r.g, &r.last
+	e, last := r.engine, &r.last
 	var p filter.Packet
 	n := p.Parse(m[headerSize : len(m)-tagSize])
 	if n == 0 {
-		g.count.badPacket.Add(1)
+		e.count.badPacket.Add(1)
 		return
 	}
 	from.rxBytes.Add(uint64(n))
 	if last.trunk != from || last.packet != p {
 		last.peer, last.trunk, last.packet = nil, from, p
-		last.hop = g.fromGateway(from, &last.packet, now)
-		r.tally.begin(&g.routes, ofTrunk, &last.packet, last.hop.kind, now)
+		last.hop = e.fromGateway(from, &last.packet, now)
+		r.tally.begin(&e.routes, ofTrunk, &last.packet, last.hop.kind, now)
 	}
 	h, pkt := last.hop, m[headerSize:][:n]
 	if h.kind == toTrunk && !packet.DecrementTTL(pkt) { // three gateways can form a routing loop
 		h.kind = unreachable
 	}
-	if h.kind == toTUN && p.Src.Is6() && g.refuses(pkt) {
+	if h.kind == toTUN && p.Src.Is6() && e.refuses(pkt) {
 		r.refuseByTrunk(from, pkt, now)
 		return
 	}
@@ -280,7 +280,7 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 		r.out = append(r.out, m[:headerSize+n])
 	case toPeer, toTrunk:
 		if r.last.packet.SYN { // the host clamps only packets that pass through the TUN
-			packet.ClampMSS(m[headerSize:][:n], r.g.cfg.MTU)
+			packet.ClampMSS(m[headerSize:][:n], r.engine.cfg.MTU)
 		}
 		o := &r.onward
 		if h != o.hop {
@@ -289,7 +289,7 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 		}
 		o.buffers, o.sizes = append(o.buffers, m), append(o.sizes, n)
 	default:
-		r.g.countDropped(h)
+		r.engine.countDropped(h)
 	}
 }
 
@@ -299,7 +299,7 @@ func (r *receiver) sendOnward(now time.Duration) {
 	if len(o.buffers) == 0 {
 		return
 	}
-	o.g = r.g
+	o.engine = r.engine
 	o.sendHop(o.hop, o.buffers, o.sizes, now)
 	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
 }
@@ -313,8 +313,8 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 	}
 	b := r.answers[len(r.answers):][:headerSize]
 	if to == toControl {
-		b = r.g.cfg.Control(from.key, b, packet)
-	} else if query := r.g.routes.resolver.Load().query; query != nil { // nil if the resolver was disabled meanwhile
+		b = r.engine.cfg.Control(from.key, b, packet)
+	} else if query := r.engine.routes.resolver.Load().query; query != nil { // nil if the resolver was disabled meanwhile
 		b = query(b, packet)
 	}
 	n := len(b) - headerSize
@@ -327,14 +327,14 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 }
 
 // countDropped counts a packet that has no next hop.
-func (g *Gateway) countDropped(h hop) {
+func (e *Engine) countDropped(h hop) {
 	switch h.kind {
 	case denied:
-		g.count.denied.Add(1)
+		e.count.denied.Add(1)
 	case badSource:
-		g.count.badSource.Add(1)
+		e.count.badSource.Add(1)
 	default:
-		g.count.noSession.Add(1)
+		e.count.noSession.Add(1)
 	}
 }
 
@@ -347,14 +347,14 @@ func withRoom(packet []byte) []byte {
 
 // Send sends a locally generated IP packet to the device with its destination address, whichever gateway serves that device. It
 // copies the packet and does not block.
-func (g *Gateway) Send(pkt []byte) {
+func (e *Engine) Send(pkt []byte) {
 	pkt, _, dst, ok := packet.ParseIP(pkt)
 	if !ok {
-		g.count.badPacket.Add(1)
-	} else if h := g.deviceHop(dst); h.kind == unreachable {
-		g.countDropped(h)
+		e.count.badPacket.Add(1)
+	} else if h := e.deviceHop(dst); h.kind == unreachable {
+		e.countDropped(h)
 	} else {
-		(&transmitter{g: g}).sendHop(h, [][]byte{withRoom(pkt)}, []int{len(pkt)}, g.now())
+		(&transmitter{engine: e}).sendHop(h, [][]byte{withRoom(pkt)}, []int{len(pkt)}, e.now())
 	}
 }
 
@@ -384,42 +384,42 @@ func (u *unreachables) add(pkt []byte, now time.Duration) {
 }
 
 // wanted calls Config.Wanted with the destination of a packet.
-func (g *Gateway) wanted(pkt []byte) bool {
+func (e *Engine) wanted(pkt []byte) bool {
 	_, _, dst, ok := packet.ParseIP(pkt)
-	return ok && g.cfg.Wanted != nil && g.cfg.Wanted(dst)
+	return ok && e.cfg.Wanted != nil && e.cfg.Wanted(dst)
 }
 
 // writeUnreachables writes the errors to the TUN.
 func (t *transmitter) writeUnreachables() {
-	u, g := &t.unreachables, t.g
+	u, e := &t.unreachables, t.engine
 	if len(u.errors) == 0 {
 		return
 	}
-	g.count.unreachable.Add(uint64(len(u.errors)))
-	if _, err := g.tun().Write(u.errors, headerSize); err != nil {
-		g.count.writeErrors.Add(1)
-		g.cfg.Log.Debug("write to TUN", "error", err)
+	e.count.unreachable.Add(uint64(len(u.errors)))
+	if _, err := e.tun().Write(u.errors, headerSize); err != nil {
+		e.count.writeErrors.Add(1)
+		e.cfg.Log.Debug("write to TUN", "error", err)
 	}
 	clear(u.errors)
 	u.errors = u.errors[:0]
 }
 
 // refuses reports whether the TUN knows that the host cannot forward a device's IPv6 packet.
-func (g *Gateway) refuses(packet []byte) bool {
-	dev, ok := g.tun().(interface{ Refuses(packet []byte) bool })
+func (e *Engine) refuses(packet []byte) bool {
+	dev, ok := e.tun().(interface{ Refuses(packet []byte) bool })
 	return ok && dev.Refuses(packet)
 }
 
 // reply sends a device the ICMP error or TCP reset for one of its packets, unless the answer is nil. It needs no rate limit: the
 // packet was authenticated, and only its sender gets the answer.
-func (g *Gateway) reply(p *peer, answer []byte, now time.Duration) {
+func (e *Engine) reply(p *peer, answer []byte, now time.Duration) {
 	if answer == nil {
 		return
 	}
 	if m := p.mappings.Load(); m != nil {
 		m.ToLAN(answer)
 	}
-	g.stage(p, answer, now)
+	e.stage(p, answer, now)
 }
 
 // refuseByTrunk sends an ICMP unreachable error from an exit to a device that another gateway serves.
@@ -433,13 +433,13 @@ func (r *receiver) refuseByTrunk(from *trunk, pkt []byte, now time.Duration) {
 // one second.
 const tooBigInterval = 10 * time.Millisecond
 
-// mtuOf returns a device's MTU, or the gateway's if that is less.
-func (g *Gateway) mtuOf(p *peer) int { return min(g.cfg.MTU, cmp.Or(int(p.mtu.Load()), g.cfg.MTU)) }
+// mtuOf returns a device's MTU, or the engine's if that is less.
+func (e *Engine) mtuOf(p *peer) int { return min(e.cfg.MTU, cmp.Or(int(p.mtu.Load()), e.cfg.MTU)) }
 
 // fitMTU clamps the MSS in SYNs for a device with a small MTU, and sends an ICMP "packet too big" error for larger packets.
 // Those packets are still sent: the device's link may carry fragments, and not every sender reacts to the error.
 func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.Duration) {
-	mtu := t.g.mtuOf(to)
+	mtu := t.engine.mtuOf(to)
 	var p, told filter.Packet
 	for i, b := range buffers {
 		if sizes[i] == 0 {
@@ -467,18 +467,18 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) hop {
 	var p filter.Packet
 	p.Parse(packet)
-	h, b := t.g.fromDevice(from, &p, now), withRoom(packet)
+	h, b := t.engine.fromDevice(from, &p, now), withRoom(packet)
 	switch h.kind {
 	case toTUN:
-		if _, err := t.g.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {
-			t.g.count.writeErrors.Add(1)
+		if _, err := t.engine.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {
+			t.engine.count.writeErrors.Add(1)
 		}
 	case toPeer, toTrunk:
 		t.sendHop(h, [][]byte{b}, []int{len(packet)}, now)
 	case toResolver:
-		if query := t.g.routes.resolver.Load().query; query != nil {
+		if query := t.engine.routes.resolver.Load().query; query != nil {
 			if answer := query(nil, packet); len(answer) > 0 {
-				t.g.Send(answer)
+				t.engine.Send(answer)
 			}
 		}
 	}

@@ -26,18 +26,18 @@ func openPolicy() filter.Policy {
 }
 
 func TestNextHop(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	self, near, far := PartnerID{1}, PartnerID{2}, PartnerID{3}
-	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
-	ben, _ := live(t, g, netip.MustParseAddr("10.0.0.3"))
+	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := live(t, e, netip.MustParseAddr("10.0.0.3"))
 	prefix := netip.MustParsePrefix
 	policy := openPolicy()
-	g.SetFilter(filter.Compile(policy), false)
-	g.SetOwners(Owner{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
+	e.SetFilter(filter.Compile(policy), false)
+	e.SetOwners(Owner{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
 	exits := func(ids ...PartnerID) {
-		g.SetExits(Exits{Self: self, Networks: []Network{{Prefix: prefix("10.99.0.0/24"), Exits: ids}}})
+		e.SetExits(Exits{Self: self, Networks: []Network{{Prefix: prefix("10.99.0.0/24"), Exits: ids}}})
 	}
-	by := func(id PartnerID) hop { return hop{kind: toTrunk, trunk: g.trunkTo(id)} }
+	by := func(id PartnerID) hop { return hop{kind: toTrunk, trunk: e.trunkTo(id)} }
 	check := func(what string, from any, src, dst string, port byte, want hop) {
 		t.Helper()
 		var p filter.Packet
@@ -45,11 +45,11 @@ func TestNextHop(t *testing.T) {
 		var got hop
 		switch from := from.(type) {
 		case *peer:
-			got = g.fromDevice(from, &p, g.now())
+			got = e.fromDevice(from, &p, e.now())
 		case PartnerID:
-			got = g.fromGateway(g.trunkTo(from), &p, g.now())
+			got = e.fromGateway(e.trunkTo(from), &p, e.now())
 		default:
-			got = g.fromHost(&p, g.now())
+			got = e.fromHost(&p, e.now())
 		}
 		if got != want {
 			t.Errorf("%s: %+v, want %+v", what, got, want)
@@ -79,30 +79,30 @@ func TestNextHop(t *testing.T) {
 	exits()
 	check("no exit", anna, "10.0.0.2", "10.99.0.5", 1, hop{kind: unreachable})
 
-	g.Pause(ben.key)
+	e.Pause(ben.key)
 	check("a paused session yields", anna, "10.0.0.2", "10.0.0.3", 1, by(far))
-	g.Unpause(ben.key)
-	g.SetFilter(filter.Compile(policy), true)
+	e.Unpause(ben.key)
+	e.SetFilter(filter.Compile(policy), true)
 	check("hairpin", anna, "10.0.0.2", "10.0.0.3", 1, hop{kind: toTUN})
 	check("and back from the host", nil, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})
 	policy.BetweenDevices = false
-	g.SetFilter(filter.Compile(policy), false)
+	e.SetFilter(filter.Compile(policy), false)
 	check("denied at the source", anna, "10.0.0.2", "10.0.0.4", 1, hop{})
 	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
 }
 
 // A device whose AllowedIPs include the gateway's address sends its datagrams through its own tunnel.
 func TestOwnDatagramsDoNotLoop(t *testing.T) {
-	g := idle(t)
-	g.port = 99
-	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	e := idle(t)
+	e.port = 99
+	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
 	anna.endpoint.Store(&endpoint{addr: netip.MustParseAddrPort("10.0.0.2:7")})
 	for _, hairpin := range []bool{false, true} {
-		g.SetFilter(filter.Compile(openPolicy()), hairpin)
+		e.SetFilter(filter.Compile(openPolicy()), hairpin)
 		for ports, want := range map[[2]byte]hopKind{{99, 7}: denied, {99, 8}: toPeer, {98, 7}: toPeer} {
 			var p filter.Packet
 			p.Parse(udpPacket("192.0.2.1", "10.0.0.2", ports[0], ports[1], 32))
-			if got := g.fromHost(&p, g.now()); got.kind != want {
+			if got := e.fromHost(&p, e.now()); got.kind != want {
 				t.Errorf("hairpin %v, ports %v: hop %d, want %d", hairpin, ports, got.kind, want)
 			}
 		}
@@ -110,21 +110,21 @@ func TestOwnDatagramsDoNotLoop(t *testing.T) {
 }
 
 func TestNoHairpinInUserspace(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	u, err := netstack.New(netstack.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer u.Close()
-	g.tun().Close()
-	g.dev.Store(new(wgtun.Device(u)))
-	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
-	ben, _ := live(t, g, netip.MustParseAddr("10.0.0.3"))
-	g.SetFilter(filter.Compile(openPolicy()), true)
+	e.tun().Close()
+	e.dev.Store(new(wgtun.Device(u)))
+	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	e.SetFilter(filter.Compile(openPolicy()), true)
 	for dst, want := range map[string]hop{"10.0.0.3": {kind: toPeer, peer: ben}, "10.0.0.4": {kind: unreachable}} {
 		var p filter.Packet
 		p.Parse(udpPacket("10.0.0.2", dst, 1, 7, 0))
-		if got := g.fromDevice(anna, &p, g.now()); got != want {
+		if got := e.fromDevice(anna, &p, e.now()); got != want {
 			t.Errorf("to %s: %+v, want %+v", dst, got, want)
 		}
 	}
@@ -142,12 +142,12 @@ func (b sendFuncBind) Send(messages [][]byte, _ conn.Endpoint) error {
 
 // Merged datagrams lie side by side, so a packet that came without padding has no room for any.
 func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
-	g := idle(t)
-	_, anna := live(t, g, netip.MustParseAddr("10.0.0.2"))
-	_, ben := live(t, g, netip.MustParseAddr("10.0.0.3"))
-	g.SetFilter(filter.Compile(openPolicy()), false)
+	e := idle(t)
+	_, anna := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	_, ben := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	e.SetFilter(filter.Compile(openPolicy()), false)
 	packet, arrived := udpPacket("10.0.0.2", "10.0.0.3", 1, 7, 101), 0
-	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			if plain, result := ben.opener.open(m); result == opened && bytes.Equal(plain, packet) {
 				arrived++
@@ -155,7 +155,7 @@ func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
 		}
 	}}
 	size := headerSize + len(packet) + tagSize
-	r, merged := &receiver{g: g}, make([]byte, 8*size)
+	r, merged := &receiver{engine: e}, make([]byte, 8*size)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	allocations := testing.AllocsPerRun(99, func() {
 		for i := range 8 {
@@ -163,9 +163,9 @@ func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
 			anna.sealer.seal(merged[i*size:], len(packet))
 		}
 		for i := range 8 {
-			r.datagram(merged[i*size:][:size], size, from, g.now())
+			r.datagram(merged[i*size:][:size], size, from, e.now())
 		}
-		r.flush(g.now())
+		r.flush(e.now())
 	})
 	if allocations != 0 || arrived != 800 {
 		t.Errorf("%v allocations, %d of 800 packets arrived", allocations, arrived)

@@ -34,18 +34,18 @@ func (r *recorder) Send(bufs [][]byte, _ conn.Endpoint) error {
 func FuzzDatagram(f *testing.F) {
 	private, public := vpntest.NewKey()
 	d := Device{Key: public}
-	g := idle(f, d)
+	e := idle(f, d)
 	inner := netip.MustParseAddr("10.0.0.9")
-	p, far := live(f, g, inner)
+	p, far := live(f, e, inner)
 	at := p.endpoint.Load()
-	out := &recorder{Bind: g.cfg.Bind}
-	network := g.tun().(*vpntest.TUN)
-	g.cfg.Bind = out
-	waiting, err := g.newPeer(Device{Key: p.key}, g.identities.current())
+	out := &recorder{Bind: e.cfg.Bind}
+	network := e.tun().(*vpntest.TUN)
+	e.cfg.Bind = out
+	waiting, err := e.newPeer(Device{Key: p.key}, e.identities.current())
 	if err != nil {
 		f.Fatal(err)
 	}
-	mine, _, err := g.makeInitiation(waiting, at)
+	mine, _, err := e.makeInitiation(waiting, at)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func FuzzDatagram(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	to, secret, err := id.newRemote(g.identities.current().public)
+	to, secret, err := id.newRemote(e.identities.current().public)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func FuzzDatagram(f *testing.F) {
 	response := make([]byte, responseSize)
 	le.PutUint32(response, typeResponse)
 	le.PutUint32(response[8:], le.Uint32(mine[4:]))
-	putMAC1(&g.identities.current().mac1Key, response)
+	putMAC1(&e.identities.current().mac1Key, response)
 	f.Add(response)
 	cookie := make([]byte, cookieSize)
 	le.PutUint32(cookie, typeCookie)
@@ -87,31 +87,31 @@ func FuzzDatagram(f *testing.F) {
 	le.PutUint64(early[8:], RejectAfterMessages)
 	f.Add(early)
 
-	r := &receiver{g: g}
+	r := &receiver{engine: e}
 	buffer := make([]byte, bufferSize)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.66:666")}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for _, macked := range []bool{false, true} { // the second gets behind mac1, which no fuzzer finds
 			size := copy(buffer, b)
 			if kind := messageType(buffer[:size]); macked && (kind == typeInitiation || kind == typeResponse) {
-				putMAC1(&g.identities.current().mac1Key, buffer[:size])
+				putMAC1(&e.identities.current().mac1Key, buffer[:size])
 			}
-			r.datagram(buffer, size, from, g.now())
-			r.flush(g.now())
-			for d := g.takeHandshake(); d != nil; d = g.takeHandshake() {
-				g.handleHandshake(d)
+			r.datagram(buffer, size, from, e.now())
+			r.flush(e.now())
+			for d := e.takeHandshake(); d != nil; d = e.takeHandshake() {
+				e.handleHandshake(d)
 			}
 		}
-		g.handshakes.loadedUntil = g.now() + time.Hour // and again, under load
+		e.handshakes.loadedUntil = e.now() + time.Hour // and again, under load
 		size := copy(buffer, b)
-		r.datagram(buffer, size, from, g.now())
-		if d := g.handshakes.takeNeedCookie(); d != nil {
-			if reply := g.identities.current().cookies.reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
+		r.datagram(buffer, size, from, e.now())
+		if d := e.handshakes.takeNeedCookie(); d != nil {
+			if reply := e.identities.current().cookies.reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
 				t.Errorf("%x is challenged with %x", b, reply)
 			}
 		}
-		g.handshakes.loadedUntil = 0
-		if len(out.sent) != 0 || len(network.Packets()) != 0 || p.endpoint.Load() != at || len(g.allPeers()) != 1 || g.initiations.queue != nil {
+		e.handshakes.loadedUntil = 0
+		if len(out.sent) != 0 || len(network.Packets()) != 0 || p.endpoint.Load() != at || len(e.allPeers()) != 1 || e.initiations.queue != nil {
 			t.Errorf("%x changed something", b)
 		}
 	})
@@ -119,11 +119,11 @@ func FuzzDatagram(f *testing.F) {
 
 // FuzzInner feeds the gateway with authentic messages of a device that holds anything inside.
 func FuzzInner(f *testing.F) {
-	g := idle(f)
+	e := idle(f)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(f, g, inner)
-	r := &receiver{g: g}
-	network := g.tun().(*vpntest.TUN)
+	_, far := live(f, e, inner)
+	r := &receiver{engine: e}
+	network := e.tun().(*vpntest.TUN)
 	f.Add(vpntest.EchoRequest(inner, netip.MustParseAddr("10.0.0.1"), 1, 1, nil))
 	f.Add(vpntest.EchoRequest(netip.MustParseAddr("10.0.0.8"), netip.MustParseAddr("10.0.0.1"), 1, 1, nil))
 	f.Add(vpntest.EchoRequest(netip.MustParseAddr("fd00::9"), netip.MustParseAddr("fd00::1"), 1, 1, nil))
@@ -131,7 +131,7 @@ func FuzzInner(f *testing.F) {
 	f.Add([]byte{})
 	buffer := make([]byte, bufferSize)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
-	now := g.now() // the keys do not grow old
+	now := e.now() // the keys do not grow old
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b) > 1<<15 {
 			return
@@ -158,18 +158,18 @@ func FuzzInner(f *testing.F) {
 
 // FuzzTUN feeds the gateway with anything from the TUN.
 func FuzzTUN(f *testing.F) {
-	g := idle(f)
+	e := idle(f)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(f, g, inner)
-	out := &recorder{Bind: g.cfg.Bind}
-	g.cfg.Bind = out
-	t := &transmitter{g: g}
+	_, far := live(f, e, inner)
+	out := &recorder{Bind: e.cfg.Bind}
+	e.cfg.Bind = out
+	t := &transmitter{engine: e}
 	f.Add(vpntest.EchoRequest(netip.MustParseAddr("10.0.0.1"), inner, 1, 1, nil))
 	f.Add(vpntest.EchoRequest(netip.MustParseAddr("fd00::1"), netip.MustParseAddr("fd00::9"), 1, 1, nil))
 	f.Add([]byte{0x60})
 	f.Add([]byte{})
 	buffers := makeBuffers(2)
-	now := g.now() // the keys do not grow old
+	now := e.now() // the keys do not grow old
 	f.Fuzz(func(tt *testing.T, b []byte) {
 		if len(b) > 1<<15 {
 			return

@@ -63,46 +63,46 @@ func (k *initiations) next(i int) []byte {
 // BenchmarkAnswer is what an initiation costs its responder, from mac1 to the sent response: first while nothing is kept
 // of the device, then as a rekey, then in the stock device, which keeps everything of every device.
 func BenchmarkAnswer(b *testing.B) {
-	gateway := func(b *testing.B) (*Gateway, *initiations) {
-		g := idle(b)
-		g.cfg.Bind = discardBind{g.cfg.Bind}
-		k := newInitiations(b, g.identities.current().public)
-		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
-		return g, k
+	gateway := func(b *testing.B) (*Engine, *initiations) {
+		e := idle(b)
+		e.cfg.Bind = discardBind{e.cfg.Bind}
+		k := newInitiations(b, e.identities.current().public)
+		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
+		return e, k
 	}
-	respond := func(b *testing.B, g *Gateway, m []byte) {
-		g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
-		g.handleHandshake(g.takeHandshake())
+	respond := func(b *testing.B, e *Engine, m []byte) {
+		e.enqueue(m, &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
+		e.handleHandshake(e.takeHandshake())
 	}
 	b.Run("first", func(b *testing.B) {
-		g, k := gateway(b)
+		e, k := gateway(b)
 		b.ReportAllocs()
 		n := uint64(0)
 		for ; b.Loop(); n++ {
 			m := k.next(int(n))
 			if n%uint64(len(k.made)) == 0 {
 				b.StopTimer()
-				for _, p := range g.allPeers() {
-					g.endSession(p, true)
+				for _, p := range e.allPeers() {
+					e.endSession(p, true)
 				}
-				g.events.take()
+				e.events.take()
 				b.StartTimer()
 			}
-			respond(b, g, m)
+			respond(b, e, m)
 		}
-		if s := g.Stats(); s.ResponsesSent != n {
+		if s := e.Stats(); s.ResponsesSent != n {
 			b.Errorf("%d responses to %d initiations: %+v", s.ResponsesSent, n, s)
 		}
 	})
 	b.Run("rekey", func(b *testing.B) {
-		g, k := gateway(b)
+		e, k := gateway(b)
 		b.ReportAllocs()
 		n := uint64(0)
 		for ; b.Loop(); n++ {
-			respond(b, g, k.next(int(n)))
-			g.events.take()
+			respond(b, e, k.next(int(n)))
+			e.events.take()
 		}
-		if s := g.Stats(); s.ResponsesSent != n {
+		if s := e.Stats(); s.ResponsesSent != n {
 			b.Errorf("%d responses to %d initiations: %+v", s.ResponsesSent, n, s)
 		}
 	})
@@ -149,76 +149,76 @@ func BenchmarkAnswer(b *testing.B) {
 func BenchmarkRefuse(b *testing.B) {
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	_, name := vpntest.NewKey()
-	gateway := func(b *testing.B, named ...Key) (*Gateway, *vpntest.Forger) {
-		g := idle(b)
-		g.cfg.Bind = discardBind{g.cfg.Bind}
-		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, k == name }
+	gateway := func(b *testing.B, named ...Key) (*Engine, *vpntest.Forger) {
+		e := idle(b)
+		e.cfg.Bind = discardBind{e.cfg.Bind}
+		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, k == name }
 		b.ReportAllocs()
-		return g, vpntest.NewForger(g.identities.current().public, named)
+		return e, vpntest.NewForger(e.identities.current().public, named)
 	}
-	loaded := func(g *Gateway) {
-		g.handshakes.loadedUntil = g.now() + time.Hour
+	loaded := func(e *Engine) {
+		e.handshakes.loadedUntil = e.now() + time.Hour
 	}
 	b.Run("mac1", func(b *testing.B) {
-		g, f := gateway(b)
+		e, f := gateway(b)
 		m := f.Next([16]byte{})
 		m[120] ^= 1
 		for b.Loop() {
-			g.enqueue(m, from)
+			e.enqueue(m, from)
 		}
 	})
 	b.Run("mac2", func(b *testing.B) { // wrong, and no place for a cookie reply
-		g, f := gateway(b)
-		loaded(g)
+		e, f := gateway(b)
+		loaded(e)
 		m := f.Next([16]byte{1})
 		for b.Loop() {
-			g.enqueue(m, from)
+			e.enqueue(m, from)
 		}
 	})
 	b.Run("unmatched response", func(b *testing.B) {
-		g, _ := gateway(b)
+		e, _ := gateway(b)
 		m := make([]byte, responseSize)
 		le.PutUint32(m, typeResponse)
 		for b.Loop() {
-			g.enqueue(m, from)
+			e.enqueue(m, from)
 		}
 	})
 	b.Run("queue", func(b *testing.B) { // accepted for a worker, among many sources
-		g, f := gateway(b)
+		e, f := gateway(b)
 		m := f.Next([16]byte{})
 		for i := 0; b.Loop(); i++ {
-			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8 & 7), byte(i)}), 9)})
+			e.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8 & 7), byte(i)}), 9)})
 		}
 	})
 	b.Run("unknown key", func(b *testing.B) {
-		g, f := gateway(b)
+		e, f := gateway(b)
 		for b.Loop() {
-			g.enqueue(f.Next([16]byte{}), from)
-			g.handleHandshake(g.takeHandshake())
+			e.enqueue(f.Next([16]byte{}), from)
+			e.handleHandshake(e.takeHandshake())
 		}
 	})
 	b.Run("known key", func(b *testing.B) {
-		g, f := gateway(b, name)
+		e, f := gateway(b, name)
 		for b.Loop() {
-			g.enqueue(f.Next([16]byte{}), from)
-			g.handleHandshake(g.takeHandshake())
+			e.enqueue(f.Next([16]byte{}), from)
+			e.handleHandshake(e.takeHandshake())
 		}
-		if g.Stats().BadHandshake == 0 {
-			b.Errorf("%+v", g.Stats())
+		if e.Stats().BadHandshake == 0 {
+			b.Errorf("%+v", e.Stats())
 		}
 	})
 }
 
 // BenchmarkCookieReply is one cookie reply from the refused initiation to the sent reply, without the system call.
 func BenchmarkCookieReply(b *testing.B) {
-	g := idle(b)
-	g.cfg.Bind = discardBind{g.cfg.Bind}
-	g.handshakes.loadedUntil = g.now() + time.Hour
-	m := vpntest.NewForger(g.identities.current().public, nil).Next([16]byte{})
+	e := idle(b)
+	e.cfg.Bind = discardBind{e.cfg.Bind}
+	e.handshakes.loadedUntil = e.now() + time.Hour
+	m := vpntest.NewForger(e.identities.current().public, nil).Next([16]byte{})
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	b.ReportAllocs()
 	for b.Loop() {
-		g.enqueue(m, from)
-		g.sendCookie(g.handshakes.takeNeedCookie())
+		e.enqueue(m, from)
+		e.sendCookie(e.handshakes.takeNeedCookie())
 	}
 }

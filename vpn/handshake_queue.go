@@ -60,7 +60,7 @@ func (d *handshakeMessage) sender() sender {
 // During a backlog of authentic initiations, the backup queue gets no turn at all for up to 10 s; see DeferBackupPeers.
 //
 // A cookie delays a device by 5 s and helps only against forged initiations. After a power cut, thousands of authentic
-// initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The gateway is under
+// initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The engine is under
 // load for one second
 //
 //   - when loadThreshold initiations wait and most recent ones failed authentication or came from an already queued sender;
@@ -103,63 +103,63 @@ func newHandshakeQueue() *handshakeQueue {
 
 // enqueue passes a copy of a handshake message to the workers. It never blocks. Unsolicited replies and messages with a wrong
 // mac1 are dropped before they are queued.
-func (g *Gateway) enqueue(m []byte, from conn.Endpoint) {
+func (e *Engine) enqueue(m []byte, from conn.Endpoint) {
 	kind := messageType(m)
-	backupPeer := !IsStream(addrPort(from)) && (g.backupPeers.addressed(m) || g.answeredTrunk(m) != nil)
-	if kind != typeInitiation && !backupPeer && g.awaitingPeer(m) == nil {
-		g.count.badHandshake.Add(1)
-		g.reportUnknownResponse(m, from)
+	backupPeer := !IsStream(addrPort(from)) && (e.backupPeers.addressed(m) || e.answeredTrunk(m) != nil)
+	if kind != typeInitiation && !backupPeer && e.awaitingPeer(m) == nil {
+		e.count.badHandshake.Add(1)
+		e.reportUnknownResponse(m, from)
 		return
 	}
-	if kind != typeCookie && !backupPeer && !g.identities.addressed(m) {
-		g.count.badMAC.Add(1)
-		g.reportUnknownSource(from)
+	if kind != typeCookie && !backupPeer && !e.identities.addressed(m) {
+		e.count.badMAC.Add(1)
+		e.reportUnknownSource(from)
 		return
 	}
 	if kind == typeInitiation && !backupPeer {
-		g.count.initiationsReceived.Add(1)
+		e.count.initiationsReceived.Add(1)
 	}
-	now := g.now()
+	now := e.now()
 	d := newHandshakeMessage(m, from)
 	d.backupPeer = backupPeer
-	queue, full := &g.handshakes.regular, &g.count.queueFull
+	queue, full := &e.handshakes.regular, &e.count.queueFull
 	switch {
-	case kind != typeInitiation || g.hasPriority(d.addr, now):
-		queue = &g.handshakes.priority
-	case g.handshakes.underLoad(now) && !g.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
+	case kind != typeInitiation || e.hasPriority(d.addr, now):
+		queue = &e.handshakes.priority
+	case e.handshakes.underLoad(now) && !e.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
 		if [macSize]byte(m[len(m)-macSize:]) != [macSize]byte{} {
-			g.count.badCookie.Add(1)
+			e.count.badCookie.Add(1)
 		}
-		queue, full = &g.handshakes.needCookie, &g.count.cookiesHeld
-	case backupPeer && g.isTrunkAddr(d.addr) && g.knownSources.allow(d.addr, now): // a trunk's handshake must not be deferred
-		queue = &g.handshakes.priority
+		queue, full = &e.handshakes.needCookie, &e.count.cookiesHeld
+	case backupPeer && e.isTrunkAddr(d.addr) && e.knownSources.allow(d.addr, now): // a trunk's handshake must not be deferred
+		queue = &e.handshakes.priority
 	case backupPeer:
-		queue = &g.handshakes.backup
+		queue = &e.handshakes.backup
 	}
-	g.queueHandshake(queue, d, full)
+	e.queueHandshake(queue, d, full)
 }
 
 // queueHandshake adds d to a queue, and counts a dropped message in full.
-func (g *Gateway) queueHandshake(queue *fairQueue, d *handshakeMessage, full *atomic.Uint64) {
-	replaced, dropped := g.handshakes.put(queue, d, g.now())
+func (e *Engine) queueHandshake(queue *fairQueue, d *handshakeMessage, full *atomic.Uint64) {
+	replaced, dropped := e.handshakes.put(queue, d, e.now())
 	switch {
 	case replaced:
-		g.count.replaced.Add(1)
+		e.count.replaced.Add(1)
 	case dropped:
 		full.Add(1)
 	}
 }
 
 // awaitingPeer returns the peer from which a response or cookie reply is expected, or nil.
-func (g *Gateway) awaitingPeer(m []byte) *peer {
+func (e *Engine) awaitingPeer(m []byte) *peer {
 	if messageType(m) == typeResponse {
-		return g.pending.get(le.Uint32(m[8:]))
+		return e.pending.get(le.Uint32(m[8:]))
 	}
 	index := le.Uint32(m[4:])
-	if p := g.pending.get(index); p != nil {
+	if p := e.pending.get(index); p != nil {
 		return p
 	}
-	if kp := g.indices.get(index); kp != nil {
+	if kp := e.indices.get(index); kp != nil {
 		return kp.peer
 	}
 	return nil
@@ -285,22 +285,22 @@ func (q *handshakeQueue) nextTurn() [4]*fairQueue {
 }
 
 // takeHandshake calls take and counts the expired messages.
-func (g *Gateway) takeHandshake() *handshakeMessage {
-	d, expired := g.handshakes.take(g.now())
-	g.count.queueFull.Add(expired)
+func (e *Engine) takeHandshake() *handshakeMessage {
+	d, expired := e.handshakes.take(e.now())
+	e.count.queueFull.Add(expired)
 	return d
 }
 
 // Waiting returns the number of queued initiations from unknown addresses, most of which will become sessions. It returns 0
 // during a flood.
-func (g *Gateway) Waiting() int {
-	q, now := g.handshakes, g.now()
+func (e *Engine) Waiting() int {
+	q, now := e.handshakes, e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.waiting(now)
 }
 
-// waiting implements Gateway.Waiting. Called with mu held.
+// waiting implements Engine.Waiting. Called with mu held.
 func (q *handshakeQueue) waiting(now time.Duration) int {
 	if q.suspects >= floodSuspects || now < q.loadedUntil {
 		return 0
@@ -309,28 +309,28 @@ func (q *handshakeQueue) waiting(now time.Duration) int {
 }
 
 // HasBacklog reports whether devices connect faster than this gateway handles their initiations. A flood is no backlog.
-func (g *Gateway) HasBacklog() bool {
-	q, now := g.handshakes, g.now()
+func (e *Engine) HasBacklog() bool {
+	q, now := e.handshakes, e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.hasBacklog(now)
 }
 
-// hasBacklog implements Gateway.HasBacklog. Anyone can fill the queue, so most recent initiations must also have been authentic.
+// hasBacklog implements Engine.HasBacklog. Anyone can fill the queue, so most recent initiations must also have been authentic.
 // One device cannot achieve that, because its initiations count as authentic only at a limited rate. Called with mu held.
 func (q *handshakeQueue) hasBacklog(now time.Duration) bool {
 	return q.credit >= minCredit && q.waiting(now) >= backlogThreshold
 }
 
 // AnyBacklog reports whether this gateway has a backlog, or has just heard of another gateway's backlog through DeferBackupPeers.
-func (g *Gateway) AnyBacklog() bool {
-	q, now := g.handshakes, g.now()
+func (e *Engine) AnyBacklog() bool {
+	q, now := e.handshakes, e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.anyBacklog(now)
 }
 
-// anyBacklog implements Gateway.AnyBacklog. Called with mu held.
+// anyBacklog implements Engine.AnyBacklog. Called with mu held.
 func (q *handshakeQueue) anyBacklog(now time.Duration) bool {
 	return now < q.deferredUntil || q.hasBacklog(now)
 }
@@ -342,8 +342,8 @@ func (q *handshakeQueue) anyBacklog(now time.Duration) bool {
 // A device initiates to all its peers at once. If a backup peer's handshake completes while the main initiation still waits at
 // another gateway, the device appears to have lost that gateway. The cluster then starts a handshake of its own, which cancels the
 // device's handshake. Each backup peer also causes a report that the busy gateway must process.
-func (g *Gateway) DeferBackupPeers() {
-	q, now := g.handshakes, g.now()
+func (e *Engine) DeferBackupPeers() {
+	q, now := e.handshakes, e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.deferredUntil = now + deferTime
@@ -351,8 +351,8 @@ func (g *Gateway) DeferBackupPeers() {
 
 // SetGatewayDown says whether another gateway of the cluster is down. If so, backup peers are never deferred: they are the only way to
 // find the devices that send their main initiations to that gateway.
-func (g *Gateway) SetGatewayDown(is bool) {
-	q := g.handshakes
+func (e *Engine) SetGatewayDown(is bool) {
+	q := e.handshakes
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.gatewayDown = is
@@ -377,7 +377,7 @@ func wake(c chan struct{}) {
 	}
 }
 
-// timeLoaded is how long the gateway was under load in total.
+// timeLoaded is how long the engine was under load in total.
 func (q *handshakeQueue) timeLoaded(now time.Duration) time.Duration {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -534,9 +534,9 @@ func (s *knownSources) has(addr netip.AddrPort) bool {
 
 // hasPriority reports whether an initiation from addr goes into the priority queue. Devices that this gateway proxies and other
 // gateways also count as known sources.
-func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
-	s := g.knownSources
-	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil && g.channels.partnerAt(addr) == nil {
+func (e *Engine) hasPriority(addr netip.AddrPort, now time.Duration) bool {
+	s := e.knownSources
+	if !s.has(addr) && e.channels.uplinksOf(addr).inUse == nil && e.channels.partnerAt(addr) == nil {
 		return false
 	}
 	return s.allow(addr, now)
@@ -567,9 +567,9 @@ func (s *knownSources) move(from, to *endpoint) {
 
 // setEndpoint sets a device's confirmed address and updates knownSources. Code that replaces the endpoint without changing its
 // address may write p.endpoint directly. Called with p.mu held.
-func (g *Gateway) setEndpoint(p *peer, at *endpoint) {
+func (e *Engine) setEndpoint(p *peer, at *endpoint) {
 	old := p.endpoint.Swap(at)
-	g.knownSources.move(old, at)
+	e.knownSources.move(old, at)
 	if old != nil && at != nil && old.route().Proxy != at.route().Proxy {
 		p.quality.ignored = moveSettles
 	}

@@ -29,11 +29,11 @@ const (
 var heavyAddr = netip.MustParseAddr("10.0.0.9")
 
 // helpedTeam returns a team that shares with n helpers whatever its load; with 0 it never does.
-func helpedTeam(tb testing.TB, g *Gateway, n int) team {
+func helpedTeam(tb testing.TB, e *Engine, n int) team {
 	ctx, cancel := context.WithCancel(context.Background())
 	var group errgroup.Group
 	tb.Cleanup(func() { cancel(); group.Wait() })
-	return team{offers: g.startHelpers(ctx, &group, n), load: load{shares: true}}
+	return team{offers: e.startHelpers(ctx, &group, n), load: load{shares: true}}
 }
 
 type writeFuncTUN struct {
@@ -68,31 +68,31 @@ func fillBuffer(s *udp.Segments, far *keypair, n int, from conn.Endpoint) {
 }
 
 // nextKeys gives a device an unconfirmed keypair, and returns its far end.
-func nextKeys(g *Gateway, p *peer) *keypair {
-	local, _ := g.indices.reserve()
+func nextKeys(e *Engine, p *peer) *keypair {
+	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, g.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
+	kp := newKeypair(p, e.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, e.now(), false)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	g.eraseKeypairs(p.next)
+	e.eraseKeypairs(p.next)
 	p.next = kp
-	g.indices.put(kp)
-	return newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
+	e.indices.put(kp)
+	return newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, e.now(), true)
 }
 
 // roughUpload receives batches with replays, forgeries, new addresses and new keys, the same in each call. It returns
 // what the gateway has made of them.
 func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
-	g := idle(t)
-	p, far := live(t, g, heavyAddr)
-	discardEdges(g)
-	var dev wgtun.Device = writeFuncTUN{g.tun(), func(packet []byte) {
+	e := idle(t)
+	p, far := live(t, e, heavyAddr)
+	discardEdges(e)
+	var dev wgtun.Device = writeFuncTUN{e.tun(), func(packet []byte) {
 		n := int(be.Uint32(packet[28:]))
 		story = append(story, fmt.Sprint(n, bytes.Equal(packet, numbered("10.0.0.9", "192.168.0.1", n, heavySize))))
 	}}
-	g.dev.Store(&dev)
-	r, team, batch := &receiver{g: g}, helpedTeam(t, g, helpers), udp.NewSegments()
+	e.dev.Store(&dev)
+	r, team, batch := &receiver{engine: e}, helpedTeam(t, e, helpers), udp.NewSegments()
 	random, port := rand.New(rand.NewPCG(1, 2)), uint16(9)
 	from := func(port uint16) conn.Endpoint {
 		return &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), port)}
@@ -100,7 +100,7 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 	for round := range 40 {
 		next := far
 		if round%4 == 3 {
-			next = nextKeys(g, p)
+			next = nextKeys(e, p)
 		}
 		for i := range batch {
 			if i == round%len(batch) {
@@ -124,7 +124,7 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 				s.N -= s.Size - 5
 			}
 		}
-		r.receiveBatch(&team, batch, g.now())
+		r.receiveBatch(&team, batch, e.now())
 		story = append(story, fmt.Sprint(p.endpoint.Load().addr, p.current.Load().local == far.sealer.remote))
 	}
 	for _, part := range team.parts {
@@ -132,7 +132,7 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 			t.Error("a part has kept its key")
 		}
 	}
-	return story, g.Stats()
+	return story, e.Stats()
 }
 
 func TestHelpersChangeNothingInAnUpload(t *testing.T) {
@@ -149,17 +149,17 @@ func TestHelpersChangeNothingInAnUpload(t *testing.T) {
 
 // A message that was opened with a borrowed cipher counts only if the keys still exist.
 func TestErasedKeysAcceptNothing(t *testing.T) {
-	g := idle(t)
-	p, far := live(t, g, heavyAddr)
+	e := idle(t)
+	p, far := live(t, e, heavyAddr)
 	written, key := 0, aeadKey(p.current.Load().opener.aead)
-	var dev wgtun.Device = writeFuncTUN{g.tun(), func([]byte) { written++; g.endSession(p, true) }}
-	g.dev.Store(&dev)
-	team, batch := helpedTeam(t, g, 3), udp.NewSegments()
+	var dev wgtun.Device = writeFuncTUN{e.tun(), func([]byte) { written++; e.endSession(p, true) }}
+	e.dev.Store(&dev)
+	team, batch := helpedTeam(t, e, 3), udp.NewSegments()
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, p.endpoint.Load())
 	}
-	(&receiver{g: g}).receiveBatch(&team, batch, g.now())
-	if s := g.Stats(); written != perPart || s.Expired != uint64((len(batch)-1)*perPart) {
+	(&receiver{engine: e}).receiveBatch(&team, batch, e.now())
+	if s := e.Stats(); written != perPart || s.Expired != uint64((len(batch)-1)*perPart) {
 		t.Errorf("%d packets written; %+v", written, s)
 	}
 	if *key != (Key{}) {
@@ -169,14 +169,14 @@ func TestErasedKeysAcceptNothing(t *testing.T) {
 
 func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	p := newIdleProxy(t)
-	_, far := live(t, p.g, heavyAddr)
-	team, batch := helpedTeam(t, p.g, 3), udp.NewSegments()
+	_, far := live(t, p.engine, heavyAddr)
+	team, batch := helpedTeam(t, p.engine, 3), udp.NewSegments()
 	far.sealer.aead = newAEAD(&Key{1}) // the owner has drawn the same index
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, proxiedAddr)
 	}
 	p.sent = nil
-	(&receiver{g: p.g}).receiveBatch(&team, batch, p.g.now())
+	(&receiver{engine: p.engine}).receiveBatch(&team, batch, p.engine.now())
 	if len(p.sent) != len(batch)*perPart {
 		t.Errorf("%d messages were passed on", len(p.sent))
 	}
@@ -194,13 +194,13 @@ type download struct {
 }
 
 func newDownload(t *testing.T) *download {
-	g := idle(t)
-	p, far := live(t, g, heavyAddr)
-	d := &download{transmitter: transmitter{g: g, team: helpedTeam(t, g, 3)}, peer: p, onSend: runtime.Gosched}
+	e := idle(t)
+	p, far := live(t, e, heavyAddr)
+	d := &download{transmitter: transmitter{engine: e, team: helpedTeam(t, e, 3)}, peer: p, onSend: runtime.Gosched}
 	for range maxParts * perPart {
 		d.buffers, d.sizes = append(d.buffers, make([]byte, headerSize+heavySize+tagSize)), append(d.sizes, 0)
 	}
-	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			plain, result := far.opener.open(m) // it refuses a counter that was used before
 			if result != opened {
@@ -229,7 +229,7 @@ func (d *download) batch() {
 		d.sizes[i] = copy(b[headerSize:], d.packet(d.sent))
 		d.sent++
 	}
-	d.sendBatch(d.buffers, d.sizes, d.g.now())
+	d.sendBatch(d.buffers, d.sizes, d.engine.now())
 }
 
 // check requires that the device has got the first n packets, in order.
@@ -244,11 +244,11 @@ func TestHelpersKeepADownloadInOrder(t *testing.T) {
 	d := newDownload(t)
 	var keepalives sync.WaitGroup
 	for range 20 {
-		keepalives.Go(func() { d.g.sendKeepalive(d.peer) })
+		keepalives.Go(func() { d.engine.sendKeepalive(d.peer) })
 		d.batch()
 	}
 	keepalives.Wait()
-	if d.check(t, d.sent); d.g.Stats().Helped == 0 {
+	if d.check(t, d.sent); d.engine.Stats().Helped == 0 {
 		t.Error("no helper has sealed")
 	}
 }
@@ -285,21 +285,21 @@ func TestEraseDuringASharedDownload(t *testing.T) {
 
 func TestHelpersKeepToTheSendDeadline(t *testing.T) {
 	d := newDownload(t)
-	d.onSend = func() { d.g.SetSendDeadline(time.Time{}) }
+	d.onSend = func() { d.engine.SetSendDeadline(time.Time{}) }
 	d.batch()
 	d.check(t, perPart)
 }
 
 func TestLockWaitsAreCounted(t *testing.T) {
-	g := idle(t)
-	p, far := live(t, g, heavyAddr)
-	discardEdges(g)
+	e := idle(t)
+	p, far := live(t, e, heavyAddr)
+	discardEdges(e)
 	kp := p.current.Load()
 	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
 	for mu, use := range map[*keyMutex]func(){
-		&kp.sealer.mu: func() { g.sendKeepalive(p) },
+		&kp.sealer.mu: func() { e.sendKeepalive(p) },
 		&kp.opener.mu: func() {
-			(&receiver{g: g}).receiveBatch(new(team), []udp.Segments{{Buffer: m, N: len(m), Size: len(m), From: p.endpoint.Load()}}, g.now())
+			(&receiver{engine: e}).receiveBatch(new(team), []udp.Segments{{Buffer: m, N: len(m), Size: len(m), From: p.endpoint.Load()}}, e.now())
 		},
 	} {
 		var user sync.WaitGroup
@@ -311,36 +311,36 @@ func TestLockWaitsAreCounted(t *testing.T) {
 		mu.Unlock()
 		user.Wait()
 	}
-	if g.sendKeepalive(p); g.Stats().LockWaits != 2 {
-		t.Errorf("%d waits", g.Stats().LockWaits)
+	if e.sendKeepalive(p); e.Stats().LockWaits != 2 {
+		t.Errorf("%d waits", e.Stats().LockWaits)
 	}
 }
 
 // heavyUpload returns a function that receives a full batch of one device. It opens the same messages each time.
-func heavyUpload(tb testing.TB, helpers int) (*Gateway, func()) {
-	g := idle(tb)
-	p, far := live(tb, g, heavyAddr)
-	discardEdges(g)
-	r, team, batch, sealed := &receiver{g: g}, helpedTeam(tb, g, helpers), udp.NewSegments(), udp.NewSegments()
+func heavyUpload(tb testing.TB, helpers int) (*Engine, func()) {
+	e := idle(tb)
+	p, far := live(tb, e, heavyAddr)
+	discardEdges(e)
+	r, team, batch, sealed := &receiver{engine: e}, helpedTeam(tb, e, helpers), udp.NewSegments(), udp.NewSegments()
 	for i := range sealed {
 		fillBuffer(&sealed[i], far, 0, p.endpoint.Load())
 		batch[i].N, batch[i].Size, batch[i].From = sealed[i].N, sealed[i].Size, sealed[i].From
 	}
-	return g, func() {
+	return e, func() {
 		for i := range batch {
 			copy(batch[i].Buffer, sealed[i].Buffer)
 		}
 		if whole := p.current.Load().opener.window.whole; whole != nil {
 			whole.Reset()
 		}
-		r.receiveBatch(&team, batch, g.now())
+		r.receiveBatch(&team, batch, e.now())
 	}
 }
 
 func TestSharingDoesNotAllocate(t *testing.T) {
-	g, receive := heavyUpload(t, 1)
-	if n := testing.AllocsPerRun(20, receive); n != 0 || g.Stats().RxPackets != 21*maxParts*perPart {
-		t.Errorf("%v allocations; %+v", n, g.Stats())
+	e, receive := heavyUpload(t, 1)
+	if n := testing.AllocsPerRun(20, receive); n != 0 || e.Stats().RxPackets != 21*maxParts*perPart {
+		t.Errorf("%v allocations; %+v", n, e.Stats())
 	}
 }
 
@@ -348,12 +348,12 @@ func TestSharingDoesNotAllocate(t *testing.T) {
 func BenchmarkHeavyUpload(b *testing.B) {
 	for _, helpers := range []int{0, 1, 3} {
 		b.Run(fmt.Sprint("helpers=", helpers), func(b *testing.B) {
-			g, receive := heavyUpload(b, helpers)
+			e, receive := heavyUpload(b, helpers)
 			b.SetBytes(maxParts * perPart * heavySize)
 			for b.Loop() {
 				receive()
 			}
-			s := g.Stats()
+			s := e.Stats()
 			b.ReportMetric(100*float64(s.Helped)/float64(s.RxPackets), "%helped")
 			b.ReportMetric(float64(s.LockWaits)/float64(b.N), "lock-waits/op")
 		})

@@ -19,13 +19,13 @@ var (
 // Senders behind the TUN get errors at a limited rate, and packets for present devices still pass.
 func TestUnreachableDevicesAreReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := idle(t)
+		e := idle(t)
 		present := netip.MustParseAddr("10.0.0.8")
-		live(t, g, present)
-		out := &recorder{Bind: g.cfg.Bind}
-		g.cfg.Bind = out
-		dev := g.tun().(*vpntest.TUN)
-		tr := &transmitter{g: g}
+		live(t, e, present)
+		out := &recorder{Bind: e.cfg.Bind}
+		e.cfg.Bind = out
+		dev := e.tun().(*vpntest.TUN)
+		tr := &transmitter{engine: e}
 		buffers, sizes := makeBuffers(4), make([]int, 4)
 		lost := vpntest.Packet(sender4, absent4, 17, make([]byte, 20))
 		lost6 := vpntest.Packet(sender6, absent6, 17, make([]byte, 20))
@@ -33,14 +33,14 @@ func TestUnreachableDevicesAreReported(t *testing.T) {
 			for i, p := range [][]byte{lost, vpntest.Packet(sender4, present, 17, make([]byte, 20)), lost6, lost} {
 				sizes[i] = copy(buffers[i][headerSize:], p)
 			}
-			tr.sendBatch(buffers, sizes, g.now())
+			tr.sendBatch(buffers, sizes, e.now())
 		}
 		batch()
 		for i, want := range [][]byte{lost, lost6, lost} {
 			select {
-			case e := <-dev.Packets():
-				if told := packet.Unreachable(want, 0); !bytes.Equal(e, told) {
-					t.Errorf("%x, want %x", e, told)
+			case got := <-dev.Packets():
+				if told := packet.Unreachable(want, 0); !bytes.Equal(got, told) {
+					t.Errorf("%x, want %x", got, told)
 				}
 			default:
 				t.Fatalf("%d errors", i)
@@ -49,12 +49,12 @@ func TestUnreachableDevicesAreReported(t *testing.T) {
 		for range 1000 {
 			batch()
 		}
-		if s := g.Stats(); s.Unreachable != unreachablePerSecond || s.NoSession != 3*1001 || len(out.sent) != 1001 {
+		if s := e.Stats(); s.Unreachable != unreachablePerSecond || s.NoSession != 3*1001 || len(out.sent) != 1001 {
 			t.Errorf("%+v", s)
 		}
 		time.Sleep(time.Second)
 		batch()
-		if s := g.Stats(); s.Unreachable != unreachablePerSecond+3 {
+		if s := e.Stats(); s.Unreachable != unreachablePerSecond+3 {
 			t.Errorf("%d errors", s.Unreachable)
 		}
 	})

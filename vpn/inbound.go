@@ -45,8 +45,8 @@ type InboundFlow struct {
 type TrackFunc func(ctx context.Context, exit PartnerID, flows []InboundFlow) error
 
 // pinInbound pins an inbound flow to the gateway at which a packet has come in: the far end of a trunk, or else this gateway.
-func (g *Gateway) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Duration) {
-	t := g.routes.exits.Load()
+func (e *Engine) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Duration) {
+	t := e.routes.exits.Load()
 	if t.networkOf(p.Src).mode == Routed {
 		return
 	}
@@ -55,29 +55,29 @@ func (g *Gateway) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Dur
 		pin.Exit = filter.ExitOf(by.id)
 	}
 	if was := to.flows.PinOf(p, filter.ToDevice, now); was.Exit != 0 && was.Exit != pin.Exit && !p.Starts() {
-		e := t.pinned(&t.elsewhere, was.Exit)
-		if by != nil && e.state != ExitLost && e.heir != pin.Exit && now-time.Duration(to.arrived.Load()) < relayTime {
+		ex := t.pinned(&t.elsewhere, was.Exit)
+		if by != nil && ex.state != ExitLost && ex.heir != pin.Exit && now-time.Duration(to.arrived.Load()) < relayTime {
 			return
 		}
 		if c, ok := filter.ConnectionOf(p, filter.ToDevice); ok && c.Protocol == filter.TCP { // the host has just learned any other flow
-			g.moves.request(to, c, pin.Exit)
+			e.moves.request(to, c, pin.Exit)
 			return
 		}
 	}
 	to.flows.Pin(p, filter.ToDevice, pin, now)
 }
 
-// moveToHeir requests the move of a device's inbound flow from its exit e, which has failed, and reports whether the flow can move.
+// moveToHeir requests the move of a device's inbound flow from its exit ex, which has failed, and reports whether the flow can move.
 // The heir must reach the network n. A flow of the exit's own host, from the inner address, cannot move.
-func (g *Gateway) moveToHeir(f *policy, n *network, from *peer, p *filter.Packet, e exit) bool {
+func (e *Engine) moveToHeir(f *policy, n *network, from *peer, p *filter.Packet, ex exit) bool {
 	c, ok := filter.ConnectionOf(p, filter.FromDevice)
-	if !ok || e.heir == 0 || (c.Protocol != filter.TCP && c.Protocol != filter.UDP) || f.IsInner(p.Dst) {
+	if !ok || ex.heir == 0 || (c.Protocol != filter.TCP && c.Protocol != filter.UDP) || f.IsInner(p.Dst) {
 		return false
 	}
-	if n.isDeclared() && !slices.ContainsFunc(n.exits, func(x exit) bool { return x.name == e.heir }) {
+	if n.isDeclared() && !slices.ContainsFunc(n.exits, func(x exit) bool { return x.name == ex.heir }) {
 		return false
 	}
-	g.moves.request(from, c, e.heir)
+	e.moves.request(from, c, ex.heir)
 	return true
 }
 
@@ -116,10 +116,10 @@ func (m *inboundMoves) take() map[filter.Exit][]deviceConnection {
 }
 
 // runMoves moves inbound flows to other exits, until ctx ends.
-func (g *Gateway) runMoves(ctx context.Context) error {
-	for loop.Wait(ctx, g.moves.wake, nil) {
-		for to, all := range g.moves.take() {
-			g.moveInbound(ctx, to, all)
+func (e *Engine) runMoves(ctx context.Context) error {
+	for loop.Wait(ctx, e.moves.wake, nil) {
+		for to, all := range e.moves.take() {
+			e.moveInbound(ctx, to, all)
 		}
 		if loop.Sleep(ctx, movePause) != nil {
 			break
@@ -129,43 +129,43 @@ func (g *Gateway) runMoves(ctx context.Context) error {
 }
 
 // moveInbound prepares an exit for flows, and pins them there.
-func (g *Gateway) moveInbound(ctx context.Context, to filter.Exit, all []deviceConnection) {
+func (e *Engine) moveInbound(ctx context.Context, to filter.Exit, all []deviceConnection) {
 	ctx, cancel := context.WithTimeout(ctx, trackTimeout)
 	defer cancel()
-	t := g.routes.exits.Load()
-	e := t.pinned(&t.elsewhere, to)
-	if !e.state.carries() {
+	t := e.routes.exits.Load()
+	ex := t.pinned(&t.elsewhere, to)
+	if !ex.state.carries() {
 		return
 	}
 	for batch := range slices.Chunk(all, MaxTracked) {
-		if err := g.track(ctx, e.id, batch); err != nil {
-			g.cfg.Log.Debug("move inbound flows", "flows", len(batch), "error", err)
-			g.abandonInbound(batch)
+		if err := e.track(ctx, ex.id, batch); err != nil {
+			e.cfg.Log.Debug("move inbound flows", "flows", len(batch), "error", err)
+			e.abandonInbound(batch)
 			continue
 		}
 		for _, c := range batch {
 			c.Pin = filter.Pin{Exit: to, Inbound: true}
-			c.peer.flows.Repin(c.Connection, g.now())
-			g.dueFlows.note(c.peer)
+			c.peer.flows.Repin(c.Connection, e.now())
+			e.dueFlows.note(c.peer)
 		}
 	}
 }
 
-func (g *Gateway) track(ctx context.Context, exit PartnerID, all []deviceConnection) error {
-	if g.cfg.Track == nil {
+func (e *Engine) track(ctx context.Context, exit PartnerID, all []deviceConnection) error {
+	if e.cfg.Track == nil {
 		return nil
 	}
 	flows := make([]InboundFlow, len(all))
 	for i, c := range all {
 		flows[i] = InboundFlow{Protocol: c.Protocol, Remote: c.Remote, Device: c.Device}
 	}
-	return g.cfg.Track(ctx, exit, flows)
+	return e.cfg.Track(ctx, exit, flows)
 }
 
 // abandonInbound gives up those of the flows that could not move whose exit is lost. They then end like any flow of a lost exit,
 // instead of hanging.
-func (g *Gateway) abandonInbound(all []deviceConnection) {
-	t, now := g.routes.exits.Load(), g.now()
+func (e *Engine) abandonInbound(all []deviceConnection) {
+	t, now := e.routes.exits.Load(), e.now()
 	for _, c := range all {
 		p := c.Packet()
 		if pin := c.peer.flows.PinOf(&p, filter.FromDevice, now); t.pinned(&t.elsewhere, pin.Exit).state == ExitLost {

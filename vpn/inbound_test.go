@@ -32,14 +32,14 @@ func (r *exitRig) openInbound(at PartnerID) {
 func (r *exitRig) move(exit PartnerID, n int, err error) {
 	r.Helper()
 	var tracked []InboundFlow
-	r.g.cfg.Track = func(_ context.Context, at PartnerID, flows []InboundFlow) error {
+	r.engine.cfg.Track = func(_ context.Context, at PartnerID, flows []InboundFlow) error {
 		if at == exit {
 			tracked = append(tracked, flows...)
 		}
 		return err
 	}
-	for to, all := range r.g.moves.take() {
-		r.g.moveInbound(r.Context(), to, all)
+	for to, all := range r.engine.moves.take() {
+		r.engine.moveInbound(r.Context(), to, all)
 	}
 	connection := InboundFlow{filter.TCP, netip.MustParseAddrPort(rigServer + ":1"), netip.MustParseAddrPort(rigDevice + ":22")}
 	if len(tracked) != n || (n > 0 && !slices.Contains(tracked, connection)) {
@@ -52,7 +52,7 @@ func TestRepliesLeaveWhereTheFlowCameIn(t *testing.T) {
 	for _, hairpin := range []bool{false, true} {
 		for _, entry := range []PartnerID{thisExit, secondExit, noExit} {
 			eachNetwork(t, func(r *exitRig) {
-				r.g.SetFilter(filter.Compile(openPolicy()), hairpin)
+				r.engine.SetFilter(filter.Compile(openPolicy()), hairpin)
 				r.set(noExit, Exit{State: ExitUp})
 				r.beginAt(firstExit, r.newFlows()...)
 				own := r.exitOf(r.newFlows()[0])
@@ -97,7 +97,7 @@ func TestInboundFlowPassesToTheHeir(t *testing.T) {
 		eachNetwork(t, func(r *exitRig) {
 			r.openInbound(firstExit)
 			r.set(firstExit, Exit{State: ExitClosing, Heir: secondExit})
-			if got := r.g.ConnectionsAt(firstExit); got != 2 { // the route may lead to the gateway's own address
+			if got := r.engine.ConnectionsAt(firstExit); got != 2 { // the route may lead to the gateway's own address
 				r.Errorf("a reboot may break %d connections, want 2", got)
 			}
 			r.set(firstExit, Exit{State: ExitRestarting, Heir: secondExit})
@@ -139,7 +139,7 @@ func TestFlowOfAGatewaysHostStays(t *testing.T) {
 	eachNetwork(t, func(r *exitRig) {
 		p := openPolicy()
 		p.Routed = append(p.Routed, netip.MustParsePrefix("10.0.0.1/32"))
-		r.g.SetFilter(filter.Compile(p), false)
+		r.engine.SetFilter(filter.Compile(p), false)
 		r.arrive(firstExit, tcpPacket("10.0.0.1", rigDevice, 1, 22, flagSYN))
 		r.set(firstExit, Exit{State: ExitAway, Heir: secondExit})
 		r.want("its gateway restarts", waits, tcpPacket(rigDevice, "10.0.0.1", 22, 1, flagACK))

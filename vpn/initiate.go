@@ -18,67 +18,67 @@ import (
 // Inject checks the timestamp again, but does not authenticate the initiation again, so the message must come from a member. A
 // member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device can complete the
 // handshake.
-func (g *Gateway) Inject(k Key, opened []byte, from Route) {
+func (e *Engine) Inject(k Key, opened []byte, from Route) {
 	in := parseOpened(k, opened)
-	ep, err := g.endpointOf(k, from)
+	ep, err := e.endpointOf(k, from)
 	if in == nil || err != nil {
-		g.count.malformed.Add(1)
+		e.count.malformed.Add(1)
 		return
 	}
-	g.count.initiationsInjected.Add(1)
-	g.count.initiationsReceived.Add(1)
+	e.count.initiationsInjected.Add(1)
+	e.count.initiationsReceived.Add(1)
 	d := newHandshakeMessage(opened[:initiationSize], ep)
 	d.injected = in
-	g.queueHandshake(&g.handshakes.steered, d, &g.count.queueFull)
+	e.queueHandshake(&e.handshakes.steered, d, &e.count.queueFull)
 }
 
 // parseEndpoint is for addresses that come from the cluster; the packet path does not use it.
-func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
+func (e *Engine) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	if !addr.IsValid() || addr.Port() == 0 {
 		return nil, fmt.Errorf("address %v of a device is not usable", addr)
 	}
 	if IsStream(addr) {
 		return &streamEndpoint{addr}, nil
 	}
-	return g.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
+	return e.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 
 // Initiate starts a handshake with a device on the given route, and retransmits for RekeyAttemptTime. It never blocks. It does
 // nothing if an earlier call has started a handshake on the same route within RekeyTimeout, and that handshake is still in progress.
 //
 // The initiation waits until the previous initiation is 60 ms old. It is not sent if a handshake on any route completes meanwhile.
-func (g *Gateway) Initiate(k Key, to Route) { g.requestInitiate(k, to, false) }
+func (e *Engine) Initiate(k Key, to Route) { e.requestInitiate(k, to, false) }
 
 // InitiateOnce is like Initiate without retransmissions. Use it if the device's address is uncertain.
-func (g *Gateway) InitiateOnce(k Key, to Route) { g.requestInitiate(k, to, true) }
+func (e *Engine) InitiateOnce(k Key, to Route) { e.requestInitiate(k, to, true) }
 
-func (g *Gateway) requestInitiate(k Key, to Route, once bool) {
-	g.Unpause(k)
-	ep, err := g.endpointOf(k, to)
-	if err != nil || !g.initiations.put(initiationRequest{key: k, target: ep, once: once}) {
-		g.count.requestsDropped.Add(1)
+func (e *Engine) requestInitiate(k Key, to Route, once bool) {
+	e.Unpause(k)
+	ep, err := e.endpointOf(k, to)
+	if err != nil || !e.initiations.put(initiationRequest{key: k, target: ep, once: once}) {
+		e.count.requestsDropped.Add(1)
 	}
 }
 
 // requestHandshake asks a worker to start a handshake with a device that has a session, unless one was tried within
 // RekeyTimeout. The packet path may call it.
-func (g *Gateway) requestHandshake(p *peer, now time.Duration) {
+func (e *Engine) requestHandshake(p *peer, now time.Duration) {
 	if sent := p.sentHandshake.Load(); sent != 0 && now-time.Duration(sent) < RekeyTimeout {
 		return
 	}
-	if !g.mayInitiate(p, now) {
+	if !e.mayInitiate(p, now) {
 		return
 	}
-	g.queueInitiation(p, false)
+	e.queueInitiation(p, false)
 }
 
-func (g *Gateway) queueInitiation(p *peer, retry bool) {
+func (e *Engine) queueInitiation(p *peer, retry bool) {
 	if p.queued.Swap(true) {
 		return
 	}
-	if !g.initiations.put(initiationRequest{key: p.key, peer: p, retry: retry}) {
+	if !e.initiations.put(initiationRequest{key: p.key, peer: p, retry: retry}) {
 		p.queued.Store(false)
-		g.count.requestsDropped.Add(1)
+		e.count.requestsDropped.Add(1)
 	}
 }
 
@@ -186,7 +186,7 @@ func (r *initiationQueue) cancel(k Key) {
 }
 
 // handshakeWorker handles handshake messages and requests until ctx is done.
-func (g *Gateway) handshakeWorker(ctx context.Context) error {
+func (e *Engine) handshakeWorker(ctx context.Context) error {
 	for handled := 1; ; handled++ {
 		if handled%128 == 0 { // under a flood of forged initiations, no system call wakes Go's sysmon thread
 			poll.WakeMonitor()
@@ -194,37 +194,37 @@ func (g *Gateway) handshakeWorker(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-g.initiations.wake:
-			if q, ok := g.initiations.take(); ok {
-				g.initiate(q)
+		case <-e.initiations.wake:
+			if q, ok := e.initiations.take(); ok {
+				e.initiate(q)
 			}
-		case <-g.handshakes.resume.C:
-			wake(g.handshakes.wake)
-		case <-g.handshakes.wake:
-			if d := g.takeHandshake(); d != nil {
-				g.handleHandshake(d)
+		case <-e.handshakes.resume.C:
+			wake(e.handshakes.wake)
+		case <-e.handshakes.wake:
+			if d := e.takeHandshake(); d != nil {
+				e.handleHandshake(d)
 			}
 		}
 	}
 }
 
-func (g *Gateway) handleHandshake(d *handshakeMessage) {
+func (e *Engine) handleHandshake(d *handshakeMessage) {
 	m := d.message()
 	switch kind := messageType(m); {
 	case kind == typeInitiation && d.backupPeer:
-		g.handleBackupPeerInitiation(d)
+		e.handleBackupPeerInitiation(d)
 	case kind == typeResponse && d.backupPeer:
-		if p := g.answeredTrunk(m); p != nil {
-			g.finishTrunk(p, m, newEndpoint(d.from))
+		if p := e.answeredTrunk(m); p != nil {
+			e.finishTrunk(p, m, newEndpoint(d.from))
 		} else {
-			g.handleBackupPeerResponse(d)
+			e.handleBackupPeerResponse(d)
 		}
 	case kind == typeInitiation:
-		g.handleInitiation(d)
+		e.handleInitiation(d)
 	case kind == typeResponse:
-		g.handleResponse(m, newEndpoint(d.from))
+		e.handleResponse(m, newEndpoint(d.from))
 	case kind == typeCookie:
-		g.handleCookie(m)
+		e.handleCookie(m)
 	}
 }
 
@@ -256,61 +256,61 @@ func (h *pendingHandshakes) remove(index uint32) {
 }
 
 // initiate creates and sends an initiation.
-func (g *Gateway) initiate(q initiationRequest) {
+func (e *Engine) initiate(q initiationRequest) {
 	if q.peer != nil && q.peer.trunk != nil {
-		g.initiateTrunk(q.peer)
+		e.initiateTrunk(q.peer)
 		return
 	}
-	if q.peer != nil && (q.peer.dead.Load() || g.fenced()) {
-		g.retrySoon(q.peer)
+	if q.peer != nil && (q.peer.dead.Load() || e.fenced()) {
+		e.retrySoon(q.peer)
 		return
 	}
-	generation := g.generation.Load()
-	d, ok := g.cfg.Lookup(q.key)
+	generation := e.generation.Load()
+	d, ok := e.cfg.Lookup(q.key)
 	if !ok {
-		g.count.unknownDevice.Add(1)
-		g.Drop(q.key)
+		e.count.unknownDevice.Add(1)
+		e.Drop(q.key)
 		return
 	}
-	g.beforeHandshake(q.key)
-	p, err := g.peerToInitiate(q, d)
+	e.beforeHandshake(q.key)
+	p, err := e.peerToInitiate(q, d)
 	if err != nil {
-		g.initiations.cancel(q.key)
-		g.cfg.Log.Debug("initiate", "error", err)
+		e.initiations.cancel(q.key)
+		e.cfg.Log.Debug("initiate", "error", err)
 		return
 	}
-	to, begun := g.beginInitiation(p, q, d)
-	g.refreshIfChanged(q.key, generation)
+	to, begun := e.beginInitiation(p, q, d)
+	e.refreshIfChanged(q.key, generation)
 	if !begun {
 		return
 	}
-	if g.fenced() {
-		g.retrySoon(p)
+	if e.fenced() {
+		e.retrySoon(p)
 		return
 	}
-	m, e, err := g.makeInitiation(p, to[0])
+	m, event, err := e.makeInitiation(p, to[0])
 	if err != nil {
-		g.cfg.Log.Debug("make initiation", "error", err)
-		g.retrySoon(p)
+		e.cfg.Log.Debug("make initiation", "error", err)
+		e.retrySoon(p)
 		return
 	}
-	g.cfg.Notify(e)
+	e.cfg.Notify(event)
 	if p.dead.Load() { // dropped meanwhile
 		return
 	}
-	if !g.sendInitiation(p, m[:], to) {
-		g.retrySoon(p)
+	if !e.sendInitiation(p, m[:], to) {
+		e.retrySoon(p)
 		return
 	}
 	p.timers.anySent()
-	g.initiateUnderOtherKeys(p, q, to)
+	e.initiateUnderOtherKeys(p, q, to)
 }
 
 // sendInitiation sends an initiation to each endpoint, and reports whether any copy was sent.
-func (g *Gateway) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) {
-	for _, e := range to {
-		if g.sendHandshake(p, m, e) {
-			g.count.initiationsSent.Add(1)
+func (e *Engine) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) {
+	for _, ep := range to {
+		if e.sendHandshake(p, m, ep) {
+			e.count.initiationsSent.Add(1)
 			p.txBytes.Add(initiationSize)
 			sent = true
 		}
@@ -319,35 +319,35 @@ func (g *Gateway) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) 
 }
 
 // peerToInitiate returns the device's peer, and creates it if necessary for an Initiate request.
-func (g *Gateway) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
+func (e *Engine) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 	if q.peer != nil {
 		return q.peer, nil
 	}
-	if p := g.peer(q.key); p != nil && !p.dead.Load() {
+	if p := e.peer(q.key); p != nil && !p.dead.Load() {
 		return p, nil
 	}
-	p, err := g.newPeer(d, g.identities.current())
+	p, err := e.newPeer(d, e.identities.current())
 	if err != nil {
 		return nil, err
 	}
-	return g.addPeer(p), nil
+	return e.addPeer(p), nil
 }
 
 // beginInitiation decides whether to send an initiation now, returns its destinations, and schedules its retransmission. If ok
 // is true, the caller must either send the initiation or call retrySoon.
-func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []*endpoint, ok bool) {
-	now := g.now()
+func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*endpoint, ok bool) {
+	now := e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if q.peer != nil {
 		defer p.queued.Store(false) // after the retransmission was scheduled
 	}
-	wanted := q.call == nil || g.initiations.begin(q)
+	wanted := q.call == nil || e.initiations.begin(q)
 	if p.dead.Load() {
 		return nil, false
 	}
 	if !wanted {
-		g.schedule.at(p, now) // p may have been created only for this request: let the timer remove it
+		e.schedule.at(p, now) // p may have been created only for this request: let the timer remove it
 		return nil, false
 	}
 	if p.paused.Load() { // Pause was called after Initiate
@@ -355,33 +355,33 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	}
 	// A retransmission is sent even if mayInitiate forbids new handshakes. The device may have received the first initiation and
 	// switched to this gateway, and only its response may have been lost.
-	if q.target == nil && p.target == nil && !q.retry && !g.mayInitiate(p, now) {
+	if q.target == nil && p.target == nil && !q.retry && !e.mayInitiate(p, now) {
 		return nil, false
 	}
-	g.applyDevice(p, d)
+	e.applyDevice(p, d)
 	sent := time.Duration(p.sentHandshake.Load())
 	recent := sent != 0 && now-sent < RekeyTimeout && !p.postponed
 	if recent && (q.target == nil || (p.target != nil && p.target.route() == q.target.route())) {
-		g.retryAfterTimeout(p, q, sent)
+		e.retryAfterTimeout(p, q, sent)
 		return nil, false
 	}
 	if q.target != nil {
 		p.target, p.established = q.target, true
-		g.route(p)
+		e.route(p)
 	}
 	q.resetAttempts(p)
 	if to = p.destinations(); len(to) == 0 {
 		return nil, false
 	}
 	if p.postponed = now < p.nextInitiation; p.postponed {
-		g.postponeInitiation(p)
+		e.postponeInitiation(p)
 		return nil, false
 	}
 	p.nextInitiation = now + initiationSpacing
 	p.sentHandshake.Store(int64(now)) // before sending, so that no other handshake is requested meanwhile
 	at := now + RekeyTimeout + jitter()
 	p.timers.retransmit.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 	return to, true
 }
 
@@ -391,11 +391,11 @@ const initiationSpacing = 3 * initiationInterval // with a margin for jitter
 
 // postponeInitiation leaves an initiation to the retransmission timer, which a response to the previous initiation stops. Called
 // with p.mu held.
-func (g *Gateway) postponeInitiation(p *peer) {
+func (e *Engine) postponeInitiation(p *peer) {
 	p.attempts--                                                                 // the timer counts the attempt
 	p.sentHandshake.CompareAndSwap(0, int64(p.nextInitiation-initiationSpacing)) // the requester may have reset the time
 	p.timers.retransmit.Store(int64(p.nextInitiation))
-	g.schedule.at(p, p.nextInitiation)
+	e.schedule.at(p, p.nextInitiation)
 }
 
 // resetAttempts resets the retransmission count for a new handshake. Called with p.mu held.
@@ -409,19 +409,19 @@ func (q initiationRequest) resetAttempts(p *peer) {
 
 // retryAfterTimeout schedules a retransmission if a handshake is needed and none is scheduled. It is due RekeyTimeout after our
 // last initiation or response. Called with p.mu held.
-func (g *Gateway) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
+func (e *Engine) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
 	if p.timers.retransmit.Load() != 0 || (!q.retry && q.target == nil && len(p.staged) == 0) {
 		return
 	}
 	q.resetAttempts(p)
 	at := sent + RekeyTimeout + jitter()
 	p.timers.retransmit.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 }
 
 // retrySoon reschedules an initiation that the send deadline blocked, unless p has been paused. This does not count as an
 // attempt, because nothing was sent.
-func (g *Gateway) retrySoon(p *peer) {
+func (e *Engine) retrySoon(p *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
@@ -433,42 +433,42 @@ func (g *Gateway) retrySoon(p *peer) {
 	}
 	p.attempts = max(p.attempts-1, 0)
 	p.sentHandshake.Store(0)
-	at := g.now() + fenceRetry
+	at := e.now() + fenceRetry
 	p.timers.retransmit.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 }
 
 // makeInitiation creates the next initiation to p and registers p for the response. The event reports the timestamp.
-func (g *Gateway) makeInitiation(p *peer, to *endpoint) ([initiationSize]byte, Event, error) {
-	return g.makeDatedInitiation(p, to, g.initiationTime())
+func (e *Engine) makeInitiation(p *peer, to *endpoint) ([initiationSize]byte, Event, error) {
+	return e.makeDatedInitiation(p, to, e.initiationTime())
 }
 
-func (g *Gateway) initiationTime() time.Time {
-	if g.cfg.InitiationTime == nil {
-		return g.cfg.Now()
+func (e *Engine) initiationTime() time.Time {
+	if e.cfg.InitiationTime == nil {
+		return e.cfg.Now()
 	}
-	return g.cfg.InitiationTime()
+	return e.cfg.InitiationTime()
 }
 
 // makeDatedInitiation is like makeInitiation with a given timestamp. If date is not after the last timestamp sent, the next
 // possible timestamp is used.
-func (g *Gateway) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m [initiationSize]byte, e Event, err error) {
-	local, err := g.indices.reserve()
+func (e *Engine) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m [initiationSize]byte, event Event, err error) {
+	local, err := e.indices.reserve()
 	if err != nil {
-		return m, e, err
+		return m, event, err
 	}
 	p.mu.Lock()
 	ts, ok := nextSent(date, p.sent)
 	if !ok || p.dead.Load() {
 		p.mu.Unlock()
-		g.indices.release(local)
-		return m, e, errDead
+		e.indices.release(local)
+		return m, event, errDead
 	}
-	id := g.likelyIdentity(p)
+	id := e.likelyIdentity(p)
 	if err := p.ensureSecret(id); err != nil {
 		p.mu.Unlock()
-		g.indices.release(local)
-		return m, e, err
+		e.indices.release(local)
+		return m, event, err
 	}
 	p.sent = ts
 	secret := p.secret
@@ -477,51 +477,51 @@ func (g *Gateway) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m 
 	m, out, err := id.initiate(p.staticKey, &secret, local, ts)
 	clear(secret[:])
 	if err != nil {
-		g.indices.release(local)
-		return m, e, err
+		e.indices.release(local)
+		return m, event, err
 	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() || p.paused.Load() {
 		out.erase()
-		g.indices.release(local)
-		return m, e, errDead
+		e.indices.release(local)
+		return m, event, errDead
 	}
-	g.cancelHandshake(p)
-	out.created = g.now()
+	e.cancelHandshake(p)
+	out.created = e.now()
 	p.pending = out
-	g.pending.put(local, p)
-	g.putMACs(p, m[:])
-	e = p.event(Initiating, g.cfg.Now())
-	e.setRoute(to)
-	e.Initiator = true
-	return m, e, nil
+	e.pending.put(local, p)
+	e.putMACs(p, m[:])
+	event = p.event(Initiating, e.cfg.Now())
+	event.setRoute(to)
+	event.Initiator = true
+	return m, event, nil
 }
 
 // cancelHandshake discards our pending handshake with p, if any. Called with p.mu held.
-func (g *Gateway) cancelHandshake(p *peer) {
+func (e *Engine) cancelHandshake(p *peer) {
 	if p.pending != nil {
-		g.pending.remove(p.pending.local)
-		g.indices.release(p.pending.local)
+		e.pending.remove(p.pending.local)
+		e.indices.release(p.pending.local)
 		p.pending.eraseAll()
 		p.pending = nil
 	}
 }
 
 // handleResponse completes a handshake that we initiated. The response's source becomes the device's address.
-func (g *Gateway) handleResponse(m []byte, from *endpoint) {
-	p := g.pending.get(le.Uint32(m[8:]))
+func (e *Engine) handleResponse(m []byte, from *endpoint) {
+	p := e.pending.get(le.Uint32(m[8:]))
 	if p == nil || p.trunk != nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	id := g.identities.of(m)
+	id := e.identities.of(m)
 	p.mu.Lock()
 	out := p.pending
-	if out.under(id) == nil || out.local != le.Uint32(m[8:]) || out.timedOut(g.now()) {
+	if out.under(id) == nil || out.local != le.Uint32(m[8:]) || out.timedOut(e.now()) {
 		p.mu.Unlock()
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
 	state, psk := *out.under(id), p.psk
@@ -531,17 +531,17 @@ func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 	state.erase()
 	clear(psk[:])
 	if err != nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	g.sendLastKeepalive(p, from)
-	g.complete(p, out, newKeypair(p, id, &k, g.now(), true), from)
+	e.sendLastKeepalive(p, from)
+	e.complete(p, out, newKeypair(p, id, &k, e.now(), true), from)
 }
 
 // complete finishes a handshake that this gateway initiated, and installs kp as the current keypair. It then sends the staged
 // packets or a keepalive at once, because the device must not send under the new keys before it has received a message under them
 // (whitepaper §5.4.5).
-func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
+func (e *Engine) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
 	p.mu.Lock()
 	if p.dead.Load() || p.pending != out || kp.identity.retired.Load() {
 		p.mu.Unlock()
@@ -551,28 +551,28 @@ func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) 
 	if !p.mayHaveHeldBack(from) {
 		p.quality.noteRoundTrip(kp.created - out.created)
 	}
-	g.pending.remove(out.local)
+	e.pending.remove(out.local)
 	out.eraseAll()
 	p.pending = nil
 	if p.current.Load() == nil {
-		g.confirmed.Add(1)
+		e.confirmed.Add(1)
 	}
 	retired := p.install(kp)
-	g.indices.put(kp)
-	g.eraseKeypairs(retired[:]...)
+	e.indices.put(kp)
+	e.eraseKeypairs(retired[:]...)
 	p.timers.anyReceived()
 	p.heard.Store(int64(kp.created))
 	erase := kp.created + eraseAfter
 	p.timers.erase.Store(int64(erase))
-	g.schedule.at(p, g.eraseAt(kp.created+RejectAfterTime))
+	e.schedule.at(p, e.eraseAt(kp.created+RejectAfterTime))
 	p.rxBytes.Add(responseSize)
-	g.count.responsesReceived.Add(1)
-	g.markConfirmed(p, from)
-	staged := g.takeStaged(p)
+	e.count.responsesReceived.Add(1)
+	e.markConfirmed(p, from)
+	staged := e.takeStaged(p)
 	p.mu.Unlock()
 	if len(staged) > 0 {
-		g.sendStaged(p, staged)
+		e.sendStaged(p, staged)
 	} else {
-		g.sendKeepalive(p)
+		e.sendKeepalive(p)
 	}
 }

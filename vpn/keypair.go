@@ -74,7 +74,7 @@ func (m *keyMutex) Lock() {
 	}
 }
 
-// countWaits adds the contention count to a gateway counter and resets it.
+// countWaits adds the contention count to an engine counter and resets it.
 func (m *keyMutex) countWaits(to *atomic.Uint64) {
 	if m.waits.Load() != 0 {
 		to.Add(uint64(m.waits.Swap(0)))

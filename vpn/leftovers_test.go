@@ -33,35 +33,35 @@ func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	for _, named := range []bool{true, false} {
 		_, public := vpntest.NewKey()
-		g := idle(t, Device{Key: public})
-		forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
+		e := idle(t, Device{Key: public})
+		forger := vpntest.NewForger(e.identities.current().public, [][32]byte{public})
 		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
-		g.handleHandshake(d)
-		kept := g.staticSecrets.young[public]
+		e.handleHandshake(d)
+		kept := e.staticSecrets.young[public]
 		if kept == nil || kept.secret == [32]byte{} {
 			t.Fatal("nothing is kept")
 		}
-		there := g.cfg.Lookup
-		g.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
+		there := e.cfg.Lookup
+		e.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
 		if named {
-			g.Refresh(public)
+			e.Refresh(public)
 		} else {
-			g.Refresh()
+			e.Refresh()
 		}
-		if len(g.staticSecrets.young) != 0 || kept.secret != [32]byte{} {
+		if len(e.staticSecrets.young) != 0 || kept.secret != [32]byte{} {
 			t.Error("the secret of a removed device is kept")
 		}
 		// It is removed while a worker goes by what the store said before.
-		g.cfg.Lookup = func(k Key) (Device, bool) {
-			if g.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }; named {
-				g.Refresh(k)
+		e.cfg.Lookup = func(k Key) (Device, bool) {
+			if e.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }; named {
+				e.Refresh(k)
 			} else {
-				g.Refresh()
+				e.Refresh()
 			}
 			return there(k)
 		}
-		g.handleHandshake(d)
-		if len(g.staticSecrets.young) != 0 {
+		e.handleHandshake(d)
+		if len(e.staticSecrets.young) != 0 {
 			t.Error("kept by a worker that was late")
 		}
 	}
@@ -69,22 +69,22 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 
 // TestEndedSessionLeavesItsSecret saves a device that returns one X25519, unless it was removed.
 func TestEndedSessionLeavesItsSecret(t *testing.T) {
-	g := idle(t)
-	g.cfg.Bind = &recorder{Bind: g.cfg.Bind}
-	k, enrolled := newScriptedDevice(t, g), true
-	g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, enrolled }
-	g.handleHandshake(k.initiation(t))
-	g.Drop(k.public)
-	if kept, _ := g.staticSecrets.get(k.public); kept.secret != k.secret {
+	e := idle(t)
+	e.cfg.Bind = &recorder{Bind: e.cfg.Bind}
+	k, enrolled := newScriptedDevice(t, e), true
+	e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, enrolled }
+	e.handleHandshake(k.initiation(t))
+	e.Drop(k.public)
+	if kept, _ := e.staticSecrets.get(k.public); kept.secret != k.secret {
 		t.Error("the secret is not kept")
 	}
-	g.handleHandshake(k.initiation(t))
-	if g.peer(k.public) == nil {
+	e.handleHandshake(k.initiation(t))
+	if e.peer(k.public) == nil {
 		t.Fatal("the device has not returned")
 	}
 	enrolled = false
-	g.Refresh(k.public)
-	if _, kept := g.staticSecrets.get(k.public); kept {
+	e.Refresh(k.public)
+	if _, kept := e.staticSecrets.get(k.public); kept {
 		t.Error("the secret of a removed device is kept")
 	}
 }

@@ -45,50 +45,50 @@ func TestConfigIsChecked(t *testing.T) {
 		"small MTU": {PrivateKey: private, Lookup: lookup, TUN: vpntest.NewTUN(0), MTU: 500},
 	} {
 		cfg.Bind = vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1"))
-		if g, err := vpn.New(cfg); err == nil {
+		if e, err := vpn.New(cfg); err == nil {
 			t.Errorf("%s: accepted", name)
-			g.Close()
+			e.Close()
 		}
 	}
 }
 
-func TestLifeOfAGateway(t *testing.T) {
+func TestLifeOfAnEngine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
-		open := func() *vpn.Gateway {
-			g, err := vpn.New(vpn.Config{PrivateKey: w.private, Bind: w.net.Bind(netip.MustParseAddr("192.0.2.1")), TUN: vpntest.NewTUN(0), Lookup: w.lookup})
+		open := func() *vpn.Engine {
+			e, err := vpn.New(vpn.Config{PrivateKey: w.private, Bind: w.net.Bind(netip.MustParseAddr("192.0.2.1")), TUN: vpntest.NewTUN(0), Lookup: w.lookup})
 			if err != nil {
 				t.Fatal(err)
 			}
-			if g.Port() == 0 {
+			if e.Port() == 0 {
 				t.Error("no port")
 			}
-			return g
+			return e
 		}
-		g := open() // never run
-		if err := errors.Join(g.Close(), g.Close()); err != nil {
+		e := open() // never run
+		if err := errors.Join(e.Close(), e.Close()); err != nil {
 			t.Error(err)
 		}
 
-		g = open() // ended by its context, run once only
+		e = open() // ended by its context, run once only
 		ctx, cancel := context.WithCancel(t.Context())
-		done := run(func() error { return g.Run(ctx) })
+		done := run(func() error { return e.Run(ctx) })
 		synctest.Wait()
-		if err := g.Run(ctx); err == nil || errors.Is(err, vpn.ErrClosed) {
+		if err := e.Run(ctx); err == nil || errors.Is(err, vpn.ErrClosed) {
 			t.Errorf("second Run: %v", err)
 		}
 		cancel()
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
-		if err := g.Close(); err != nil {
+		if err := e.Close(); err != nil {
 			t.Error(err)
 		}
 
-		g = open() // ended by Close, from two sides
-		done = run(func() error { return g.Run(t.Context()) })
-		closed := run(g.Close)
-		if err := errors.Join(g.Close(), <-closed); err != nil {
+		e = open() // ended by Close, from two sides
+		done = run(func() error { return e.Run(t.Context()) })
+		closed := run(e.Close)
+		if err := errors.Join(e.Close(), <-closed); err != nil {
 			t.Error(err)
 		}
 		if err := <-done; err != nil && !errors.Is(err, vpn.ErrClosed) {
@@ -112,17 +112,17 @@ func TestEdgesThatFail(t *testing.T) {
 			"port": func(bind *vpntest.Bind, _ *vpntest.TUN) { bind.Close() },
 		} {
 			bind, tun := w.net.Bind(netip.MustParseAddr("192.0.2.1")), vpntest.NewTUN(0)
-			g, err := vpn.New(vpn.Config{PrivateKey: w.private, Bind: bind, TUN: tun, Lookup: w.lookup})
+			e, err := vpn.New(vpn.Config{PrivateKey: w.private, Bind: bind, TUN: tun, Lookup: w.lookup})
 			if err != nil {
 				t.Fatal(err)
 			}
-			done := run(func() error { return g.Run(t.Context()) })
+			done := run(func() error { return e.Run(t.Context()) })
 			synctest.Wait()
 			fail(bind, tun)
 			if err := <-done; err == nil {
 				t.Errorf("Run does not tell that the %s has failed", name)
 			}
-			g.Close()
+			e.Close()
 		}
 	})
 }
@@ -221,7 +221,7 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 	})
 }
 
-func TestNotifyMayCallTheGateway(t *testing.T) {
+func TestNotifyMayCallTheEngine(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		var g *gateway
 		g = w.gateway("192.0.2.1", func(cfg *vpn.Config) {
@@ -275,14 +275,14 @@ func TestRealSockets(t *testing.T) {
 	for _, network := range []string{"127.0.0.1:0", "[::1]:0"} {
 		host := netip.MustParseAddrPort(network).Addr()
 		tun := vpntest.NewEchoTUN(0, inner4, inner6)
-		g, err := vpn.New(vpn.Config{PrivateKey: w.private, TUN: tun, Lookup: w.lookup})
+		e, err := vpn.New(vpn.Config{PrivateKey: w.private, TUN: tun, Lookup: w.lookup})
 		if err != nil {
 			t.Fatal(err)
 		}
-		g.SetSendDeadline(time.Now().Add(time.Hour))
-		done := run(func() error { return g.Run(context.Background()) })
+		e.SetSendDeadline(time.Now().Add(time.Hour))
+		done := run(func() error { return e.Run(context.Background()) })
 		cfg := vpntest.ClientConfig{
-			Bind: conn.NewStdNetBind(), PeerKey: w.public, Endpoint: netip.AddrPortFrom(host, g.Port()),
+			Bind: conn.NewStdNetBind(), PeerKey: w.public, Endpoint: netip.AddrPortFrom(host, e.Port()),
 			Addresses: []netip.Addr{netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::2")},
 		}
 		var key vpn.Key
@@ -291,24 +291,24 @@ func TestRealSockets(t *testing.T) {
 		c := vpntest.NewClient(t, cfg)
 		for range 10 {
 			if !c.Ping(inner4, 10*time.Second) || !c.Ping(inner6, 10*time.Second) {
-				t.Fatalf("no reply over %v: %+v", host, g.Stats())
+				t.Fatalf("no reply over %v: %+v", host, e.Stats())
 			}
 		}
-		sessions := g.Sessions()
+		sessions := e.Sessions()
 		if len(sessions) != 1 || sessions[0].Endpoint.Addr() != host {
 			t.Errorf("%+v", sessions)
 		}
 		// A takeover on real addresses: the device has no other way to learn of the gateway.
-		g.Drop(key)
-		g.Initiate(key, vpn.Route{Addr: sessions[0].Endpoint})
+		e.Drop(key)
+		e.Initiate(key, vpn.Route{Addr: sessions[0].Endpoint})
 		deadline := time.Now().Add(10 * time.Second)
 		for !c.Ping(inner4, 100*time.Millisecond) {
 			if time.Now().After(deadline) {
-				t.Fatalf("no reply after a takeover: %+v", g.Stats())
+				t.Fatalf("no reply after a takeover: %+v", e.Stats())
 			}
 		}
 		c.Close()
-		if err := g.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
+		if err := e.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
 			t.Error(err)
 		}
 		if err := <-done; err != nil {

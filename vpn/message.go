@@ -52,7 +52,7 @@ func messageType(b []byte) uint32 {
 }
 
 // padded returns the padded length of a packet of n bytes: a multiple of 16, but at most the MTU. A packet larger than the
-// device's MTU is not padded, because padding could make it exceed the gateway's MTU too.
+// device's MTU is not padded, because padding could make it exceed the engine's MTU too.
 func padded(n, mtu int) int {
 	return max(n, min((n+paddingMultiple-1)&^(paddingMultiple-1), mtu))
 }

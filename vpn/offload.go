@@ -28,36 +28,36 @@ type Ring interface {
 }
 
 // startOffload starts a goroutine for each ring of Config.Offload, and returns the queues to use.
-func (g *Gateway) startOffload(group *errgroup.Group, queues []tun.Queue, mergesUDP bool, offers chan<- *part) []tun.Queue {
-	if g.cfg.Offload == nil || len(queues) == 0 {
+func (e *Engine) startOffload(group *errgroup.Group, queues []tun.Queue, mergesUDP bool, offers chan<- *part) []tun.Queue {
+	if e.cfg.Offload == nil || len(queues) == 0 {
 		return queues
 	}
-	name, _ := g.tun().Name() // without a name, nothing is offloaded
-	queues, rings := g.cfg.Offload.Attach(name, queues)
+	name, _ := e.tun().Name() // without a name, nothing is offloaded
+	queues, rings := e.cfg.Offload.Attach(name, queues)
 	for i, ring := range rings {
 		out := writerOf(queues, i*len(queues)/len(rings), mergesUDP)
-		group.Go(func() error { g.serveRing(ring, out, offers); return nil })
+		group.Go(func() error { e.serveRing(ring, out, offers); return nil })
 	}
 	return queues
 }
 
 // serveRing does the work of receiveSegments and transmitSupers for a ring, until the bind is closed. Both directions wait in the same
 // ring, so they share one fairness. A flood in one direction would otherwise throttle the busiest device of the other direction.
-func (g *Gateway) serveRing(ring Ring, out *tun.BatchWriter, offers chan<- *part) {
-	stripe := g.count.newStripe()
-	r, receiving := &receiver{g: g, stripe: stripe, super: out}, &team{offers: offers}
-	t := &superTransmitter{transmitter: transmitter{g: g, stripe: stripe, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
-	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
+func (e *Engine) serveRing(ring Ring, out *tun.BatchWriter, offers chan<- *part) {
+	stripe := e.count.newStripe()
+	r, receiving := &receiver{engine: e, stripe: stripe, super: out}, &team{offers: offers}
+	t := &superTransmitter{transmitter: transmitter{engine: e, stripe: stripe, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
 	for {
 		datagrams, packets, err := ring.Receive()
 		if err != nil {
 			return
 		}
 		if len(datagrams) > 0 {
-			now := g.now()
+			now := e.now()
 			r.fair.setCongested(ring.Congested())
 			r.receiveBatch(receiving, datagrams, now)
-			receiving.worked(now, g.now())
+			receiving.worked(now, e.now())
 		}
 		if len(packets) > 0 {
 			if t.fair, t.backlog = r.fair, (backlog{}); ring.Congested() {

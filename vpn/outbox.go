@@ -32,7 +32,7 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 	o, to := &t.outbox, p.endpoint.Load()
 	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || to.bare.Load() != nil || p.dead.Load() {
 		t.flushOutbox(now) // a device's messages stay in order
-		t.g.sendData(t.stripe, p, kp, t.out, bytes, true, now)
+		t.engine.sendData(t.stripe, p, kp, t.out, bytes, true, now)
 		return
 	}
 	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.Endpoint}), append(o.entries, outboxEntry{p, kp, to})
@@ -45,28 +45,28 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 // room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any length of time may pass in
 // such a wait, so the send deadline and the devices are checked before each system call.
 func (t *transmitter) flushOutbox(now time.Duration) {
-	g, o := t.g, &t.outbox
+	e, o := t.engine, &t.outbox
 	for i := 0; i < len(o.entries); i++ {
 		sent, end := i, i
 		for end < len(o.entries) && !o.entries[end].outdated() {
 			end++
 		}
-		if end-i > 1 && !g.fenced() {
+		if end-i > 1 && !e.fenced() {
 			sent += o.bind.SendBatch(o.datagrams[i:end])
 		}
 		for ; i < sent; i++ {
-			g.noteSent(t.stripe, o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
+			e.noteSent(t.stripe, o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
 		}
 		if i == len(o.entries) {
 			break
 		}
-		e := o.entries[i]
-		if e.peer.paused.Load() && !e.peer.transferred.Load() { // a transfer must lose no packet, and a sealed packet cannot be forwarded
-			g.count.paused.Add(1)
+		entry := o.entries[i]
+		if entry.peer.paused.Load() && !entry.peer.transferred.Load() { // a transfer must lose no packet, and a sealed packet cannot be forwarded
+			e.count.paused.Add(1)
 			continue
 		}
 		o.one[0] = o.datagrams[i].Message
-		g.sendData(t.stripe, e.peer, e.keypair, o.one[:], len(o.one[0]), true, now)
+		e.sendData(t.stripe, entry.peer, entry.keypair, o.one[:], len(o.one[0]), true, now)
 	}
 	clear(o.entries) // do not retain removed devices
 	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]

@@ -20,13 +20,13 @@ type fleetDownload struct {
 }
 
 func newFleetDownload(t *testing.T, most int) *fleetDownload {
-	d := &fleetDownload{transmitter: transmitter{g: idle(t)}, most: most, onBatch: func() {}}
+	d := &fleetDownload{transmitter: transmitter{engine: idle(t)}, most: most, onBatch: func() {}}
 	for i := range 3 {
-		_, far := live(t, d.g, fleetAddr(i))
+		_, far := live(t, d.engine, fleetAddr(i))
 		d.far = append(d.far, far)
 	}
-	d.outbox.bind, d.g.batch = d, udp.MaxDatagrams
-	d.g.cfg.Bind = sendFuncBind{discardBind{d.g.cfg.Bind}, func(messages [][]byte) {
+	d.outbox.bind, d.engine.batch = d, udp.MaxDatagrams
+	d.engine.cfg.Bind = sendFuncBind{discardBind{d.engine.cfg.Bind}, func(messages [][]byte) {
 		d.calls++
 		for _, m := range messages {
 			d.open(m)
@@ -63,7 +63,7 @@ func (d *fleetDownload) send(devices ...int) {
 		packet := numbered("192.168.0.1", fleetAddr(i).String(), n, 100)
 		buffers, sizes = append(buffers, withRoom(packet)), append(sizes, len(packet))
 	}
-	d.sendBatch(buffers, sizes, d.g.now())
+	d.sendBatch(buffers, sizes, d.engine.now())
 }
 
 func TestOutboxSendsEverythingInOrder(t *testing.T) {
@@ -79,7 +79,7 @@ func TestOutboxSendsEverythingInOrder(t *testing.T) {
 	} {
 		d := newFleetDownload(t, c.most)
 		d.send(c.devices...)
-		if sent := d.g.Stats().TxPackets; len(d.got) != len(c.devices) || !slices.IsSorted(d.got) || d.calls != c.calls || int(sent) != len(d.got) {
+		if sent := d.engine.Stats().TxPackets; len(d.got) != len(c.devices) || !slices.IsSorted(d.got) || d.calls != c.calls || int(sent) != len(d.got) {
 			t.Errorf("%s: got %v in %d calls, want %d calls; %d counted", c.name, d.got, d.calls, c.calls, sent)
 		}
 	}
@@ -87,9 +87,9 @@ func TestOutboxSendsEverythingInOrder(t *testing.T) {
 
 func TestOutboxKeepsToTheSendDeadline(t *testing.T) {
 	d := newFleetDownload(t, 2)
-	d.onBatch = func() { d.g.SetSendDeadline(time.Time{}) }
+	d.onBatch = func() { d.engine.SetSendDeadline(time.Time{}) }
 	d.send(0, 1, 2, 0, 1, 2)
-	if s := d.g.Stats(); len(d.got) != 2 || s.TxPackets != 2 || s.Fenced != 4 {
+	if s := d.engine.Stats(); len(d.got) != 2 || s.TxPackets != 2 || s.Fenced != 4 {
 		t.Errorf("got %v; %d counted as sent, %d as fenced", d.got, s.TxPackets, s.Fenced)
 	}
 }
@@ -98,17 +98,17 @@ func TestOutboxKeepsToTheSendDeadline(t *testing.T) {
 func TestOutboxChecksDevicesAgain(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		change func(*Gateway, *peer)
+		change func(*Engine, *peer)
 		want   []int
 	}{
-		{"paused", func(g *Gateway, p *peer) { g.Pause(p.key) }, []int{0, 1, 2, 3, 5}},
-		{"dropped", func(g *Gateway, p *peer) { g.Drop(p.key) }, []int{0, 1, 2, 3, 5}},
-		{"transferred", func(g *Gateway, p *peer) { g.Pause(p.key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
+		{"paused", func(e *Engine, p *peer) { e.Pause(p.key) }, []int{0, 1, 2, 3, 5}},
+		{"dropped", func(e *Engine, p *peer) { e.Drop(p.key) }, []int{0, 1, 2, 3, 5}},
+		{"transferred", func(e *Engine, p *peer) { e.Pause(p.key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
 	} {
 		d := newFleetDownload(t, 2)
-		d.onBatch = func() { c.change(d.g, d.g.allowed.lookup(fleetAddr(1))) }
+		d.onBatch = func() { c.change(d.engine, d.engine.allowed.lookup(fleetAddr(1))) }
 		d.send(0, 1, 2, 0, 1, 2)
-		if sent := d.g.Stats().TxPackets; !slices.Equal(d.got, c.want) || int(sent) != len(c.want) {
+		if sent := d.engine.Stats().TxPackets; !slices.Equal(d.got, c.want) || int(sent) != len(c.want) {
 			t.Errorf("%s: got %v, want %v; %d counted", c.name, d.got, c.want, sent)
 		}
 	}

@@ -123,10 +123,10 @@ func (t *superTransmitter) throttles(pkt []byte) bool {
 	if !t.fair.congested {
 		return false
 	}
-	if _, _, dst, ok := packet.ParseIP(pkt); !ok || !t.fair.throttles(t.g.allowed.lookup(dst)) {
+	if _, _, dst, ok := packet.ParseIP(pkt); !ok || !t.fair.throttles(t.engine.allowed.lookup(dst)) {
 		return false
 	}
-	t.g.count.stripes[t.stripe].throttled.Add(uint64(n))
+	t.engine.count.stripes[t.stripe].throttled.Add(uint64(n))
 	t.fair.dropped(n)
 	t.fair.endBatch(n)
 	if b.drops++; b.drops == maxSealed { // the packets of other devices must not wait for the end of the flood

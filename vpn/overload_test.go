@@ -37,7 +37,7 @@ type trafficSource struct {
 // kernelQueue is a socket or a TUN queue that drops at its tail. Its clock advances with the work of the gateway.
 type kernelQueue struct {
 	tun.Queue
-	g       *Gateway
+	engine  *Engine
 	senders []*trafficSource
 	random  *rand.Rand
 	waiting []*trafficSource
@@ -49,9 +49,9 @@ type kernelQueue struct {
 // next returns the sender of the next packet. It returns nil if the queue is empty and wait is false, or if the simulation has ended.
 func (q *kernelQueue) next(wait bool) *trafficSource {
 	for {
-		served := q.g.count.forged.Load()
-		for i := range q.g.count.stripes {
-			t := &q.g.count.stripes[i]
+		served := q.engine.count.forged.Load()
+		for i := range q.engine.count.stripes {
+			t := &q.engine.count.stripes[i]
 			served += t.rxPackets.Load() + t.txPackets.Load()
 		}
 		for end := q.idle + q.reads + (serveTime-1)*int(served); q.now < min(end, overloadTime); q.now++ {
@@ -110,22 +110,22 @@ func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 
 // overload runs the loop of one socket, or of one TUN queue, until it has handled the senders' packets.
 func overload(t *testing.T, down bool, senders []*trafficSource) Stats {
-	g := idle(t)
-	discardEdges(g)
+	e := idle(t)
+	discardEdges(e)
 	for i, s := range senders {
 		device := netip.AddrFrom4([4]byte{10, 0, 1, byte(i)})
-		s.peer, s.far = live(t, g, device)
+		s.peer, s.far = live(t, e, device)
 		if s.packet = udpPacket(device.String(), "192.168.0.1", 1, 7, 4); down {
 			s.packet = udpPacket("192.168.0.1", device.String(), 7, 1, 4)
 		}
 	}
-	q := &kernelQueue{g: g, senders: senders, random: rand.New(rand.NewPCG(1, 2))}
+	q := &kernelQueue{engine: e, senders: senders, random: rand.New(rand.NewPCG(1, 2))}
 	if down {
-		g.transmitSupers(context.Background(), q, nil)
+		e.transmitSupers(context.Background(), q, nil)
 	} else {
-		g.receiveSegments(context.Background(), q, nil, nil)
+		e.receiveSegments(context.Background(), q, nil, nil)
 	}
-	return g.Stats()
+	return e.Stats()
 }
 
 // served returns the number of the sender's packets that the gateway has passed on.
@@ -186,10 +186,10 @@ func TestBusyDeviceLosesNothingWithoutCongestion(t *testing.T) {
 
 // A download that saturates the goroutine keeps the TUN queue from becoming empty, while single packets arrive in between.
 func TestBulkTCPIsNotThrottled(t *testing.T) {
-	g := idle(t)
-	discardEdges(g)
-	p, _ := live(t, g, heavyAddr)
-	tx := &superTransmitter{transmitter: transmitter{g: g}}
+	e := idle(t)
+	discardEdges(e)
+	p, _ := live(t, e, heavyAddr)
+	tx := &superTransmitter{transmitter: transmitter{engine: e}}
 	tx.fair.setCongested(true)
 	tx.fair.served(p, fairWindow)
 	throttles := func(b []byte) bool {
@@ -223,17 +223,17 @@ func TestBulkTCPIsNotThrottled(t *testing.T) {
 }
 
 func TestThrottledDeviceConfirmsNewKeys(t *testing.T) {
-	g := idle(t)
-	discardEdges(g)
-	p, far := live(t, g, heavyAddr)
-	next, r := nextKeys(g, p), &receiver{g: g}
+	e := idle(t)
+	discardEdges(e)
+	p, far := live(t, e, heavyAddr)
+	next, r := nextKeys(e, p), &receiver{engine: e}
 	r.fair.setCongested(true)
 	r.fair.served(p, minHeavy)
 	for _, kp := range []*keypair{far, next} {
 		m, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
-		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: p.endpoint.Load().addr}, g.now())
+		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: p.endpoint.Load().addr}, e.now())
 	}
-	if throttled := g.Stats().Throttled; throttled != 1 || p.current.Load().local != next.sealer.remote {
+	if throttled := e.Stats().Throttled; throttled != 1 || p.current.Load().local != next.sealer.remote {
 		t.Errorf("%d messages were throttled, want only the message under the old keys", throttled)
 	}
 }

@@ -28,8 +28,8 @@ const (
 // sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate and TakeOver end the pause, and so do
 // new keys from a handshake that the device initiated. Drop and key expiry end the session. After a final export Pause does
 // nothing, because packets are then forwarded to the known successor.
-func (g *Gateway) Pause(k Key) {
-	p := g.peer(k)
+func (e *Engine) Pause(k Key) {
+	p := e.peer(k)
 	if p == nil {
 		return
 	}
@@ -38,18 +38,18 @@ func (g *Gateway) Pause(k Key) {
 	if p.dead.Load() || p.reportHeardFrom.Load() != 0 || p.transferred.Load() {
 		return
 	}
-	p.reportHeardFrom.Store(int64(g.now() + pauseGrace))
-	for range g.pausePeer(p) {
-		g.count.paused.Add(1)
+	p.reportHeardFrom.Store(int64(e.now() + pauseGrace))
+	for range e.pausePeer(p) {
+		e.count.paused.Add(1)
 	}
 }
 
 // Unpause ends Pause, and lets this gateway send again after a final export.
-func (g *Gateway) Unpause(k Key) {
-	if p := g.peer(k); p != nil {
+func (e *Engine) Unpause(k Key) {
+	if p := e.peer(k); p != nil {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		g.unpausePeer(p)
+		e.unpausePeer(p)
 	}
 }
 
@@ -57,25 +57,25 @@ func (g *Gateway) Unpause(k Key) {
 // starts no handshake with a device that has been silent for 2 s, because the device may have moved to the unreachable gateway. A
 // handshake is still started if this gateway has no usable keys for the device, or only imported keys. Handshakes in progress and
 // calls of Initiate are not affected.
-func (g *Gateway) SetPartitionSuspected(suspected bool) { g.partitionSuspected.Store(suspected) }
+func (e *Engine) SetPartitionSuspected(suspected bool) { e.partitionSuspected.Store(suspected) }
 
 // pausePeer pauses p and returns its staged packets. It cancels a handshake that this gateway initiated, because no other
 // gateway would have the resulting keys. A handshake that the device initiated continues. Called with p.mu held.
-func (g *Gateway) pausePeer(p *peer) (staged [][]byte) {
+func (e *Engine) pausePeer(p *peer) (staged [][]byte) {
 	p.paused.Store(true)
 	p.target = nil
 	p.timers.retransmit.Store(0)
-	g.cancelHandshake(p)
+	e.cancelHandshake(p)
 	for _, kp := range [...]*keypair{p.current.Load(), p.previous} {
 		if kp != nil {
 			kp.sealer.setStopped(true)
 		}
 	}
-	return g.takeStaged(p)
+	return e.takeStaged(p)
 }
 
 // unpausePeer ends a pause. Called with p.mu held.
-func (g *Gateway) unpausePeer(p *peer) {
+func (e *Engine) unpausePeer(p *peer) {
 	if !p.paused.Load() {
 		return
 	}
@@ -85,34 +85,34 @@ func (g *Gateway) unpausePeer(p *peer) {
 		}
 	}
 	p.quality.ignored = moveSettles
-	p.arrived.Store(int64(g.now()))
+	p.arrived.Store(int64(e.now()))
 	p.reportHeardFrom.Store(0)
 	p.transferred.Store(false)
 	p.paused.Store(false)
 }
 
 // forwardOrDrop handles a packet for a paused device. No lock is held.
-func (g *Gateway) forwardOrDrop(p *peer, packet []byte) {
-	if p.transferred.Load() && g.cfg.Forward != nil {
-		g.count.forwarded.Add(1)
-		g.cfg.Forward(p.key, packet)
+func (e *Engine) forwardOrDrop(p *peer, packet []byte) {
+	if p.transferred.Load() && e.cfg.Forward != nil {
+		e.count.forwarded.Add(1)
+		e.cfg.Forward(p.key, packet)
 		return
 	}
-	g.count.paused.Add(1)
+	e.count.paused.Add(1)
 }
 
 // mayInitiate reports whether a handshake with p may be started without a call of Initiate.
-func (g *Gateway) mayInitiate(p *peer, now time.Duration) bool {
+func (e *Engine) mayInitiate(p *peer, now time.Duration) bool {
 	if p.paused.Load() {
 		return false
 	}
 	kp := p.current.Load()
-	return !g.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) || kp.imported.Load()
+	return !e.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) || kp.imported.Load()
 }
 
 // reportHeard reports HeardWhilePaused for a paused device that still sends to this gateway. After Pause the event is reported once.
 // After a final export it is repeated, at most every heardInterval.
-func (g *Gateway) reportHeard(p *peer, now time.Duration) {
+func (e *Engine) reportHeard(p *peer, now time.Duration) {
 	at := p.reportHeardFrom.Load()
 	if at == 0 || int64(now) < at {
 		return
@@ -127,52 +127,52 @@ func (g *Gateway) reportHeard(p *peer, now time.Duration) {
 		next = int64(now + heardInterval)
 	}
 	p.reportHeardFrom.Store(next)
-	g.events.put(&queuedEvent{Event: p.event(HeardWhilePaused, g.cfg.Now())})
+	e.events.put(&queuedEvent{Event: p.event(HeardWhilePaused, e.cfg.Now())})
 }
 
 // Deliver sends a packet to a device as if it had come from the TUN. It is for packets that the device's former gateway
 // has forwarded. It copies the packet, does not block, and reports whether there is a session.
-func (g *Gateway) Deliver(k Key, pkt []byte) bool {
-	p := g.peer(k)
+func (e *Engine) Deliver(k Key, pkt []byte) bool {
+	p := e.peer(k)
 	if p == nil || p.paused.Load() || len(pkt) > bufferSize-headerSize-tagSize-paddingMultiple {
 		return false
 	}
 	pkt, _, dst, ok := packet.ParseIP(pkt)
-	if !ok || (g.allowed.lookup(dst) != p && !p.inLAN(dst)) { // the former gateway may already have translated the destination to a LAN address
-		g.count.badPacket.Add(1)
+	if !ok || (e.allowed.lookup(dst) != p && !p.inLAN(dst)) { // the former gateway may already have translated the destination to a LAN address
+		e.count.badPacket.Add(1)
 		return false
 	}
-	(&transmitter{g: g}).sendRun(p, [][]byte{withRoom(pkt)}, []int{len(pkt)}, g.now())
+	(&transmitter{engine: e}).sendRun(p, [][]byte{withRoom(pkt)}, []int{len(pkt)}, e.now())
 	return true
 }
 
 // DeliverFrom is like Deliver, for a packet from the gateway that has just transferred the device. A connection that the device
 // opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
-func (g *Gateway) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
+func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
-	if p := g.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !g.routes.policy.Load().IsDevice(parsed.Src) {
-		if p.flows.PinOf(&parsed, filter.ToDevice, g.now()).Exit == 0 {
-			g.routes.exits.Load().pinToSender(&p.flows, &parsed, from, g.now())
+	if p := e.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !e.routes.policy.Load().IsDevice(parsed.Src) {
+		if p.flows.PinOf(&parsed, filter.ToDevice, e.now()).Exit == 0 {
+			e.routes.exits.Load().pinToSender(&p.flows, &parsed, from, e.now())
 		}
 	}
-	return g.Deliver(k, packet)
+	return e.Deliver(k, packet)
 }
 
 // Keepalive sends an empty message to the device now, if there are keys. A device always sends to the gateway from which it last
 // received a message. A late packet from its former gateway can thus make the device roam back there, and the keepalive undoes that.
 // While a takeover is unconfirmed, one message is sent under each key.
-func (g *Gateway) Keepalive(k Key) {
-	if p := g.peer(k); p != nil {
-		g.sendKeepalive(p)
+func (e *Engine) Keepalive(k Key) {
+	if p := e.peer(k); p != nil {
+		e.sendKeepalive(p)
 	}
 }
 
 // CancelInitiate stops the retransmissions started by Initiate. Call it when the device's own gateway turns out to be available.
 // It does nothing if this gateway has keys for the device.
-func (g *Gateway) CancelInitiate(k Key) {
-	p := g.peer(k)
+func (e *Engine) CancelInitiate(k Key) {
+	p := e.peer(k)
 	if p != nil && p.current.Load() == nil {
-		g.Drop(k)
+		e.Drop(k)
 	}
 }
 
@@ -187,54 +187,54 @@ const (
 // Rehandshake does not wait for RekeyTimeout after our last initiation. A device keeps only one handshake, so another gateway's
 // initiation may have replaced ours. The argument "lead" is how far the other gateway's clock may be ahead. It is added to the
 // timestamp, because the device ignores an initiation that is older than the last one it accepted.
-func (g *Gateway) Rehandshake(k Key, lead time.Duration) {
-	p := g.peer(k)
+func (e *Engine) Rehandshake(k Key, lead time.Duration) {
+	p := e.peer(k)
 	if p == nil {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	at := p.endpoint.Load()
-	if at == nil || p.paused.Load() || g.now()-time.Duration(p.sentHandshake.Load()) < rehandshakeTimeout {
+	if at == nil || p.paused.Load() || e.now()-time.Duration(p.sentHandshake.Load()) < rehandshakeTimeout {
 		return
 	}
 	p.sentHandshake.Store(0)
-	p.attempts, p.sent = 0, later(p.sent, stamp(g.cfg.Now().Add(lead)))
-	g.queueInitiation(p, true)
+	p.attempts, p.sent = 0, later(p.sent, stamp(e.cfg.Now().Add(lead)))
+	e.queueInitiation(p, true)
 }
 
 // Recheck tests whether a device with a session is still with this gateway, without pulling it away from another gateway. It sends
 // one initiation, dated just after the last timestamp that this gateway sent. If the device has accepted another gateway's
 // initiation in the meantime, it ignores ours as too old and stays with that gateway. [Activity.KeyAge] shows whether the
 // device has answered.
-func (g *Gateway) Recheck(k Key) {
-	p := g.peer(k)
+func (e *Engine) Recheck(k Key) {
+	p := e.peer(k)
 	if p == nil || p.current.Load() == nil {
 		return
 	}
 	if to := p.endpoint.Load(); to != nil {
-		if m, _, err := g.makeDatedInitiation(p, to, time.Unix(0, 0)); err == nil && g.send([][]byte{m[:]}, to) {
-			g.count.initiationsSent.Add(1)
+		if m, _, err := e.makeDatedInitiation(p, to, time.Unix(0, 0)); err == nil && e.send([][]byte{m[:]}, to) {
+			e.count.initiationsSent.Add(1)
 		}
 	}
 }
 
 // InitiateNow is like Initiate, for a device that was just seen on the given route. It does not wait for RekeyTimeout, because
 // the last initiation may have been sent while the device was off, or has already been answered.
-func (g *Gateway) InitiateNow(k Key, to Route) {
-	if p := g.peer(k); p != nil {
+func (e *Engine) InitiateNow(k Key, to Route) {
+	if p := e.peer(k); p != nil {
 		p.sentHandshake.Store(0)
 	}
-	g.Initiate(k, to)
+	e.Initiate(k, to)
 }
 
 // DeferRenewals sets whether this gateway avoids taking devices away from unreachable gateways. While the flag is set, it does
 // not renew the imported keys of a device that confirmed the takeover and then fell silent. Such a device may now be using an
 // unreachable gateway, and the renewal handshake would pull it back here.
-func (g *Gateway) DeferRenewals(on bool) { g.deferRenewals.Store(on) }
+func (e *Engine) DeferRenewals(on bool) { e.deferRenewals.Store(on) }
 
 // mayRenew reports whether kp, the keys of a takeover, may be replaced now.
-func (g *Gateway) mayRenew(p *peer, kp *keypair, now time.Duration) bool {
+func (e *Engine) mayRenew(p *peer, kp *keypair, now time.Duration) bool {
 	gone := kp.confirmed.Load() && now-time.Duration(p.heard.Load()) > presentWithin
-	return g.mayInitiate(p, now) && !(gone && g.deferRenewals.Load())
+	return e.mayInitiate(p, now) && !(gone && e.deferRenewals.Load())
 }

@@ -82,7 +82,7 @@ type peer struct {
 	schedulePosition
 }
 
-// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. If the gateway is the initiator, it
+// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. If the engine is the initiator, it
 // uses the new keypair at once. If it is the responder, the keypair waits in p.next until the device's first packet arrives.
 // Called with mu held.
 //
@@ -186,9 +186,9 @@ const maxCachedSecrets = 1 << 14
 // power cut, or the device's initiations failed authentication or were steered elsewhere.
 //
 // A cache hit saves one X25519. A forged initiation that names an enrolled device thus costs no more than one with an unknown key.
-// The gateway therefore never has to block a device to protect itself from initiations forged in that device's name.
+// The engine therefore never has to block a device to protect itself from initiations forged in that device's name.
 //
-// The cache keeps the most recently used secrets in two generations. Gateway.Refresh removes deleted devices.
+// The cache keeps the most recently used secrets in two generations. Engine.Refresh removes deleted devices.
 type staticSecretCache struct {
 	mu         sync.Mutex // guards the fields below and what they point to
 	young, old map[Key]*cachedSecret

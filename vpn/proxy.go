@@ -62,39 +62,39 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	header, x := le.Uint32(m), &r.proxy
 	if header == typeProbe || header == typeProbeAnswer {
 		r.sendPassed() // see Flush
-		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) && r.g.handleProbe(m, addrPort(from), now)
+		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) && r.engine.handleProbe(m, addrPort(from), now)
 	}
 	if from != x.sender || header != x.header {
 		x.sender, x.header = from, header
-		x.channel = r.g.channels.numbered(addrPort(from), header>>8, header&directionMask == toProxy)
+		x.channel = r.engine.channels.numbered(addrPort(from), header>>8, header&directionMask == toProxy)
 	}
 	le.PutUint32(m, uint32(m[0]&^directionMask))
 	switch c, kind := x.channel, messageType(m); {
 	case kind == 0:
 		return false
 	case c == nil:
-		return r.g.holdEarly(m, header, r.g.channels.partnerAt(addrPort(from)), now)
+		return r.engine.holdEarly(m, header, r.engine.channels.partnerAt(addrPort(from)), now)
 	case c.AtProxy:
 		r.pass(m, proxyTarget{device: c.device})
 	case kind == typeInitiation:
 		return false
-	case !r.g.awaitsFrom(c.Device, m):
-		r.g.count.passedInVain.Add(1)
+	case !r.engine.awaitsFrom(c.Device, m):
+		r.engine.count.passedInVain.Add(1)
 	case kind == typeTransport:
 		r.transport(m, c.device, now)
 	default:
-		r.g.enqueue(m, c.device)
+		r.engine.enqueue(m, c.device)
 	}
 	return true
 }
 
 // awaitsFrom reports whether the receiver index of a message belongs to device k at this gateway. m must not be an initiation.
-func (g *Gateway) awaitsFrom(k Key, m []byte) bool {
+func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 	if m[0] != typeTransport {
-		p := g.awaitingPeer(m)
+		p := e.awaitingPeer(m)
 		return p != nil && p.key == k
 	}
-	kp := g.indices.get(le.Uint32(m[4:]))
+	kp := e.indices.get(le.Uint32(m[4:]))
 	for kp != nil && kp.peer.key != k {
 		kp = kp.nextSameIndex()
 	}
@@ -104,24 +104,24 @@ func (g *Gateway) awaitsFrom(k Key, m []byte) bool {
 // passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It reports whether
 // the message needs no further handling. m must not be an initiation.
 func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) bool {
-	g, x := r.g, &r.proxy
-	if !g.channels.proxying.Load() {
+	e, x := r.engine, &r.proxy
+	if !e.channels.proxying.Load() {
 		return false
 	}
 	if from != x.source {
-		x.source, x.uplinks = from, g.channels.uplinksOf(addrPort(from))
+		x.source, x.uplinks = from, e.channels.uplinksOf(addrPort(from))
 	}
 	switch {
 	case x.uplinks == uplinks{}:
 		return false
-	case m[0] == typeResponse && g.backupPeers.addressed(m):
+	case m[0] == typeResponse && e.backupPeers.addressed(m):
 		return false
 	case m[0] != typeTransport:
 		r.pass(m, proxyTarget{owners: x.uplinks}) // only a handshake worker can tell which gateway the message is for
-		return g.awaitingPeer(m) == nil
+		return e.awaitingPeer(m) == nil
 	case r.opensHere(m):
 		return false
-	case !g.handleBackupPeerMessage(m, from, now):
+	case !e.handleBackupPeerMessage(m, from, now):
 		r.pass(m, proxyTarget{owners: x.uplinks})
 	}
 	return true
@@ -130,7 +130,7 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 // opensHere reports whether this gateway has the keys of a transport message. The receiver index is not enough, because the
 // owner may have picked an index that is also in use here.
 func (r *receiver) opensHere(m []byte) bool {
-	for kp := r.g.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
+	for kp := r.engine.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
 		if r.spare = append(r.spare[:0], m...); kp.opener.authentic(r.spare) {
 			return true
 		}
@@ -149,36 +149,36 @@ func (r *receiver) pass(m []byte, to proxyTarget) {
 
 // sendPassed sends the current run.
 func (r *receiver) sendPassed() {
-	g, messages, to := r.g, r.proxy.passed, r.proxy.proxyTarget
+	e, messages, to := r.engine, r.proxy.passed, r.proxy.proxyTarget
 	if len(messages) == 0 {
 		return
 	}
 	if to.device != nil {
-		g.count.stripes[r.stripe].passedToDevices.Add(uint64(len(messages)))
-		g.send(messages, to.device)
+		e.count.stripes[r.stripe].passedToDevices.Add(uint64(len(messages)))
+		e.send(messages, to.device)
 	} else {
-		g.count.stripes[r.stripe].passedToOwners.Add(uint64(len(messages)))
+		e.count.stripes[r.stripe].passedToOwners.Add(uint64(len(messages)))
 	}
 	if c := to.owners.inUse; c != nil {
-		g.sendThrough(c, messages)
+		e.sendThrough(c, messages)
 	}
 	if c := to.owners.newest; c != nil && c != to.owners.inUse {
-		g.sendThrough(c, messages)
+		e.sendThrough(c, messages)
 	}
 	r.proxy.passed = messages[:0]
 }
 
 // sendThrough sends messages to the other end of a channel. It modifies their headers, and restores them before it returns.
-func (g *Gateway) sendThrough(c *channel, messages [][]byte) bool {
+func (e *Engine) sendThrough(c *channel, messages [][]byte) bool {
 	header := c.number<<8 | toProxy
 	if c.AtProxy {
 		header = c.number<<8 | toOwner
-		c.passed.Store(int64(g.now()))
+		c.passed.Store(int64(e.now()))
 	}
 	for _, m := range messages {
 		le.PutUint32(m, header|uint32(m[0]))
 	}
-	sent := g.send(messages, c.partner.endpoint.Load())
+	sent := e.send(messages, c.partner.endpoint.Load())
 	for _, m := range messages {
 		le.PutUint32(m, uint32(m[0]&^directionMask))
 	}
@@ -269,20 +269,20 @@ var (
 // OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. To open the
 // first end, pass number 0; this picks a random number, or keeps the number of an existing channel. To open the other end, pass
 // the number that the first call returned. See ReviewChannels for how long a channel stays open.
-func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
-	device, err := g.directEndpoint(c.Addr, c.Local)
+func (e *Engine) OpenChannel(c Channel, number uint32) (uint32, error) {
+	device, err := e.directEndpoint(c.Addr, c.Local)
 	if err != nil {
 		return 0, err
 	}
-	opened := &channel{Channel: c, number: number, partner: g.channels.partner(c.Partner), device: device, needed: g.now()}
+	opened := &channel{Channel: c, number: number, partner: e.channels.partner(c.Partner), device: device, needed: e.now()}
 	if opened.partner == nil {
 		return 0, errNoPartner
 	}
 	if !c.AtProxy {
 		device.src, device.via = c.Local, opened
 	}
-	if number, err = g.channels.open(opened); err == nil && c.AtProxy {
-		g.passEarly(channelID{opened.partner, number, true})
+	if number, err = e.channels.open(opened); err == nil && c.AtProxy {
+		e.passEarly(channelID{opened.partner, number, true})
 	}
 	return number, err
 }
@@ -348,10 +348,10 @@ func (t *channelTable) close(c *channel) {
 // ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes channels
 // that were neither used nor opened within RekeyTimeout, or 3 s more at the owner. Call it about once a second. No lock is held
 // during inUse.
-func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
-	t := g.channels
+func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
+	t := e.channels
 	for _, c := range t.list(devices) {
-		used, now := inUse(c.Channel), g.now()
+		used, now := inUse(c.Channel), e.now()
 		t.mu.Lock()
 		switch {
 		case t.byID[c.id()] != c:
@@ -366,8 +366,8 @@ func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 }
 
 // Channels returns the open channels in no particular order.
-func (g *Gateway) Channels() (open []Channel) {
-	for _, c := range g.channels.list(nil) {
+func (e *Engine) Channels() (open []Channel) {
+	for _, c := range e.channels.list(nil) {
 		open = append(open, c.Channel)
 	}
 	return open
@@ -444,68 +444,68 @@ type partner struct {
 
 // Probe sends a probe to another gateway's WireGuard port at addr, if a probe is due. The argument local is the source address.
 // The caller must call Probe at least once a second. Datagrams from that gateway are accepted only from addr.
-func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
-	p, now := g.channels.partner(id), g.now()
+func (e *Engine) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
+	p, now := e.channels.partner(id), e.now()
 	if p != nil && p.endpoint.Load().addr == addr &&
 		(now-time.Duration(p.answered.Load()) < probeInterval || now-time.Duration(p.probed.Load()) < probeRetry) {
 		return
 	}
-	if at, err := g.directEndpoint(addr, local); err == nil {
-		p = g.channels.setPartner(id, at)
+	if at, err := e.directEndpoint(addr, local); err == nil {
+		p = e.channels.setPartner(id, at)
 		p.probed.Store(int64(now))
-		g.sendProbe(p, typeProbe, p.token[:])
+		e.sendProbe(p, typeProbe, p.token[:])
 	}
 }
 
 // Reaches reports whether another gateway answers probes, so that a channel with it works.
-func (g *Gateway) Reaches(id PartnerID) bool {
-	p := g.channels.partner(id)
-	return p != nil && g.now()-time.Duration(p.answered.Load()) < ProbeTimeout
+func (e *Engine) Reaches(id PartnerID) bool {
+	p := e.channels.partner(id)
+	return p != nil && e.now()-time.Duration(p.answered.Load()) < ProbeTimeout
 }
 
 // Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the data,
 // and waits for the answer.
-func (g *Gateway) Flush(proxy PartnerID) {
-	if !g.Reaches(proxy) {
+func (e *Engine) Flush(proxy PartnerID) {
+	if !e.Reaches(proxy) {
 		return
 	}
-	p, begin := g.channels.partner(proxy), g.now()
-	g.sendProbe(p, typeProbe, p.token[:])
-	for time.Duration(p.answered.Load()) < begin && g.now()-begin < flushTimeout {
+	p, begin := e.channels.partner(proxy), e.now()
+	e.sendProbe(p, typeProbe, p.token[:])
+	for time.Duration(p.answered.Load()) < begin && e.now()-begin < flushTimeout {
 		time.Sleep(time.Millisecond)
 	}
 }
 
 // sendProbe sends a probe or its answer. It ignores the fence, which applies only to messages for devices.
-func (g *Gateway) sendProbe(p *partner, kind uint32, body []byte) {
+func (e *Engine) sendProbe(p *partner, kind uint32, body []byte) {
 	m, to := [][]byte{append(le.AppendUint32(nil, kind), body...)}, p.endpoint.Load()
-	if err := g.cfg.Bind.Send(m, to.Endpoint); sourceRefused(err) {
-		if bare := g.withoutSource(to); bare != nil {
-			_ = g.cfg.Bind.Send(m, bare) // a failure shows in Reaches
+	if err := e.cfg.Bind.Send(m, to.Endpoint); sourceRefused(err) {
+		if bare := e.withoutSource(to); bare != nil {
+			_ = e.cfg.Bind.Send(m, bare) // a failure shows in Reaches
 		}
 	}
 }
 
 // handleProbe handles a probe or its answer, and reports whether it came from a partner.
-func (g *Gateway) handleProbe(m []byte, from netip.AddrPort, now time.Duration) bool {
-	p := g.channels.partnerAt(from)
+func (e *Engine) handleProbe(m []byte, from netip.AddrPort, now time.Duration) bool {
+	p := e.channels.partnerAt(from)
 	switch {
 	case p == nil:
 		return false
 	case le.Uint32(m) == typeProbe:
-		g.sendProbe(p, typeProbeAnswer, m[4:])
+		e.sendProbe(p, typeProbeAnswer, m[4:])
 		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= ProbeTimeout && p.probed.Swap(0) != 0 {
-			g.sendProbe(p, typeProbe, p.token[:]) // our last probe may have arrived before the partner knew us
+			e.sendProbe(p, typeProbe, p.token[:]) // our last probe may have arrived before the partner knew us
 		}
 	case subtle.ConstantTimeCompare(m[4:keepaliveSize], p.token[:]) != 1:
 		return false
 	case len(m) == keepaliveSize:
 		p.answered.Store(int64(now))
-		if g.cfg.Answered != nil {
-			g.cfg.Answered(p.id)
+		if e.cfg.Answered != nil {
+			e.cfg.Answered(p.id)
 		}
 	default:
-		g.echoes.respond(le.Uint32(m[keepaliveSize:]), 0)
+		e.echoes.respond(le.Uint32(m[keepaliveSize:]), 0)
 	}
 	return true
 }

@@ -112,16 +112,16 @@ func (q *lineQuality) take() Quality {
 
 // EchoDevice sends a device that is served here an ICMP echo request, and reports whether the reply arrives before ctx is done. The
 // size is in bytes, from MinEchoSize to Session.MTU. The request and the reply bypass the filter, but not the speed limits.
-func (g *Gateway) EchoDevice(ctx context.Context, k Key, from, to netip.Addr, size int) bool {
-	p := g.peer(k)
+func (e *Engine) EchoDevice(ctx context.Context, k Key, from, to netip.Addr, size int) bool {
+	p := e.peer(k)
 	if p == nil {
 		return false
 	}
 	p.quality.echoes.Add(1)
 	defer p.quality.echoes.Add(-1)
-	mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
+	mtu, responded := e.echoes.exchange(ctx, func(id uint32) {
 		request := withRoom(packet.EchoRequest(from, to, id, size, 0))
-		(&transmitter{g: g}).sendHop(hop{kind: toPeer, peer: p}, [][]byte{request}, []int{size}, g.now())
+		(&transmitter{engine: e}).sendHop(hop{kind: toPeer, peer: p}, [][]byte{request}, []int{size}, e.now())
 	})
 	return responded && mtu == 0
 }

@@ -23,7 +23,7 @@ const bufferSize = 1<<16 - 1 + headerSize + tagSize + paddingMultiple
 
 // receiver is the state of one receiving goroutine.
 type receiver struct {
-	g      *Gateway
+	engine *Engine
 	stripe stripe
 	out    [][]byte         // packets of this batch for the TUN, at offset headerSize
 	super  *tun.BatchWriter // writes the packets in receiver.out; if nil, the TUN's Write method is used
@@ -49,21 +49,21 @@ type receiver struct {
 }
 
 // receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither a
-// datagram nor a temporary resource shortage may stop a gateway.
-func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
-	buffers, sizes, endpoints := makeBuffers(g.batch), make([]int, g.batch), make([]conn.Endpoint, g.batch)
-	r := &receiver{g: g, stripe: g.count.newStripe(), out: make([][]byte, 0, g.batch), super: out}
-	pause := backoff{log: g.cfg.Log}
+// datagram nor a temporary resource shortage may stop an engine.
+func (e *Engine) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
+	buffers, sizes, endpoints := makeBuffers(e.batch), make([]int, e.batch), make([]conn.Endpoint, e.batch)
+	r := &receiver{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, e.batch), super: out}
+	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := receive(buffers, sizes, endpoints)
 		if err != nil {
-			if end, err := g.receiveFailed(ctx, err, &pause); end {
+			if end, err := e.receiveFailed(ctx, err, &pause); end {
 				return err
 			}
 			continue
 		}
 		pause.succeeded()
-		now := g.now()
+		now := e.now()
 		for i := range n {
 			if sizes[i] > 0 { // else endpoints[i] is not set
 				r.datagram(buffers[i], sizes[i], endpoints[i], now)
@@ -75,7 +75,7 @@ func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out
 
 // receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error. If the loop may
 // continue, receiveFailed backs off before it returns.
-func (g *Gateway) receiveFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
+func (e *Engine) receiveFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	var socket net.Error // syscall.Errno implements net.Error too
 	switch {
 	case ctx.Err() != nil:
@@ -83,11 +83,11 @@ func (g *Gateway) receiveFailed(ctx context.Context, err error, pause *backoff) 
 	case errors.Is(err, net.ErrClosed):
 		return true, fmt.Errorf("%w: receive: %w", ErrSocket, err)
 	case !errors.As(err, &socket): // the bind could not parse a datagram
-		g.count.malformed.Add(1)
-		g.cfg.Log.Debug("receive", "error", err)
+		e.count.malformed.Add(1)
+		e.cfg.Log.Debug("receive", "error", err)
 		return false, nil
 	}
-	g.count.receiveErrors.Add(1)
+	e.count.receiveErrors.Add(1)
 	if !pause.failed(ctx, "receive", err) {
 		return true, nil
 	}
@@ -107,18 +107,18 @@ func makeBuffers(n int) [][]byte {
 
 // datagram handles one datagram of the batch, and may overwrite it.
 func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now time.Duration) {
-	g := r.g
+	e := r.engine
 	m := buffer[:size]
 	switch kind := messageType(m); {
 	case kind == 0:
 		if !r.fromPartner(m, from, now) {
-			g.count.malformed.Add(1)
+			e.count.malformed.Add(1)
 		}
 	case kind != typeInitiation && r.passToOwner(m, from, now):
 	case kind == typeTransport:
 		r.transport(m, from, now)
 	default:
-		g.enqueue(m, unmapEndpoint(from))
+		e.enqueue(m, unmapEndpoint(from))
 	}
 }
 
@@ -133,21 +133,21 @@ func unmapEndpoint(ep conn.Endpoint) conn.Endpoint {
 
 // transport opens a transport message in place and routes its packet.
 func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
-	g := r.g
-	kp := g.indices.get(le.Uint32(m[4:]))
+	e := r.engine
+	kp := e.indices.get(le.Uint32(m[4:]))
 	if kp == nil {
 		if r.injected {
-			g.count.unknownIndex.Add(1)
+			e.count.unknownIndex.Add(1)
 			return
 		}
-		if !g.handleBackupPeerMessage(m, from, now) {
-			g.reportUnknownIndex(m, from, now)
+		if !e.handleBackupPeerMessage(m, from, now) {
+			e.reportUnknownIndex(m, from, now)
 		}
 		return
 	}
 	if r.throttles(kp) {
 		r.fair.dropped(costOf(len(m)))
-		g.count.stripes[r.stripe].throttled.Add(1)
+		e.count.stripes[r.stripe].throttled.Add(1)
 		return
 	}
 	kp, result := r.open(kp, m, now)
@@ -156,17 +156,17 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 
 // opened handles the result of decrypting a message: it counts a failure, or routes the packet.
 func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.Endpoint, now time.Duration) {
-	g := r.g
+	e := r.engine
 	switch result {
 	case opened:
 	case erased:
-		g.count.expired.Add(1)
+		e.count.expired.Add(1)
 		return
 	case forged:
-		g.count.forged.Add(1)
+		e.count.forged.Add(1)
 		return
 	case replayed:
-		g.count.replayed.Add(1)
+		e.count.replayed.Add(1)
 		return
 	}
 	if kp != r.run {
@@ -174,7 +174,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 		r.run = kp
 	}
 	if r.reroute != nil && kp.peer.trunk == nil {
-		if to, err := g.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
+		if to, err := e.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
 			from, r.injected = to, false
 		}
 	}
@@ -183,15 +183,15 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	r.fair.served(kp.peer, costOf(len(m)))
 	r.bytes += uint64(len(m))
 	if !kp.confirmed.Load() {
-		g.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
+		e.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
 	}
-	if len(m) == keepaliveSize || (kp.peer.trunk != nil && g.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize])) {
+	if len(m) == keepaliveSize || (kp.peer.trunk != nil && e.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize])) {
 		return
 	}
 	r.data = true
 	if t := kp.peer.trunk; t != nil {
 		r.fromTrunk(t, m, now)
-	} else if s := kp.peer.upload.Load(); s == nil || g.withinLimit(s, m[headerSize:len(m)-tagSize], now) {
+	} else if s := kp.peer.upload.Load(); s == nil || e.withinLimit(s, m[headerSize:len(m)-tagSize], now) {
 		r.fromPeer(kp.peer, m, now)
 	}
 }
@@ -223,41 +223,41 @@ func (r *receiver) finishRun(now time.Duration) {
 	case r.run == nil:
 		return
 	case r.run.peer.trunk != nil:
-		r.g.heardTrunk(r.run.peer, r.data, now)
+		r.engine.heardTrunk(r.run.peer, r.data, now)
 	default:
 		r.heardDevice(now)
 	}
 	if r.offload != nil {
 		r.offload.Heard(r.from)
 	}
-	r.run.opener.mu.countWaits(&r.g.count.lockWaits)
+	r.run.opener.mu.countWaits(&r.engine.count.lockWaits)
 	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false
 }
 
 func (r *receiver) heardDevice(now time.Duration) {
-	g, kp, p := r.g, r.run, r.run.peer
-	g.count.stripes[r.stripe].rxPackets.Add(r.count)
-	g.count.stripes[r.stripe].rxBytes.Add(r.bytes)
+	e, kp, p := r.engine, r.run, r.run.peer
+	e.count.stripes[r.stripe].rxPackets.Add(r.count)
+	e.count.stripes[r.stripe].rxBytes.Add(r.bytes)
 	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.rxBytes.Add(r.bytes)
 	if at := p.endpoint.Load(); at == nil || !at.answers(r.from, now) {
-		g.endpointChanged(kp, newEndpoint(unmapEndpoint(r.from)), r.injected)
+		e.endpointChanged(kp, newEndpoint(unmapEndpoint(r.from)), r.injected)
 	}
 	p.heard.Store(int64(now))
 	if int64(now) >= p.quality.due.Load() {
 		p.settleGaps(now)
 	}
-	g.reportHeard(p, now)
-	g.imports.noteAccepted(kp)
-	g.dueFlows.note(p)
+	e.reportHeard(p, now)
+	e.imports.noteAccepted(kp)
+	e.dueFlows.note(p)
 	p.timers.anyReceived()
 	if r.data {
 		if at := p.timers.dataReceived(now); at != 0 {
-			g.schedule.at(p, at)
+			e.schedule.at(p, at)
 		}
 	}
 	if current := p.current.Load(); current != nil && current.initiator && now-current.created > rekeyOnReceive && !p.rekeyRequested.Swap(true) {
-		g.requestHandshake(p, now)
+		e.requestHandshake(p, now)
 	}
 }
 
@@ -273,8 +273,8 @@ func (r *receiver) flush(now time.Duration) {
 		return
 	}
 	if err := r.write(); err != nil && !errors.Is(err, os.ErrClosed) {
-		r.g.count.writeErrors.Add(1)
-		r.g.cfg.Log.Debug("write to TUN", "error", err)
+		r.engine.count.writeErrors.Add(1)
+		r.engine.cfg.Log.Debug("write to TUN", "error", err)
 	}
 	clear(r.out)
 	r.out = r.out[:0]
@@ -285,8 +285,8 @@ func (r *receiver) write() (err error) {
 	if r.super != nil {
 		return r.super.Write(r.out, headerSize)
 	}
-	for packets := range slices.Chunk(r.out, max(r.g.tun().BatchSize(), r.g.batch)) {
-		if _, e := r.g.tun().Write(packets, headerSize); e != nil {
+	for packets := range slices.Chunk(r.out, max(r.engine.tun().BatchSize(), r.engine.batch)) {
+		if _, e := r.engine.tun().Write(packets, headerSize); e != nil {
 			err = e
 		}
 	}
@@ -338,46 +338,46 @@ func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, no
 
 // ExpectUnknown suspends the rate limits for Config.Unknown for the duration d. During that time, Config.Unknown must limit its
 // own work.
-func (g *Gateway) ExpectUnknown(d time.Duration) {
-	g.unknownIndices.mu.Lock()
-	defer g.unknownIndices.mu.Unlock()
-	g.unknownIndices.lifted = g.now() + d
+func (e *Engine) ExpectUnknown(d time.Duration) {
+	e.unknownIndices.mu.Lock()
+	defer e.unknownIndices.mu.Unlock()
+	e.unknownIndices.lifted = e.now() + d
 }
 
 // reportUnknownIndex passes a transport message with an unknown receiver index to Config.Unknown.
-func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Duration) {
-	g.count.unknownIndex.Add(1)
-	if g.cfg.Unknown == nil {
+func (e *Engine) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Duration) {
+	e.count.unknownIndex.Add(1)
+	if e.cfg.Unknown == nil {
 		return
 	}
 	addr := addrPort(from)
-	if !g.unknownIndices.allow(addr, g.behindBalancer.Load(), now) {
-		g.count.unknownIndexDropped.Add(1)
+	if !e.unknownIndices.allow(addr, e.behindBalancer.Load(), now) {
+		e.count.unknownIndexDropped.Add(1)
 		return
 	}
-	if !g.isTrunkAddr(addr) { // a message from a trunk address uses the trunk's former keys, and is not from a device
-		g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
+	if !e.isTrunkAddr(addr) { // a message from a trunk address uses the trunk's former keys, and is not from a device
+		e.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
 	}
 }
 
 // reportUnknownResponse passes the source of an unsolicited response to Config.UnknownResponse. It ignores other message types.
-func (g *Gateway) reportUnknownResponse(m []byte, from conn.Endpoint) {
-	if g.cfg.UnknownResponse == nil || messageType(m) != typeResponse {
+func (e *Engine) reportUnknownResponse(m []byte, from conn.Endpoint) {
+	if e.cfg.UnknownResponse == nil || messageType(m) != typeResponse {
 		return
 	}
-	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(addr, g.behindBalancer.Load(), g.now()) {
-		g.cfg.UnknownResponse(addr)
+	if addr := addrPort(from); e.identities.addressed(m) && e.unknownIndices.allow(addr, e.behindBalancer.Load(), e.now()) {
+		e.cfg.UnknownResponse(addr)
 	}
 }
 
 // WatchUnknownSources registers f to receive the source addresses of two kinds of messages: handshakes for an unknown key, and
 // keepalives with an unknown index. Such messages may come from backup peers that are configured for another gateway, which formerly
-// had this gateway's address. The sources may be forged, and calls are not rate-limited. f must not block or call the Gateway. A nil
+// had this gateway's address. The sources may be forged, and calls are not rate-limited. f must not block or call the Engine. A nil
 // f ends the watch.
-func (g *Gateway) WatchUnknownSources(f func(from netip.AddrPort)) { g.unknownSourceWatch.Store(&f) }
+func (e *Engine) WatchUnknownSources(f func(from netip.AddrPort)) { e.unknownSourceWatch.Store(&f) }
 
-func (g *Gateway) reportUnknownSource(from conn.Endpoint) {
-	if f := g.unknownSourceWatch.Load(); f != nil && *f != nil {
+func (e *Engine) reportUnknownSource(from conn.Endpoint) {
+	if f := e.unknownSourceWatch.Load(); f != nil && *f != nil {
 		(*f)(addrPort(from))
 	}
 }
@@ -387,15 +387,15 @@ func (g *Gateway) reportUnknownSource(from conn.Endpoint) {
 //
 // If the message is authentic and not a replay, it counts as having arrived on the route that reroute returns for its device. If
 // reroute is nil or returns the zero Route, the device's route is unchanged.
-func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Key) Route) {
-	ep, err := g.parseEndpoint(addr)
+func (e *Engine) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Key) Route) {
+	ep, err := e.parseEndpoint(addr)
 	if err != nil || messageType(m) != typeTransport || len(m) > bufferSize {
-		g.count.malformed.Add(1)
+		e.count.malformed.Add(1)
 		return
 	}
-	g.count.transportInjected.Add(1)
-	now := g.now()
-	r := &receiver{g: g, injected: true, reroute: reroute}
+	e.count.transportInjected.Add(1)
+	now := e.now()
+	r := &receiver{engine: e, injected: true, reroute: reroute}
 	m = bytes.Clone(m)
 	r.transport(m, ep, now)
 	r.flush(now)

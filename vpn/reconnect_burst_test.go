@@ -13,10 +13,10 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// OpenInitiation returns what g would pass to its SteerFunc for the initiation m, but does not refuse replays.
-func (g *Gateway) OpenInitiation(tb testing.TB, m []byte) []byte {
+// OpenInitiation returns what e would pass to its SteerFunc for the initiation m, but does not refuse replays.
+func (e *Engine) OpenInitiation(tb testing.TB, m []byte) []byte {
 	tb.Helper()
-	id := g.identities.of(m)
+	id := e.identities.of(m)
 	in, err := id.openInitiation(m)
 	if err != nil {
 		tb.Fatal(err)
@@ -69,23 +69,23 @@ func TestInjectedInitiation(t *testing.T) {
 
 // FuzzInject checks that no injected message confirms a session, and that none is answered without the mac1 of a cluster key.
 func FuzzInject(f *testing.F) {
-	g := idle(f)
-	g.cfg.Bind = discardBind{g.cfg.Bind}
-	g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
-	k := newScriptedDevice(f, g)
-	opened := g.OpenInitiation(f, k.initiation(f).message())
+	e := idle(f)
+	e.cfg.Bind = discardBind{e.cfg.Bind}
+	e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
+	k := newScriptedDevice(f, e)
+	opened := e.OpenInitiation(f, k.initiation(f).message())
 	for _, seed := range [][]byte{nil, opened[:initiationSize], flip(opened, 0), flip(opened, 120), flip(opened, 150), append(opened, 0)} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		before, unchanged := g.Stats().ResponsesSent, bytes.Clone(b)
-		g.Inject(k.public, b, Route{Addr: intruder.AddrPort})
-		if d := g.takeHandshake(); d != nil {
-			g.handleHandshake(d)
+		before, unchanged := e.Stats().ResponsesSent, bytes.Clone(b)
+		e.Inject(k.public, b, Route{Addr: intruder.AddrPort})
+		if d := e.takeHandshake(); d != nil {
+			e.handleHandshake(d)
 		}
-		valid := len(b) == OpenedInitiationSize && g.identities.addressed(b[:initiationSize])
-		if (g.Stats().ResponsesSent > before && !valid) || g.Count() != 0 || !bytes.Equal(b, unchanged) {
-			t.Fatalf("%+v", g.Stats())
+		valid := len(b) == OpenedInitiationSize && e.identities.addressed(b[:initiationSize])
+		if (e.Stats().ResponsesSent > before && !valid) || e.Count() != 0 || !bytes.Equal(b, unchanged) {
+			t.Fatalf("%+v", e.Stats())
 		}
 	})
 }
@@ -218,7 +218,7 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			private, _ := vpntest.NewKey()
 			gatewayKey, public := vpntest.NewKey()
-			g, err := New(Config{
+			e, err := New(Config{
 				PrivateKey: private, GatewayKey: gatewayKey, TUN: vpntest.NewTUN(0),
 				Bind:   vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
 				Lookup: func(k Key) (Device, bool) { return Device{Key: k}, true },
@@ -226,34 +226,34 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			defer g.Close()
-			k := newScriptedDevice(t, g)
+			defer e.Close()
+			k := newScriptedDevice(t, e)
 			if k.to, k.secret, err = k.newRemote(public); err != nil {
 				t.Fatal(err)
 			}
 			if c.trunk {
-				g.SetTrunks(Trunk{ID: PartnerID{1}, Key: k.public, Alive: true, Addrs: []netip.AddrPort{intruder.AddrPort}})
+				e.SetTrunks(Trunk{ID: PartnerID{1}, Key: k.public, Alive: true, Addrs: []netip.AddrPort{intruder.AddrPort}})
 			}
-			out := &recorder{Bind: g.cfg.Bind}
-			g.cfg.Bind = out
-			g.SetGatewayDown(c.gatewayDown)
-			g.DeferBackupPeers()
-			g.enqueue(k.initiation(t).message(), intruder)
+			out := &recorder{Bind: e.cfg.Bind}
+			e.cfg.Bind = out
+			e.SetGatewayDown(c.gatewayDown)
+			e.DeferBackupPeers()
+			e.enqueue(k.initiation(t).message(), intruder)
 			if c.loaded {
-				g.handshakes.loadedUntil = g.now() + time.Minute
+				e.handshakes.loadedUntil = e.now() + time.Minute
 			}
 
 			ctx, cancel := context.WithCancel(t.Context())
 			var group errgroup.Group
-			group.Go(func() error { return g.handshakeWorker(ctx) })
+			group.Go(func() error { return e.handshakeWorker(ctx) })
 			var waited time.Duration
 			for synctest.Wait(); out.count.Load() == 0 && waited < 2*maxDeferral; synctest.Wait() {
 				if waited < c.backlog {
-					g.DeferBackupPeers()
+					e.DeferBackupPeers()
 				}
 				time.Sleep(deferTime / 2)
 				if waited += deferTime / 2; waited%RekeyTimeout == 0 {
-					g.enqueue(k.initiation(t).message(), intruder)
+					e.enqueue(k.initiation(t).message(), intruder)
 				}
 			}
 			cancel()

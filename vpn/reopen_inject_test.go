@@ -11,11 +11,11 @@ import (
 
 // TestInjectWhileReopening opens what another gateway has received while the TUN is being replaced; it is for -race.
 func TestInjectWhileReopening(t *testing.T) {
-	g := idle(t)
-	_, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
+	e := idle(t)
+	_, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	done := make(chan error)
-	go func() { done <- g.Run(t.Context()) }()
-	g.tun().Close()
+	go func() { done <- e.Run(t.Context()) }()
+	e.tun().Close()
 	if err := <-done; !errors.Is(err, ErrTUN) {
 		t.Fatal(err)
 	}
@@ -25,17 +25,17 @@ func TestInjectWhileReopening(t *testing.T) {
 	start := make(chan struct{})
 	both.Go(func() {
 		<-start
-		g.InjectTransport(m, deviceAddr, nil)
+		e.InjectTransport(m, deviceAddr, nil)
 	})
 	both.Go(func() {
 		<-start
-		if err := g.Reopen(vpntest.NewTUN(0)); err != nil {
+		if err := e.Reopen(vpntest.NewTUN(0)); err != nil {
 			t.Error(err)
 		}
 	})
 	close(start)
 	both.Wait()
-	if n := g.Stats().RxPackets; n != 1 {
+	if n := e.Stats().RxPackets; n != 1 {
 		t.Errorf("%d messages opened", n)
 	}
 }

@@ -140,18 +140,18 @@ func TestPassingTroubleIsNoFailure(t *testing.T) {
 	})
 }
 
-func TestReopenIsForFailedGateways(t *testing.T) {
+func TestReopenIsForFailedEngines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
 		bind := w.net.Bind(inner4)
-		g, err := vpn.New(vpn.Config{PrivateKey: w.private, Port: 7, Bind: bind, TUN: vpntest.NewTUN(0), Lookup: w.lookup})
+		e, err := vpn.New(vpn.Config{PrivateKey: w.private, Port: 7, Bind: bind, TUN: vpntest.NewTUN(0), Lookup: w.lookup})
 		if err != nil {
 			t.Fatal(err)
 		}
 		refused := func(when string, want error) {
 			t.Helper()
 			dev := vpntest.NewTUN(0)
-			if err := g.Reopen(dev); err == nil || (want != nil && !errors.Is(err, want)) {
+			if err := e.Reopen(dev); err == nil || (want != nil && !errors.Is(err, want)) {
 				t.Errorf("Reopen %s: %v", when, err)
 			}
 			if _, err := dev.Write([][]byte{{}}, 0); !errors.Is(err, os.ErrClosed) {
@@ -159,7 +159,7 @@ func TestReopenIsForFailedGateways(t *testing.T) {
 			}
 		}
 		refused("before Run", nil)
-		done := run(func() error { return g.Run(t.Context()) })
+		done := run(func() error { return e.Run(t.Context()) })
 		synctest.Wait()
 		refused("while running", nil)
 		bind.Close()
@@ -172,10 +172,10 @@ func TestReopenIsForFailedGateways(t *testing.T) {
 		}
 		refused("while the port is taken", syscall.EADDRINUSE)
 		other.Close()
-		if err := g.Reopen(vpntest.NewTUN(0)); err != nil {
+		if err := e.Reopen(vpntest.NewTUN(0)); err != nil {
 			t.Fatal(err)
 		}
-		if err := g.Close(); err != nil {
+		if err := e.Close(); err != nil {
 			t.Fatal(err)
 		}
 		if _, _, err := other.Open(7); err != nil {

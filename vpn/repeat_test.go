@@ -112,13 +112,13 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
 			s := newSparePeer(t)
-			s.to, s.secret, _ = s.id.newRemote(s.g.identities.current().public)
+			s.to, s.secret, _ = s.id.newRemote(s.engine.identities.current().public)
 			copies := [][]byte{s.deliver(s.initiation(0), router)}
-			p := s.g.peer(s.device.Key)
+			p := s.engine.peer(s.device.Key)
 			for range 2 {
-				s.g.RepeatResponse(s.device.Key, Route{Addr: rebooted})
+				s.engine.RepeatResponse(s.device.Key, Route{Addr: rebooted})
 				s.wait(repeatWait)
-				s.g.fireTimers(p, s.g.now())
+				s.engine.fireTimers(p, s.engine.now())
 				copies = append(copies, s.received)
 			}
 			used := map[Key]bool{}
@@ -133,16 +133,16 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 				if kp := p.current.Load(); kp == nil || kp.local != le.Uint32(copies[taken[0]][4:]) {
 					t.Fatalf("%v: after copy %d the gateway does not use the first keys", taken, i)
 				}
-				if q, ok := s.g.initiations.take(); ok {
-					s.g.initiate(q)
+				if q, ok := s.engine.initiations.take(); ok {
+					s.engine.initiate(q)
 				}
-				if sent := int(s.g.Stats().InitiationsSent); sent != len(used)-1 {
+				if sent := int(s.engine.Stats().InitiationsSent); sent != len(used)-1 {
 					t.Fatalf("%v: %d initiations after copy %d", taken, sent, i)
 				}
 			}
-			s.g.Drop(s.device.Key)
+			s.engine.Drop(s.device.Key)
 			for i, m := range copies {
-				if s.g.indices.get(le.Uint32(m[4:])) != nil {
+				if s.engine.indices.get(le.Uint32(m[4:])) != nil {
 					t.Errorf("%v: the keys of copy %d outlive the session", taken, i)
 				}
 			}

@@ -17,122 +17,122 @@ var (
 // handleInitiation answers an initiation or steers it to another gateway. The cheapest checks come first: one X25519 decrypts
 // it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519 operations of the
 // response. An injected initiation costs only these three.
-func (g *Gateway) handleInitiation(d *handshakeMessage) {
+func (e *Engine) handleInitiation(d *handshakeMessage) {
 	m, injected := d.message(), d.injected != nil
-	id, in, err := g.openInitiation(d)
+	id, in, err := e.openInitiation(d)
 	if err != nil {
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	generation := g.generation.Load()
-	device, ok := g.cfg.Lookup(in.device)
+	generation := e.generation.Load()
+	device, ok := e.cfg.Lookup(in.device)
 	if !ok {
-		g.count.unknownDevice.Add(1)
+		e.count.unknownDevice.Add(1)
 		return
 	}
-	p, err := g.authenticate(id, in, device, injected)
+	p, err := e.authenticate(id, in, device, injected)
 	if err != nil {
-		g.refreshIfChanged(in.device, generation)
-		g.countRefused(err)
-		if errors.Is(err, errStale) && g.cfg.Stale != nil {
-			g.cfg.Stale(device, TimeOf(in.verified))
+		e.refreshIfChanged(in.device, generation)
+		e.countRefused(err)
+		if errors.Is(err, errStale) && e.cfg.Stale != nil {
+			e.cfg.Stale(device, TimeOf(in.verified))
 		}
 		return
 	}
 	from := newEndpoint(d.from)
-	if !injected && !g.steer(in, m, from) {
-		g.count.initiationsSteered.Add(1)
-		g.noteUnanswered(p)
-		g.refreshIfChanged(in.device, generation)
+	if !injected && !e.steer(in, m, from) {
+		e.count.initiationsSteered.Add(1)
+		e.noteUnanswered(p)
+		e.refreshIfChanged(in.device, generation)
 		return
 	}
-	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
-		g.count.fenced.Add(1)
+	if e.fenced() { // return before recording the timestamp: the initiation cannot be answered
+		e.count.fenced.Add(1)
 		if !injected {
-			g.noteUnanswered(p)
-			g.refreshIfChanged(in.device, generation)
+			e.noteUnanswered(p)
+			e.refreshIfChanged(in.device, generation)
 		}
 		return
 	}
 	if !injected {
-		g.handshakes.authentic()
+		e.handshakes.authentic()
 	}
-	g.beforeHandshake(in.device)
-	p, response, err := g.acceptInitiation(id, in, p, device, from)
-	g.refreshIfChanged(in.device, generation)
+	e.beforeHandshake(in.device)
+	p, response, err := e.acceptInitiation(id, in, p, device, from)
+	e.refreshIfChanged(in.device, generation)
 	if err != nil {
-		g.countRefused(err)
+		e.countRefused(err)
 		return
 	}
 	p.rxBytes.Add(uint64(len(m)))
-	g.sendResponse(p, response, from)
+	e.sendResponse(p, response, from)
 	if injected && (from.via == nil || from.direct != nil) {
-		g.responded(p, cmp.Or(from.direct, from))
-		g.repeatAtBackupPeer(in.device)
+		e.responded(p, cmp.Or(from.direct, from))
+		e.repeatAtBackupPeer(in.device)
 	} else {
-		g.responded(p, nil)
+		e.responded(p, nil)
 	}
 }
 
-func (g *Gateway) beforeHandshake(device Key) {
-	if g.cfg.BeforeHandshake != nil {
-		g.cfg.BeforeHandshake(device)
+func (e *Engine) beforeHandshake(device Key) {
+	if e.cfg.BeforeHandshake != nil {
+		e.cfg.BeforeHandshake(device)
 	}
 }
 
 // noteUnanswered records an authentic initiation that this gateway does not answer. Its timestamp is not recorded, so its replays
 // get here too. The queue therefore counts at most one such initiation a second for each device as authentic.
-func (g *Gateway) noteUnanswered(p *peer) {
+func (e *Engine) noteUnanswered(p *peer) {
 	p.mu.Lock()
-	g.staticSecrets.put(p)
+	e.staticSecrets.put(p)
 	p.mu.Unlock()
-	if g.staticSecrets.noteUnanswered(p.key, g.now()) {
-		g.handshakes.authentic()
+	if e.staticSecrets.noteUnanswered(p.key, e.now()) {
+		e.handshakes.authentic()
 	}
 }
 
 // openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device decrypted.
-func (g *Gateway) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *incoming, err error) {
+func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *incoming, err error) {
 	m := d.message()
 	if d.injected == nil {
-		id = g.identities.of(m)
+		id = e.identities.of(m)
 		in, err = id.openInitiation(m)
 		return id, in, err
 	}
 	// Nothing is decrypted here, so only mac1 reveals a key that this gateway lacks or has retired.
-	if id = g.identities.named(m); id == nil {
+	if id = e.identities.named(m); id == nil {
 		return nil, nil, errHandshake
 	}
 	return id, d.injected, nil
 }
 
 // steer calls Config.Steer for the authenticated initiation m, and reports whether this gateway responds.
-func (g *Gateway) steer(in *incoming, m []byte, from *endpoint) bool {
+func (e *Engine) steer(in *incoming, m []byte, from *endpoint) bool {
 	opened := in.opened(m)
 	defer clear(opened)
-	return g.cfg.Steer(in.device, from.route(), opened)
+	return e.cfg.Steer(in.device, from.route(), opened)
 }
 
 // countRefused counts an initiation that is not answered.
-func (g *Gateway) countRefused(err error) {
+func (e *Engine) countRefused(err error) {
 	switch {
 	case errors.Is(err, errStale):
-		g.count.staleTimestamp.Add(1)
+		e.count.staleTimestamp.Add(1)
 	case errors.Is(err, errTooFrequent):
-		g.count.tooFrequent.Add(1)
+		e.count.tooFrequent.Add(1)
 	case errors.Is(err, errHandshake), errors.Is(err, errLowOrder):
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 	default:
-		g.cfg.Log.Debug("answer initiation", "error", err)
+		e.cfg.Log.Debug("answer initiation", "error", err)
 	}
 }
 
 // authenticate verifies that an initiation comes from the device it names, and refuses replays and floods. It returns the
 // device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof costs one
 // X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another gateway has verified.
-func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device, injected bool) (p *peer, err error) {
-	if p = g.peer(d.Key); p == nil {
-		p = g.newPeerLazily(d)
+func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injected bool) (p *peer, err error) {
+	if p = e.peer(d.Key); p == nil {
+		p = e.newPeerLazily(d)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -140,31 +140,31 @@ func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device, inje
 		return nil, errDead
 	}
 	if injected {
-		return p, p.checkTimestamp(in.verified, d, g.now())
+		return p, p.checkTimestamp(in.verified, d, e.now())
 	}
 	if err = p.ensureSecret(id); err != nil {
 		return p, err
 	}
 	if in.verified, err = in.openTimestamp(&p.secret); err == nil {
-		err = p.checkTimestamp(in.verified, d, g.now())
+		err = p.checkTimestamp(in.verified, d, e.now())
 	}
 	if err != nil {
-		g.staticSecrets.put(p)
+		e.staticSecrets.put(p)
 	}
 	return p, err
 }
 
 // acceptInitiation creates the keys and the response for an authenticated device.
-func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
-	live := g.addPeer(p)
+func (e *Engine) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
+	live := e.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
 		return nil, nil, errTooFrequent
 	}
-	psk, err := g.recordTimestamp(p, id, in.verified, d)
+	psk, err := e.recordTimestamp(p, id, in.verified, d)
 	if err != nil {
 		return nil, nil, err
 	}
-	local, err := g.indices.reserve()
+	local, err := e.indices.reserve()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -172,38 +172,38 @@ func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d
 	m, k, err := in.respond(p.key, &psk, local)
 	clear(psk[:])
 	if err != nil {
-		g.indices.release(local)
+		e.indices.release(local)
 		return nil, nil, err
 	}
-	if err := g.installNext(p, unanswered, newKeypair(p, id, &k, g.now(), false), m[:], from); err != nil {
+	if err := e.installNext(p, unanswered, newKeypair(p, id, &k, e.now(), false), m[:], from); err != nil {
 		return nil, nil, err
 	}
 	return p, m[:], nil
 }
 
 // sendResponse sends a response unless the session was dropped meanwhile.
-func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
-	if p.dead.Load() || !g.sendHandshake(p, m, to) {
+func (e *Engine) sendResponse(p *peer, m []byte, to *endpoint) {
+	if p.dead.Load() || !e.sendHandshake(p, m, to) {
 		return
 	}
-	g.count.responsesSent.Add(1)
+	e.count.responsesSent.Add(1)
 	p.txBytes.Add(responseSize)
 	p.timers.anySent()
 }
 
 // recordTimestamp records an initiation's timestamp, so that neither this initiation nor an older one is accepted again.
-func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
+func (e *Engine) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
 		return psk, errDead
 	}
-	g.applyDevice(p, d)
-	now := g.now()
+	e.applyDevice(p, d)
+	now := e.now()
 	if err := p.checkTimestamp(ts, d, now); err != nil {
 		return psk, err
 	}
-	if id == g.identities.current() {
+	if id == e.identities.current() {
 		p.noteAnswered(ts)
 	} else {
 		p.noteUnconfirmed(ts) // see SetClusterKeys
@@ -213,119 +213,119 @@ func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d 
 }
 
 // installNext makes kp the next keypair and completes the response m with its macs.
-func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from *endpoint) error {
+func (e *Engine) installNext(p *peer, in incoming, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() || p.lastAnswered() != in.verified || kp.identity.retired.Load() {
-		g.eraseKeypairs(kp)
+		e.eraseKeypairs(kp)
 		return errDead
 	}
-	g.putMACs(p, m)
+	e.putMACs(p, m)
 	kp.responded = kp.created
 	retired := p.install(kp)
 	p.nextTimestamp, p.response = in.verified, &unconfirmedResponse{initiation: in}
-	g.eraseAlternates(p)
+	e.eraseAlternates(p)
 	p.timers.repeat.Store(0)
-	g.indices.put(kp)
-	g.eraseKeypairs(retired[:]...)
+	e.indices.put(kp)
+	e.eraseKeypairs(retired[:]...)
 	p.sentHandshake.Store(int64(kp.created))
 	p.timers.anyReceived()
 	erase := kp.created + eraseAfter
 	p.timers.erase.Store(int64(erase))
-	g.schedule.at(p, g.eraseAt(kp.created+RejectAfterTime))
-	e := p.event(Answered, g.cfg.Now())
-	e.setRoute(from)
-	e.Initiator = false
-	g.events.put(&queuedEvent{Event: e})
+	e.schedule.at(p, e.eraseAt(kp.created+RejectAfterTime))
+	event := p.event(Answered, e.cfg.Now())
+	event.setRoute(from)
+	event.Initiator = false
+	e.events.put(&queuedEvent{Event: event})
 	return nil
 }
 
 // confirmKeypair makes the next keypair the current one: a packet under it proves that the device has the keys.
-func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
+func (e *Engine) confirmKeypair(kp *keypair, from *endpoint) {
 	p := kp.peer
 	if p.trunk != nil {
-		g.confirmTrunk(kp)
+		e.confirmTrunk(kp)
 		return
 	}
 	if !kp.imported.Load() {
-		g.sendLastKeepalive(p, from)
+		e.sendLastKeepalive(p, from)
 	}
 	p.mu.Lock()
 	if !p.dead.Load() && kp.imported.Load() {
-		g.confirmTakeover(p, kp, from)
+		e.confirmTakeover(p, kp, from)
 	}
-	g.chooseAlternate(p, kp)
+	e.chooseAlternate(p, kp)
 	if p.dead.Load() || p.next != kp {
 		p.mu.Unlock()
 		return
 	}
 	if p.current.Load() == nil {
-		g.confirmed.Add(1)
+		e.confirmed.Add(1)
 	}
 	isFirst := kp.opener.minForSuccessor() == 1 // the first message follows the response at once; a later message may not
 	if kp.responded != 0 && isFirst && !p.mayHaveHeldBack(from) {
-		p.quality.noteRoundTrip(g.now() - kp.responded)
+		p.quality.noteRoundTrip(e.now() - kp.responded)
 	}
-	g.eraseKeypairs(p.promote(kp))
+	e.eraseKeypairs(p.promote(kp))
 	p.confirmTimestamp(p.nextTimestamp)
-	g.markConfirmed(p, from)
-	staged := g.takeStaged(p)
+	e.markConfirmed(p, from)
+	staged := e.takeStaged(p)
 	p.mu.Unlock()
-	g.sendStaged(p, staged)
+	e.sendStaged(p, staged)
 }
 
 // markConfirmed records that the device has the current keys and is at the given endpoint, and reports Confirmed. Called with
 // p.mu held.
-func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
-	g.setEndpoint(p, from)
+func (e *Engine) markConfirmed(p *peer, from *endpoint) {
+	e.setEndpoint(p, from)
 	p.timers.complete()
 	p.attempts, p.postponed, p.target, p.candidate = 0, false, nil, nil
-	g.unpausePeer(p)
+	e.unpausePeer(p)
 	p.timers.renew.Store(0)
-	g.schedulePersistent(p, g.now())
+	e.schedulePersistent(p, e.now())
 	p.established = true
-	p.handshake = g.cfg.Now()
+	p.handshake = e.cfg.Now()
 	if p.since.IsZero() {
 		p.since = p.handshake
 	}
-	g.route(p)
-	g.count.confirmed.Add(1)
+	e.route(p)
+	e.count.confirmed.Add(1)
 	current := p.current.Load()
 	current.unreported.Store(true)
-	g.events.put(&queuedEvent{Event: p.event(Confirmed, p.handshake), keys: current})
+	e.events.put(&queuedEvent{Event: p.event(Confirmed, p.handshake), keys: current})
 	p.roamedEvent = nil // later address changes are reported after this event
 }
 
 // endpointChanged handles a message under kp whose source is not the confirmed address. The argument "injected" is true if another
 // gateway received the message and passed it here. The device's NAT may then block traffic from this gateway to that source. So the
 // confirmed address is kept, and a keepalive is sent there to bring the device back to this gateway.
-func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
+func (e *Engine) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	p := kp.peer
 	at := p.endpoint.Load()
 	injected = injected && at != nil
 	switch {
 	case injected && at.addr == from.addr:
 	case kp.imported.Load():
-		g.noteCandidate(p, from)
+		e.noteCandidate(p, from)
 	case !injected:
-		g.roam(p, from)
+		e.roam(p, from)
 	}
 	if injected && at.addr != from.addr {
-		g.sendKeepalive(p)
+		e.sendKeepalive(p)
 	}
 }
 
 // roam sets the device's address to the source of a packet under confirmed keys. If an Initiate handshake is in progress to
 // another address, it restarts at the new address.
-func (g *Gateway) roam(p *peer, from *endpoint) {
+func (e *Engine) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if old := p.endpoint.Load(); p.target != nil && old != nil && old.addr != from.addr && !p.target.leadsTo(from.addr) {
 		p.target = nil
 		p.sentHandshake.Store(0)
-		defer g.requestHandshake(p, g.now())
+		defer e.requestHandshake(p, e.now())
 	}
-	g.moveEndpoint(p, from)
+	e.moveEndpoint(p, from)
 }
 
 // noteCandidate is like roam, but for a message under imported keys. The message may be a replay of a message sent to the former
@@ -334,17 +334,17 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 //
 // The same is done shortly after the imported keys were renewed. The device keeps using the imported keys until it receives a
 // message under the new keys, and it may roam during that time.
-func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
+func (e *Engine) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	old, current := p.endpoint.Load(), p.current.Load()
 	switch {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
-		g.moveEndpoint(p, from)
+		e.moveEndpoint(p, from)
 	case current == nil || (!current.imported.Load() && current.opener.hasAccepted()): // the device uses newer keys: late or replayed
 	default:
-		g.initiateToCandidate(p, from)
+		e.initiateToCandidate(p, from)
 	}
 }
 
@@ -418,7 +418,7 @@ func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 	}
 }
 
-// A NAT may drop a response, so the gateway repeats it on other routes until the device confirms. Each copy has its own
+// A NAT may drop a response, so the engine repeats it on other routes until the device confirms. Each copy has its own
 // ephemeral key, and therefore its own alternate keypair. If the copies were identical, a client that accepts two of them
 // would restart its counter under the same key.
 const (
@@ -444,26 +444,26 @@ func (r *unconfirmedResponse) mayHaveArrived(port uint16) bool {
 
 // RepeatResponse resends the response to the device's last initiation on a direct route, because a NAT may have dropped the
 // first. The copy is sent within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
-func (g *Gateway) RepeatResponse(k Key, to Route) {
-	ep, err := g.directEndpoint(to.Addr, to.Local)
-	p := g.peer(k)
+func (e *Engine) RepeatResponse(k Key, to Route) {
+	ep, err := e.directEndpoint(to.Addr, to.Local)
+	p := e.peer(k)
 	if err != nil || p == nil {
 		return
 	}
-	_, confirmed := g.backupPeers.handshakes(k)
+	_, confirmed := e.backupPeers.handshakes(k)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if r := p.response; r != nil && len(r.sentTo) < maxCopies {
 		r.repeat, r.overtaken = ep, confirmed > r.sent
-		g.scheduleRepeat(p)
+		e.scheduleRepeat(p)
 	}
 }
 
 // repeatAtBackupPeer repeats a direct response at the source port of an unconfirmed initiation from the device's backup peer. A
 // symmetric NAT admits this gateway only at that port. Waiting for the backup peer's keepalive would cost the device a round trip.
-func (g *Gateway) repeatAtBackupPeer(k Key) {
-	from, _ := g.backupPeers.handshakes(k)
-	p := g.peer(k)
+func (e *Engine) repeatAtBackupPeer(k Key) {
+	from, _ := e.backupPeers.handshakes(k)
+	p := e.peer(k)
 	if p == nil || !from.IsValid() {
 		return
 	}
@@ -474,36 +474,36 @@ func (g *Gateway) repeatAtBackupPeer(k Key) {
 	}
 	p.mu.Unlock()
 	if first != nil && first.addr.Addr() == from.Addr() {
-		g.RepeatResponse(k, Route{Addr: from, Local: first.src})
+		e.RepeatResponse(k, Route{Addr: from, Local: first.src})
 	}
 }
 
 // responded records that a copy of the response to p was sent to an endpoint; nil means the route on which the initiation arrived.
-func (g *Gateway) responded(p *peer, to *endpoint) {
+func (e *Engine) responded(p *peer, to *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if r := p.response; r != nil {
-		r.sent, r.sentTo, r.overtaken = g.now(), append(r.sentTo, to), false
-		g.scheduleRepeat(p)
+		r.sent, r.sentTo, r.overtaken = e.now(), append(r.sentTo, to), false
+		e.scheduleRepeat(p)
 	}
 }
 
 // scheduleRepeat sets the timer for the next copy of p's response. Called with p.mu held.
-func (g *Gateway) scheduleRepeat(p *peer) {
+func (e *Engine) scheduleRepeat(p *peer) {
 	r := p.response
 	if len(r.sentTo) == 0 || r.repeat == nil || p.dead.Load() {
 		return
 	}
-	at := g.now()
+	at := e.now()
 	if r.mayHaveArrived(r.repeat.addr.Port()) {
 		at += repeatWait
 	}
 	p.timers.repeat.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 }
 
 // sendRepeat sends the copy that is due, if the device may still wait for it.
-func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
+func (e *Engine) sendRepeat(p *peer, now time.Duration) {
 	p.mu.Lock()
 	r := p.response
 	if r == nil || r.repeat == nil || len(r.sentTo) == 0 || p.next == nil || now-p.next.created >= RekeyTimeout {
@@ -516,60 +516,60 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 		p.timers.held.Store(max(held, int64(now+repeatWait)))
 	}
 	p.mu.Unlock()
-	g.respondAgain(p, to)
-	g.responded(p, to)
-	g.repeatAtBackupPeer(p.key) // this copy may have displaced the copy to the backup peer
+	e.respondAgain(p, to)
+	e.responded(p, to)
+	e.repeatAtBackupPeer(p.key) // this copy may have displaced the copy to the backup peer
 }
 
 // respondAgain sends a copy of the response that p has not confirmed.
-func (g *Gateway) respondAgain(p *peer, to *endpoint) {
-	if m := g.makeAlternate(p); m != nil {
-		g.sendResponse(p, m, to)
+func (e *Engine) respondAgain(p *peer, to *endpoint) {
+	if m := e.makeAlternate(p); m != nil {
+		e.sendResponse(p, m, to)
 	}
 }
 
 // makeAlternate adds an alternate to p's next keypair and returns its response. It returns nil if none is needed or no index is
 // free.
-func (g *Gateway) makeAlternate(p *peer) []byte {
+func (e *Engine) makeAlternate(p *peer) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.response == nil || p.next == nil {
 		return nil
 	}
-	local, err := g.indices.reserve()
+	local, err := e.indices.reserve()
 	if err != nil {
 		return nil
 	}
 	in := p.response.initiation
 	m, k, err := in.respond(p.key, &p.psk, local)
 	if err != nil {
-		g.indices.release(local)
+		e.indices.release(local)
 		return nil
 	}
 	alternate := newKeypair(p, p.next.identity, &k, p.next.created, false)
-	alternate.responded = g.now()
+	alternate.responded = e.now()
 	p.alternates = append(p.alternates, alternate)
-	g.indices.put(alternate)
-	g.putMACs(p, m[:])
+	e.indices.put(alternate)
+	e.putMACs(p, m[:])
 	return m[:]
 }
 
 // chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next keypair. The
 // exception is a device that has already confirmed the keys of another copy of the response. That device has accepted two copies and
 // may use either keypair, so a new handshake is started. Called with p.mu held.
-func (g *Gateway) chooseAlternate(p *peer, kp *keypair) {
+func (e *Engine) chooseAlternate(p *peer, kp *keypair) {
 	switch i := slices.Index(p.alternates, kp); {
 	case i < 0:
 	case p.next != nil:
 		p.next, p.alternates[i] = kp, p.next
 	case !kp.confirmed.Swap(true):
 		p.sentHandshake.Store(0)
-		g.requestHandshake(p, g.now())
+		e.requestHandshake(p, e.now())
 	}
 }
 
 // eraseAlternates erases p's alternate keypairs. Called with p.mu held.
-func (g *Gateway) eraseAlternates(p *peer) {
-	g.eraseKeypairs(p.alternates...)
+func (e *Engine) eraseAlternates(p *peer) {
+	e.eraseKeypairs(p.alternates...)
 	p.alternates = nil
 }

@@ -9,28 +9,28 @@ import (
 // progress. It is for a process whose memory may have been restored from a snapshot, and which therefore cannot know which counters
 // it has used.
 //
-// The gateway still receives under the old keys. A packet to send waits for a handshake, which starts at once. The incarnation
+// The engine still receives under the old keys. A packet to send waits for a handshake, which starts at once. The incarnation
 // changes, so that other gateways export their sessions again.
-func (g *Gateway) RetireKeys() {
-	g.renewIncarnation() // first, so that a concurrent TakeOver either fails or has added its peer
-	for _, k := range g.imports.devices() {
-		g.imports.drop(k)
+func (e *Engine) RetireKeys() {
+	e.renewIncarnation() // first, so that a concurrent TakeOver either fails or has added its peer
+	for _, k := range e.imports.devices() {
+		e.imports.drop(k)
 	}
-	for _, p := range slices.Concat(g.allPeers(), g.trunks.peers()) {
-		g.retirePeer(p)
+	for _, p := range slices.Concat(e.allPeers(), e.trunks.peers()) {
+		e.retirePeer(p)
 	}
 }
 
-func (g *Gateway) renewIncarnation() {
+func (e *Engine) renewIncarnation() {
 	var random [8]byte
 	rand.Read(random[:])
-	g.incarnation.Store(le.Uint64(random[:]))
+	e.incarnation.Store(le.Uint64(random[:]))
 }
 
-func (g *Gateway) retirePeer(p *peer) {
+func (e *Engine) retirePeer(p *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	g.cancelHandshake(p) // a replayed response would give the same keys again
+	e.cancelHandshake(p) // a replayed response would give the same keys again
 	for _, kp := range append([]*keypair{p.current.Load(), p.previous, p.next}, p.alternates...) {
 		if kp != nil {
 			kp.sealer.exhaust()

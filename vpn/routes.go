@@ -41,16 +41,16 @@ func (r *routes) init() {
 // SetFilter replaces the rules; the new rules apply to existing flows too. If hairpin is true, packets between devices pass
 // through the TUN, and therefore through the host's firewall. The flag is ignored for the userspace stack, which cannot send
 // such packets back. Before the first call, all packets pass and hairpin is on.
-func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
-	if dev, ok := g.tun().(interface{ Terminates() bool }); ok && dev.Terminates() {
+func (e *Engine) SetFilter(f *filter.Filter, hairpin bool) {
+	if dev, ok := e.tun().(interface{ Terminates() bool }); ok && dev.Terminates() {
 		hairpin = false
 	}
-	g.routes.policy.Store(&policy{f, hairpin})
+	e.routes.policy.Store(&policy{f, hairpin})
 }
 
 // Guards calls [filter.Filter.Guards] on the current filter. It returns true if there is no filter.
-func (g *Gateway) Guards(p *filter.Packet) bool {
-	f := g.routes.policy.Load().Filter
+func (e *Engine) Guards(p *filter.Packet) bool {
+	f := e.routes.policy.Load().Filter
 	return f == nil || f.Guards(p)
 }
 
@@ -62,16 +62,16 @@ type Owner struct {
 
 // SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes effect. An
 // unpaused local session takes precedence over these routes.
-func (g *Gateway) SetOwners(changes ...Owner) {
+func (e *Engine) SetOwners(changes ...Owner) {
 	last := make(map[netip.Prefix]*trunk, len(changes))
-	r := &g.routes
+	r := &e.routes
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, c := range changes {
 		for _, prefix := range canonical(c.Prefixes) {
 			last[prefix] = nil
 			if c.Gateway != (PartnerID{}) {
-				last[prefix] = g.trunkTo(c.Gateway)
+				last[prefix] = e.trunkTo(c.Gateway)
 			}
 		}
 	}
@@ -82,13 +82,13 @@ func (g *Gateway) SetOwners(changes ...Owner) {
 
 // QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines;
 // it must not block, and must copy what it keeps. To reply at once, it appends an IP packet to the buffer answer and returns the
-// result. To reply later, it returns nil and calls [Gateway.Send].
+// result. To reply later, it returns nil and calls [Engine.Send].
 type QueryFunc func(answer, packet []byte) []byte
 
 // SetResolver sets the resolver's addresses. Packets that devices send to port 53 of these addresses go to the function query
 // instead of the TUN. An empty list disables the resolver.
-func (g *Gateway) SetResolver(addresses []netip.Addr, query QueryFunc) {
-	g.routes.resolver.Store(&resolver{addresses, query})
+func (e *Engine) SetResolver(addresses []netip.Addr, query QueryFunc) {
+	e.routes.resolver.Store(&resolver{addresses, query})
 }
 
 // allowedIPs maps inner addresses to devices (whitepaper §2, cryptokey routing). Readers take no lock.

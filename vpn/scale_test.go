@@ -16,10 +16,10 @@ var (
 	connectedDevices = testenv.Size(2500, 20000)
 )
 
-// crowd is a gateway that knows many devices, of which some connect. Their keys are no points that anybody has a
+// crowd is an engine that knows many devices, of which some connect. Their keys are no points that anybody has a
 // secret of; nothing here needs one.
 type crowd struct {
-	*Gateway
+	*Engine
 	t       *testing.T
 	devices []Device
 }
@@ -36,7 +36,7 @@ func newCrowd(t *testing.T) *crowd {
 		}
 		index[d.Key] = i
 	}
-	g, err := New(Config{
+	e, err := New(Config{
 		PrivateKey: devices[0].Key,
 		Bind:       vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
 		TUN:        vpntest.NewTUN(0),
@@ -48,9 +48,9 @@ func newCrowd(t *testing.T) *crowd {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { g.Close() })
-	g.SetSendDeadline(time.Now().Add(100 * time.Hour))
-	return &crowd{g, t, devices}
+	t.Cleanup(func() { e.Close() })
+	e.SetSendDeadline(time.Now().Add(100 * time.Hour))
+	return &crowd{e, t, devices}
 }
 
 // shake gives every connected device new keys, as its initiation and first packet do.
@@ -160,12 +160,12 @@ func TestScale(t *testing.T) {
 // Among many devices, the keys that expire within a second are erased together, and never early.
 func TestEraseAt(t *testing.T) {
 	const expiry = time.Hour + time.Millisecond
-	var g Gateway
-	if at := g.eraseAt(expiry); at != expiry {
+	var e Engine
+	if at := e.eraseAt(expiry); at != expiry {
 		t.Errorf("among few: %v", at)
 	}
-	g.confirmed.Store(manyDevices)
-	if at, none := g.eraseAt(expiry), g.eraseAt(0); at != time.Hour+time.Second || none != 0 {
+	e.confirmed.Store(manyDevices)
+	if at, none := e.eraseAt(expiry), e.eraseAt(0); at != time.Hour+time.Second || none != 0 {
 		t.Errorf("among many: %v, and %v without keys", at, none)
 	}
 }

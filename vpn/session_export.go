@@ -10,7 +10,7 @@ import (
 	"golang.org/x/crypto/blake2s"
 )
 
-// ErrNoSession means that the gateway has no usable keys for the device.
+// ErrNoSession means that the engine has no usable keys for the device.
 var ErrNoSession = errors.New("no session with that device")
 
 // ErrNoCounterRange means that the session's counters cannot be divided further, so the session needs new keys before it can be
@@ -34,9 +34,9 @@ type keyExport struct {
 	reported atomic.Bool // the successor knows the current minimum counter
 }
 
-// Incarnation is a random number that identifies this Gateway until the process ends or RetireKeys is called. An export is
+// Incarnation is a random number that identifies this Engine until the process ends or RetireKeys is called. An export is
 // made for one incarnation, and others refuse it.
-func (g *Gateway) Incarnation() uint64 { return g.incarnation.Load() }
+func (e *Engine) Incarnation() uint64 { return e.incarnation.Load() }
 
 // Export returns the state that another gateway, the successor, needs to continue a device's confirmed session without a
 // handshake. The second argument is the successor's incarnation.
@@ -52,35 +52,35 @@ func (g *Gateway) Incarnation() uint64 { return g.incarnation.Load() }
 //
 // Export returns ErrNoSession if there are no usable keys or the device is paused. It may also return ErrNoCounterRange and, for
 // a final export only, ErrBusy.
-func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
-	p := g.peer(k)
+func (e *Engine) Export(k Key, to uint64, final bool) ([]byte, error) {
+	p := e.peer(k)
 	if p == nil {
 		return nil, ErrNoSession
 	}
-	now := g.now()
+	now := e.now()
 	p.mu.Lock()
-	s, err := g.exportSession(p, to, final, now)
+	s, err := e.exportSession(p, to, final, now)
 	var staged [][]byte
 	if err == nil && final {
 		p.transferred.Store(true)
-		staged = g.pausePeer(p)
+		staged = e.pausePeer(p)
 		p.reportHeardFrom.Store(int64(now + transferGrace))
 	}
 	p.mu.Unlock()
 	if err != nil {
 		if errors.Is(err, ErrNoCounterRange) {
-			g.requestHandshake(p, now)
+			e.requestHandshake(p, now)
 		}
 		if !final && !p.paused.Load() { // the connections of a sleeping device outlast its keys
-			g.dueFlows.direct(p, to, false)
+			e.dueFlows.direct(p, to, false)
 		}
 		return nil, err
 	}
 	for _, b := range staged {
-		g.forwardOrDrop(p, b[headerSize:])
+		e.forwardOrDrop(p, b[headerSize:])
 	}
-	g.count.exports.Add(1)
-	g.dueFlows.direct(p, to, !final)
+	e.count.exports.Add(1)
+	e.dueFlows.direct(p, to, !final)
 	b := s.encode()
 	s.erase()
 	return b, nil
@@ -88,7 +88,7 @@ func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
 
 // exportSession splits the counters of p's confirmed keypairs; if final, it stops sending under them. Called with p.mu
 // held.
-func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duration) (s exportedSession, err error) {
+func (e *Engine) exportSession(p *peer, to uint64, final bool, now time.Duration) (s exportedSession, err error) {
 	current := p.current.Load()
 	if p.dead.Load() || (p.paused.Load() && !p.transferred.Load()) || current == nil || current.expired(now) {
 		return s, ErrNoSession
@@ -96,7 +96,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 	if final && (p.handshakePending(now) || current.unreported.Load()) { // a Confirmed event after the export would undo the transfer
 		return s, ErrBusy
 	}
-	s = exportedSession{to: to, from: g.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
+	s = exportedSession{to: to, from: e.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
 	if ep := p.endpoint.Load(); ep != nil {
 		s.address = ep.addr
 	}
@@ -107,14 +107,14 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 		if kp.created > current.created || kp.identity != current.identity { // an export starts with the newest keypair and uses one cluster key
 			continue
 		}
-		if pair, ok := g.exportKeypair(kp, to, final, now); ok {
+		if pair, ok := e.exportKeypair(kp, to, final, now); ok {
 			s.pairs[s.n] = pair
 			s.n++
 		} else if kp == current {
 			return s, ErrNoCounterRange
 		}
 	}
-	s.number = g.exported.Add(1)
+	s.number = e.exported.Add(1)
 	return s, nil
 }
 
@@ -124,7 +124,7 @@ func (p *peer) handshakePending(now time.Duration) bool {
 }
 
 // exportKeypair is exportSession for one keypair.
-func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Duration) (exportedKeypair, bool) {
+func (e *Engine) exportKeypair(kp *keypair, to uint64, final bool, now time.Duration) (exportedKeypair, bool) {
 	send, sub, ok := kp.sealer.exportKey(final)
 	receive, there := kp.opener.exportKey()
 	if !ok || !there {
@@ -132,7 +132,7 @@ func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Dur
 	}
 	sh := &keyExport{id: identifyKeys(&send, &receive), to: to}
 	kp.lastExport.Store(sh)
-	g.imports.trackKeypair(kp, sh.id)
+	e.imports.trackKeypair(kp, sh.id)
 	sh.reported.Store(true)
 	return exportedKeypair{
 		id: sh.id, send: send, receive: receive, local: kp.local, remote: kp.sealer.remote,
@@ -144,43 +144,43 @@ func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Dur
 // or the keys expire. Before TakeOver, nothing is sent or accepted under its keys. Import refuses an export that is malformed,
 // too old, meant for another incarnation, or for a device that is not enrolled. It also refuses an export whose counters overlap
 // those of an earlier import. Drop does not remove an import, because the import belongs to another gateway's session.
-func (g *Gateway) Import(export []byte) (Key, error) {
-	h, err := g.parseImport(export)
+func (e *Engine) Import(export []byte) (Key, error) {
+	h, err := e.parseImport(export)
 	if err == nil {
 		var next time.Duration
-		if next, err = g.imports.put(h); err == nil {
+		if next, err = e.imports.put(h); err == nil {
 			if next == h.at { // otherwise an earlier timer is already set
-				wake(g.schedule.wake)
+				wake(e.schedule.wake)
 			}
-			g.count.imports.Add(1)
+			e.count.imports.Add(1)
 			return h.device, nil
 		}
 		h.erase()
 	}
-	g.count.importsRefused.Add(1)
+	e.count.importsRefused.Add(1)
 	return Key{}, fmt.Errorf("import session: %w", err)
 }
 
 // parseImport decodes an export and runs the checks that do not depend on other imports.
-func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
+func (e *Engine) parseImport(export []byte) (*importedSession, error) {
 	s, err := decode(export)
 	if err != nil {
 		return nil, err
 	}
-	if s.to != g.Incarnation() {
+	if s.to != e.Incarnation() {
 		s.erase()
 		return nil, errIncarnation
 	}
-	if _, ok := g.cfg.Lookup(s.device); !ok {
+	if _, ok := e.cfg.Lookup(s.device); !ok {
 		s.erase()
 		return nil, errNotEnrolled
 	}
-	id := g.identities.find(func(id *clusterIdentity) bool { return id.name == s.clusterKey })
+	id := e.identities.find(func(id *clusterIdentity) bool { return id.name == s.clusterKey })
 	if id == nil {
 		s.erase()
 		return nil, errClusterKey
 	}
-	now := g.now()
+	now := e.now()
 	h := &importedSession{exportedSession: s, identity: id}
 	s.erase()
 	for i := range h.pairs[:h.n] {
@@ -193,8 +193,8 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 	return h, nil
 }
 
-// ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Gateway is not running.
-func (g *Gateway) ExpireImports() { g.imports.expire(g.now()) }
+// ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Engine is not running.
+func (e *Engine) ExpireImports() { e.imports.expire(e.now()) }
 
 // Reasons to refuse an import.
 var (
@@ -427,9 +427,9 @@ const minCounterSize = 16 + 8
 // counters to refuse replays of messages that this gateway has received. The first argument is the successor's incarnation.
 // MinCounters calls fn with the changes since the last call, in chunks of at most size bytes. The caller must send the chunks over
 // the same kind of connection as exports. fn must not retain a chunk.
-func (g *Gateway) MinCounters(to uint64, size int, fn func(chunk []byte)) {
+func (e *Engine) MinCounters(to uint64, size int, fn func(chunk []byte)) {
 	chunk := make([]byte, 0, max(size, minCounterSize))
-	for _, m := range g.imports.takeUnreported(to, g.now()) {
+	for _, m := range e.imports.takeUnreported(to, e.now()) {
 		if len(chunk)+minCounterSize > cap(chunk) {
 			fn(chunk)
 			chunk = chunk[:0]
@@ -443,7 +443,7 @@ func (g *Gateway) MinCounters(to uint64, size int, fn func(chunk []byte)) {
 }
 
 // RaiseMinCounters applies a chunk of another gateway's MinCounters. It ignores keys that were not imported.
-func (g *Gateway) RaiseMinCounters(chunk []byte) error {
+func (e *Engine) RaiseMinCounters(chunk []byte) error {
 	if len(chunk)%minCounterSize != 0 {
 		return fmt.Errorf("raise minimum counters: %w", errMalformed)
 	}
@@ -452,7 +452,7 @@ func (g *Gateway) RaiseMinCounters(chunk []byte) error {
 			return fmt.Errorf("raise minimum counters: %w", errMalformed)
 		}
 	}
-	g.imports.raiseMinCounters(chunk)
+	e.imports.raiseMinCounters(chunk)
 	return nil
 }
 

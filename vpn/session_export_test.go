@@ -16,11 +16,11 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// successorOf is another gateway of g's cluster, with those devices; it is not running.
-func successorOf(tb testing.TB, devices *[]Device) *Gateway {
+// successorOf is another gateway of e's cluster, with those devices; it is not running.
+func successorOf(tb testing.TB, devices *[]Device) *Engine {
 	tb.Helper()
-	g := idle(tb)
-	g.cfg.Lookup = func(k Key) (Device, bool) {
+	e := idle(tb)
+	e.cfg.Lookup = func(k Key) (Device, bool) {
 		for _, d := range *devices {
 			if d.Key == k {
 				return d, true
@@ -28,11 +28,11 @@ func successorOf(tb testing.TB, devices *[]Device) *Gateway {
 		}
 		return Device{}, false
 	}
-	return g
+	return e
 }
 
 // exporter is a gateway with one confirmed session, and its successor. far is the device's end.
-func exporter(tb testing.TB) (a, b *Gateway, p *peer, far *keypair) {
+func exporter(tb testing.TB) (a, b *Engine, p *peer, far *keypair) {
 	tb.Helper()
 	devices := new([]Device)
 	a, b = successorOf(tb, devices), successorOf(tb, devices)
@@ -41,7 +41,7 @@ func exporter(tb testing.TB) (a, b *Gateway, p *peer, far *keypair) {
 	return a, b, p, far
 }
 
-func mustExport(tb testing.TB, a, b *Gateway, k Key) []byte {
+func mustExport(tb testing.TB, a, b *Engine, k Key) []byte {
 	tb.Helper()
 	m, err := a.Export(k, b.Incarnation(), false)
 	if err != nil {
@@ -51,13 +51,13 @@ func mustExport(tb testing.TB, a, b *Gateway, k Key) []byte {
 }
 
 // receiveOne opens one message, as from the socket, and reports whether it was accepted.
-func (g *Gateway) receiveOne(m []byte, from netip.AddrPort) bool {
-	before := g.Stats().RxPackets
+func (e *Engine) receiveOne(m []byte, from netip.AddrPort) bool {
+	before := e.Stats().RxPackets
 	m = bytes.Clone(m)
-	r := &receiver{g: g}
-	r.transport(m, &vpntest.Endpoint{AddrPort: from}, g.now())
-	r.flush(g.now())
-	return g.Stats().RxPackets != before
+	r := &receiver{engine: e}
+	r.transport(m, &vpntest.Endpoint{AddrPort: from}, e.now())
+	r.flush(e.now())
+	return e.Stats().RxPackets != before
 }
 
 var deviceAddr = netip.MustParseAddrPort("203.0.113.1:9")
@@ -197,25 +197,25 @@ func TestImportRefusals(t *testing.T) {
 }
 
 func TestNoSessionToExport(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	if _, err := g.Export(Key{1}, 1, true); !errors.Is(err, ErrNoSession) {
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	if _, err := e.Export(Key{1}, 1, true); !errors.Is(err, ErrNoSession) {
 		t.Errorf("unknown device: %v", err)
 	}
 	current := p.current.Swap(nil)
 	p.next = current
 	current.confirmed.Store(false)
-	if _, err := g.Export(p.key, 1, true); !errors.Is(err, ErrNoSession) || p.paused.Load() {
+	if _, err := e.Export(p.key, 1, true); !errors.Is(err, ErrNoSession) || p.paused.Load() {
 		t.Errorf("unconfirmed keys: %v", err)
 	}
 	p.next = nil
 	p.current.Store(current)
 	current.confirmed.Store(true)
-	if _, err := g.Export(p.key, 1, false); err != nil {
+	if _, err := e.Export(p.key, 1, false); err != nil {
 		t.Error(err)
 	}
-	current.created = g.now() - RejectAfterTime
-	if _, err := g.Export(p.key, 1, false); !errors.Is(err, ErrNoSession) {
+	current.created = e.now() - RejectAfterTime
+	if _, err := e.Export(p.key, 1, false); !errors.Is(err, ErrNoSession) {
 		t.Errorf("expired keys: %v", err)
 	}
 }
@@ -274,10 +274,10 @@ func TestImportedKeysExpire(t *testing.T) {
 		a, b, p, _ := exporter(t)
 		go b.Run(t.Context())
 		defer b.Close()
-		known := func(g *Gateway) int {
-			g.imports.mu.Lock()
-			defer g.imports.mu.Unlock()
-			return len(g.imports.records)
+		known := func(e *Engine) int {
+			e.imports.mu.Lock()
+			defer e.imports.mu.Unlock()
+			return len(e.imports.records)
 		}
 		time.Sleep(100 * time.Second)
 		if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
@@ -346,20 +346,20 @@ func TestImportsAreBounded(t *testing.T) {
 
 // TestCollidingIndices has two keypairs with one receiver index, and more in the same slot.
 func TestCollidingIndices(t *testing.T) {
-	g := idle(t)
+	e := idle(t)
 	var fars []*keypair
 	var mine []*keypair
 	for i := range 5 {
-		p, far := live(t, g, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
+		p, far := live(t, e, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 		kp := p.current.Load()
-		g.indices.remove(kp)
-		g.indices.release(kp.local)
+		e.indices.remove(kp)
+		e.indices.release(kp.local)
 		kp.foreignIndex, kp.local = true, 0x12345678
 		if i == 4 {
 			kp.local ^= 1 << 31 // only the slot is the same
 		}
 		far.sealer.remote = kp.local
-		g.indices.put(kp)
+		e.indices.put(kp)
 		fars, mine = append(fars, far), append(mine, kp)
 	}
 	packet := make([]byte, 64)
@@ -372,29 +372,29 @@ func TestCollidingIndices(t *testing.T) {
 		for i := range fars {
 			m := message(i)
 			replays = append(replays, bytes.Clone(m))
-			if !g.receiveOne(m, deviceAddr) || mine[i].opener.top != uint64(round+1) {
+			if !e.receiveOne(m, deviceAddr) || mine[i].opener.top != uint64(round+1) {
 				t.Errorf("round %d: message %d was not accepted", round, i)
 			}
 		}
 	}
 	for i, m := range replays {
-		if g.receiveOne(m, deviceAddr) {
+		if e.receiveOne(m, deviceAddr) {
 			t.Errorf("%d was accepted twice", i)
 		}
 	}
-	if s := g.Stats(); s.Replayed != 15 || s.Forged != 0 || s.BadSource != 0 || s.BadPacket != 0 {
+	if s := e.Stats(); s.Replayed != 15 || s.Forged != 0 || s.BadSource != 0 || s.BadPacket != 0 {
 		t.Errorf("%+v", s)
 	}
 	m := message(1)
 	m[20] ^= 1
-	if g.receiveOne(m, deviceAddr) || g.Stats().Forged != 1 {
+	if e.receiveOne(m, deviceAddr) || e.Stats().Forged != 1 {
 		t.Error("forged")
 	}
 	for n, i := range []int{1, 3, 0, 4, 2} { // in the middle, at the end and the beginning of the chain
-		g.indices.remove(mine[i])
+		e.indices.remove(mine[i])
 		for j := range fars {
 			gone := slices.Contains([]int{1, 3, 0, 4, 2}[:n+1], j)
-			if got := g.receiveOne(message(j), deviceAddr); got == gone {
+			if got := e.receiveOne(message(j), deviceAddr); got == gone {
 				t.Errorf("%d removed, %d: %v", i, j, got)
 			}
 		}
@@ -403,7 +403,7 @@ func TestCollidingIndices(t *testing.T) {
 
 func TestMinCounters(t *testing.T) {
 	a, b, p, far := exporter(t)
-	accept := func(g *Gateway, m []byte) bool { return g.receiveOne(m, deviceAddr) }
+	accept := func(e *Engine, m []byte) bool { return e.receiveOne(m, deviceAddr) }
 	var recorded [][]byte
 	next := func() []byte {
 		m := sealed(t, far, "")
@@ -524,7 +524,7 @@ func (b captureBind) Send(messages [][]byte, to conn.Endpoint) error {
 
 // takenOver is a session at its successor, b, that was exported with two keypairs: the device knows the older one by
 // index 7.
-func takenOver(t *testing.T) (b *Gateway, p *peer, far *keypair, sent *[]sentMessage) {
+func takenOver(t *testing.T) (b *Engine, p *peer, far *keypair, sent *[]sentMessage) {
 	t.Helper()
 	a, b, pa, _ := exporter(t)
 	local, _ := a.indices.reserve()
@@ -746,7 +746,7 @@ func FuzzRaiseMinCounters(f *testing.F) {
 }
 
 // synthetic is n sessions of a.
-func synthetic(b *testing.B, n int) (a, successor *Gateway, keys []Key) {
+func synthetic(b *testing.B, n int) (a, successor *Engine, keys []Key) {
 	devices := make(map[Key]Device)
 	lookup := func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
 	a, successor = idle(b), idle(b)

@@ -22,79 +22,79 @@ const (
 // already exists, the newest keys are used for sending. TakeOver calls Lookup, but otherwise does not block. It returns
 // ErrNoSession if there is no usable import or the device is no longer enrolled; the caller must then fall back to Initiate. The
 // first message from the device is reported as Confirmed, with Event.Imported set.
-func (g *Gateway) TakeOver(k Key, to Route) error {
-	h := g.imports.take(k)
+func (e *Engine) TakeOver(k Key, to Route) error {
+	h := e.imports.take(k)
 	if h == nil {
 		return ErrNoSession
 	}
 	defer h.erase()
-	generation := g.generation.Load()
-	d, ok := g.cfg.Lookup(k)
+	generation := e.generation.Load()
+	d, ok := e.cfg.Lookup(k)
 	if !ok {
 		return ErrNoSession
 	}
-	p := g.peer(k)
+	p := e.peer(k)
 	if p == nil {
-		p = g.addPeer(g.newTakenOverPeer(d))
+		p = e.addPeer(e.newTakenOverPeer(d))
 	}
-	if !g.useImport(p, d, h, to) {
+	if !e.useImport(p, d, h, to) {
 		return ErrNoSession
 	}
-	g.count.takenOver.Add(1)
-	g.refreshIfChanged(k, generation)
-	g.announceTakeover(p)
+	e.count.takenOver.Add(1)
+	e.refreshIfChanged(k, generation)
+	e.announceTakeover(p)
 	return nil
 }
 
 // newTakenOverPeer creates a peer, and defers the X25519 for the static shared secret to its first handshake.
-func (g *Gateway) newTakenOverPeer(d Device) *peer {
+func (e *Engine) newTakenOverPeer(d Device) *peer {
 	p := &peer{staticKey: newStaticKey(d.Key)}
 	p.setDevice(d)
 	return p
 }
 
 // useImport adds the keys of an import to p and reports whether one of them can be used now.
-func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) bool {
-	now := g.now()
+func (e *Engine) useImport(p *peer, d Device, h *importedSession, to Route) bool {
+	now := e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || h.identity.retired.Load() || h.to != g.Incarnation() {
+	if p.dead.Load() || h.identity.retired.Load() || h.to != e.Incarnation() {
 		return false
 	}
-	g.applyDevice(p, d)
+	e.applyDevice(p, d)
 	p.mergeReceived(0, h.received) // use reset number 0, because the export may predate any clock reset
 	p.sent = later(p.sent, h.sent)
 	had := p.current.Load() != nil
 	usable := false
 	for i := range h.pairs[:h.n] {
-		usable = g.useImportedKeypair(p, h.identity, &h.pairs[i], h.created[i], now) || usable
+		usable = e.useImportedKeypair(p, h.identity, &h.pairs[i], h.created[i], now) || usable
 	}
 	current := p.current.Load()
 	if !had && current != nil {
-		g.confirmed.Add(1)
+		e.confirmed.Add(1)
 	}
 	if !usable || current.expired(now) {
-		g.schedule.at(p, now) // p may have been created only for this takeover: let the timer remove it
+		e.schedule.at(p, now) // p may have been created only for this takeover: let the timer remove it
 		return false
 	}
-	g.setTakenOverEndpoint(p, h, to)
-	g.unpausePeer(p)
+	e.setTakenOverEndpoint(p, h, to)
+	e.unpausePeer(p)
 	p.established = true
 	p.heard.Store(int64(now))
-	g.schedulePersistent(p, now)
+	e.schedulePersistent(p, now)
 	p.timers.erase.Store(max(p.timers.erase.Load(), int64(current.created+eraseAfter)))
-	g.route(p)
+	e.route(p)
 	if current.imported.Load() {
-		p.handshake = g.cfg.Now().Add(current.created - now)
-		g.scheduleRenewal(p, now)
+		p.handshake = e.cfg.Now().Add(current.created - now)
+		e.scheduleRenewal(p, now)
 	}
-	g.schedule.at(p, earliest(p.timers.next(), p.nextExpiry()))
+	e.schedule.at(p, earliest(p.timers.next(), p.nextExpiry()))
 	return true
 }
 
 // useImportedKeypair adds an imported keypair to p, or continues in the new counter range if p has the keypair already.
 // It reports whether p uses it. Called with p.mu held.
-func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created, now time.Duration) bool {
+func (e *Engine) useImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created, now time.Duration) bool {
 	if now-created >= RejectAfterTime {
 		return false
 	}
@@ -103,12 +103,12 @@ func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exporte
 	if kp == nil {
 		kp = newImportedKeypair(p, id, from, created, start)
 		retired := p.addKeypair(kp)
-		g.eraseKeypairs(retired)
+		e.eraseKeypairs(retired)
 		if retired == kp { // p has two newer keypairs
 			return false
 		}
-		g.imports.trackKeypair(kp, from.id)
-		g.indices.put(kp) // publish kp last, so that the minimum counter applies to all received messages
+		e.imports.trackKeypair(kp, from.id)
+		e.indices.put(kp) // publish kp last, so that the minimum counter applies to all received messages
 		return true
 	}
 	kp.opener.raiseMinCounter(from.minCounter)
@@ -117,7 +117,7 @@ func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exporte
 	}
 	kp.imported.Store(true)
 	kp.confirmed.Store(false)
-	g.imports.trackKeypair(kp, from.id)
+	e.imports.trackKeypair(kp, from.id)
 	return true
 }
 
@@ -171,15 +171,15 @@ func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 
 // setTakenOverEndpoint sets a device's address after a takeover, unless an address was confirmed here under newer keys. It stops
 // the retransmissions of an earlier Initiate; a response in flight is still accepted. Called with p.mu held.
-func (g *Gateway) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
+func (e *Engine) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if p.endpoint.Load() != nil && !p.current.Load().imported.Load() {
 		return
 	}
 	if !to.Addr.IsValid() {
 		to.Addr = h.address
 	}
-	if ep, err := g.endpointOf(p.key, to); err == nil {
-		g.setEndpoint(p, ep)
+	if ep, err := e.endpointOf(p.key, to); err == nil {
+		e.setEndpoint(p, ep)
 	}
 	p.target, p.candidate = nil, nil
 	p.timers.retransmit.Store(0)
@@ -187,40 +187,40 @@ func (g *Gateway) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 
 // scheduleRenewal schedules a handshake after a takeover, at a pace that the handshake workers can keep up with. Called
 // with p.mu held.
-func (g *Gateway) scheduleRenewal(p *peer, now time.Duration) {
+func (e *Engine) scheduleRenewal(p *peer, now time.Duration) {
 	var at time.Duration
 	for taken := false; !taken; {
-		last := g.lastRenewal.Load()
+		last := e.lastRenewal.Load()
 		at = max(time.Duration(last)+time.Second/renewalRate, now+MinRenewal)
-		taken = g.lastRenewal.CompareAndSwap(last, int64(at))
+		taken = e.lastRenewal.CompareAndSwap(last, int64(at))
 	}
 	at += rand.N(renewalJitter)
 	p.timers.renew.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 }
 
 // renew requests a handshake if p still uses imported keys.
-func (g *Gateway) renew(p *peer, now time.Duration) {
+func (e *Engine) renew(p *peer, now time.Duration) {
 	kp := p.current.Load()
 	if kp == nil || !kp.imported.Load() || p.timers.retransmit.Load() != 0 {
 		return
 	}
 	sent := p.sentHandshake.Load()
-	if g.mayRenew(p, kp, now) && (sent == 0 || now-time.Duration(sent) >= RekeyTimeout) {
-		g.requestHandshake(p, now)
+	if e.mayRenew(p, kp, now) && (sent == 0 || now-time.Duration(sent) >= RekeyTimeout) {
+		e.requestHandshake(p, now)
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !p.dead.Load() {
-		g.scheduleRenewal(p, now)
+		e.scheduleRenewal(p, now)
 	}
 }
 
 // announceTakeover sends an empty message under each imported keypair, the previous keypair first. After that, the device
 // rejects its former gateway's packets under those keys, because their counters are lower.
-func (g *Gateway) announceTakeover(p *peer) {
-	now := g.now()
+func (e *Engine) announceTakeover(p *peer) {
+	now := e.now()
 	var messages [][]byte
 	p.mu.Lock()
 	to, current := p.endpoint.Load(), p.current.Load()
@@ -237,12 +237,12 @@ func (g *Gateway) announceTakeover(p *peer) {
 	if dead || to == nil || len(messages) == 0 {
 		return
 	}
-	if !g.send(messages, to) {
-		g.retryKeepalive(p, now)
+	if !e.send(messages, to) {
+		e.retryKeepalive(p, now)
 		return
 	}
-	g.count.stripes[sharedStripe].txPackets.Add(uint64(len(messages)))
-	g.count.stripes[sharedStripe].txBytes.Add(uint64(keepaliveSize * len(messages)))
+	e.count.stripes[sharedStripe].txPackets.Add(uint64(len(messages)))
+	e.count.stripes[sharedStripe].txBytes.Add(uint64(keepaliveSize * len(messages)))
 	p.txBytes.Add(uint64(keepaliveSize * len(messages)))
 	p.timers.anySent()
 }
@@ -250,20 +250,20 @@ func (g *Gateway) announceTakeover(p *peer) {
 // sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest source address.
 // The message has a higher counter than any packet of the former gateway, so the device rejects such packets from then on. Otherwise
 // a late packet from the former gateway could still make the device roam back.
-func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
+func (e *Engine) sendLastKeepalive(p *peer, to *endpoint) {
 	p.mu.Lock()
 	kp := p.current.Load()
-	if p.dead.Load() || kp == nil || !kp.imported.Load() || !kp.usable(g.now()) {
+	if p.dead.Load() || kp == nil || !kp.imported.Load() || !kp.usable(e.now()) {
 		p.mu.Unlock()
 		return
 	}
 	m, ok := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 	p.mu.Unlock()
-	if !ok || !g.send([][]byte{m}, to) {
+	if !ok || !e.send([][]byte{m}, to) {
 		return
 	}
-	g.count.stripes[sharedStripe].txPackets.Add(1)
-	g.count.stripes[sharedStripe].txBytes.Add(keepaliveSize)
+	e.count.stripes[sharedStripe].txPackets.Add(1)
+	e.count.stripes[sharedStripe].txBytes.Add(keepaliveSize)
 	p.txBytes.Add(keepaliveSize)
 }
 
@@ -272,7 +272,7 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 // may still be running. A device that has moved must confirm the takeover with new keys. One weakness remains. An attacker who
 // forges the known address can confirm the takeover with a replay, if the former gateway never received that message or
 // received it within the last second. Called with p.mu held.
-func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
+func (e *Engine) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
 		return
@@ -285,14 +285,14 @@ func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 			kp.confirmed.Store(true)
 		}
 	}
-	g.setEndpoint(p, from)
-	at := g.cfg.Now()
+	e.setEndpoint(p, from)
+	at := e.cfg.Now()
 	if p.since.IsZero() {
 		p.since = at
 	}
-	e := p.event(Confirmed, at)
-	e.Imported = true
-	g.events.put(&queuedEvent{Event: e})
+	event := p.event(Confirmed, at)
+	event.Imported = true
+	e.events.put(&queuedEvent{Event: event})
 }
 
 const (

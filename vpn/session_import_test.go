@@ -11,7 +11,7 @@ import (
 
 // promoted is a session at b, whose current keys, which the device has just begun to use, are older than the previous
 // ones, which were taken over. far is the device's end of these.
-func promoted(t *testing.T, age time.Duration) (a, b *Gateway, q *peer, far *keypair) {
+func promoted(t *testing.T, age time.Duration) (a, b *Engine, q *peer, far *keypair) {
 	t.Helper()
 	a, b, p, far := exporter(t)
 	q = b.addPeer(b.newTakenOverPeer(Device{Key: p.key, Addresses: p.addresses}))
@@ -89,22 +89,22 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 
 // Pause ends a handshake of Initiate, also one that still waits for a worker, and Unpause does not restart it.
 func TestPauseEndsInitiate(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	g.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
-	g.Pause(p.key)
-	q, ok := g.initiations.take()
-	if _, begun := g.beginInitiation(p, q, Device{Key: p.key}); !ok || begun || p.timers.retransmit.Load() != 0 {
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
+	e.Pause(p.key)
+	q, ok := e.initiations.take()
+	if _, begun := e.beginInitiation(p, q, Device{Key: p.key}); !ok || begun || p.timers.retransmit.Load() != 0 {
 		t.Errorf("a takeover that waited: taken %v, begun %v", ok, begun)
 	}
-	g.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
-	q, _ = g.initiations.take()
-	if _, begun := g.beginInitiation(p, q, Device{Key: p.key}); !begun || p.target == nil {
+	e.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
+	q, _ = e.initiations.take()
+	if _, begun := e.beginInitiation(p, q, Device{Key: p.key}); !begun || p.target == nil {
 		t.Fatal("not begun")
 	}
-	g.Pause(p.key)
-	g.retrySoon(p)
-	g.Unpause(p.key)
+	e.Pause(p.key)
+	e.retrySoon(p)
+	e.Unpause(p.key)
 	if p.target != nil || p.timers.retransmit.Load() != 0 {
 		t.Error("the handshake continues after Unpause")
 	}

@@ -12,32 +12,32 @@ import (
 )
 
 // fresh makes keys for p that are that old; as responder they wait for the device as next. far is the device's end.
-func fresh(tb testing.TB, g *Gateway, p *peer, age time.Duration, initiator bool) (kp, far *keypair) {
+func fresh(tb testing.TB, e *Engine, p *peer, age time.Duration, initiator bool) (kp, far *keypair) {
 	tb.Helper()
-	local, err := g.indices.reserve()
+	local, err := e.indices.reserve()
 	if err != nil {
 		tb.Fatal(err)
 	}
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, g.now()-age, !initiator)
-	kp = newKeypair(p, g.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, g.now()-age, initiator)
+	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, e.now()-age, !initiator)
+	kp = newKeypair(p, e.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, e.now()-age, initiator)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.install(kp)
-	g.indices.put(kp)
+	e.indices.put(kp)
 	return kp, far
 }
 
-func mustImport(tb testing.TB, g *Gateway, export []byte) {
+func mustImport(tb testing.TB, e *Engine, export []byte) {
 	tb.Helper()
-	if _, err := g.Import(export); err != nil {
+	if _, err := e.Import(export); err != nil {
 		tb.Fatal(err)
 	}
 }
 
 // trio is three gateways, the first of which has a confirmed session of p's device.
-func trio(tb testing.TB) (a, b, c *Gateway, p *peer) {
+func trio(tb testing.TB) (a, b, c *Engine, p *peer) {
 	tb.Helper()
 	devices := new([]Device)
 	a, b, c = successorOf(tb, devices), successorOf(tb, devices), successorOf(tb, devices)
@@ -113,4 +113,4 @@ func TestConfirmationIsReportedBeforeFinalExport(t *testing.T) {
 }
 
 // ImportedDevices are the devices of which there are imports.
-func (g *Gateway) ImportedDevices() []Key { return g.imports.devices() }
+func (e *Engine) ImportedDevices() []Key { return e.imports.devices() }

@@ -15,30 +15,30 @@ type Session struct {
 	Since            time.Time      // first confirmation in this gateway, wall clock; zero: none yet
 	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Confirmed        bool           // there are usable keys
-	Initiator        bool           // the gateway started the handshake of the current keys
+	Initiator        bool           // the engine started the handshake of the current keys
 
 	RxRate, TxRate       uint64        // bytes per second, in the last 2 to 4 s
 	UntakenRx, UntakenTx uint64        // the part of RxBytes and TxBytes that TakeUsage has not returned yet
 	LastMessage          time.Duration // the time since the device's last message; Never if this gateway has received none
 	Quality              Quality       // the loss of the last 30 to 60 s, and the latest round trip
-	MTU                  int           // the device's MTU, or the gateway's if that is less
+	MTU                  int           // the device's MTU, or the engine's if that is less
 }
 
 // Sessions returns all sessions in no particular order, including unconfirmed ones and those whose keys have expired.
-func (g *Gateway) Sessions() []Session {
-	now := g.now()
-	live := g.allPeers()
+func (e *Engine) Sessions() []Session {
+	now := e.now()
+	live := e.allPeers()
 	sessions := make([]Session, 0, len(live))
 	for _, p := range live {
-		sessions = append(sessions, g.sessionOf(p, now))
+		sessions = append(sessions, e.sessionOf(p, now))
 	}
 	return sessions
 }
 
 // Session returns the session of one device; the zero value if it has none.
-func (g *Gateway) Session(k Key) Session {
-	if p := g.peer(k); p != nil {
-		return g.sessionOf(p, g.now())
+func (e *Engine) Session(k Key) Session {
+	if p := e.peer(k); p != nil {
+		return e.sessionOf(p, e.now())
 	}
 	return Session{}
 }
@@ -59,14 +59,14 @@ type Activity struct {
 }
 
 // Activity returns the activity of a device. Wall clock steps do not affect it.
-func (g *Gateway) Activity(k Key) Activity {
-	a := Activity{Silence: Never, KeyAge: Never, HasImport: g.imports.has(k)}
-	_, a.HasBackupPeer = g.BackupPeer(k)
-	p := g.peer(k)
+func (e *Engine) Activity(k Key) Activity {
+	a := Activity{Silence: Never, KeyAge: Never, HasImport: e.imports.has(k)}
+	_, a.HasBackupPeer = e.BackupPeer(k)
+	p := e.peer(k)
 	if p == nil {
 		return a
 	}
-	now := g.now()
+	now := e.now()
 	a.Silence, a.RxBytes, a.TxBytes = now-time.Duration(p.heard.Load()), p.rxBytes.Load(), p.txBytes.Load()
 	if kp := p.current.Load(); kp != nil {
 		a.KeyAge, a.Confirmed = now-kp.created, !kp.expired(now)
@@ -77,12 +77,12 @@ func (g *Gateway) Activity(k Key) Activity {
 	return a
 }
 
-func (g *Gateway) sessionOf(p *peer, now time.Duration) Session {
+func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := Session{
 		Device: p.key, Handshake: p.handshake, Since: p.since,
-		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(), Quality: p.quality.current(now), MTU: g.mtuOf(p),
+		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(), Quality: p.quality.current(now), MTU: e.mtuOf(p),
 	}
 	s.UntakenRx, s.UntakenTx, s.LastMessage = s.RxBytes-p.takenRx.Load(), s.TxBytes-p.takenTx.Load(), Never
 	rx, tx, during := p.rate.read(now, ratePeriod, &p.rxBytes, &p.txBytes)
@@ -100,11 +100,11 @@ func (g *Gateway) sessionOf(p *peer, now time.Duration) Session {
 }
 
 // Silences returns Activity.Silence for each device that was heard here, but not within the given time. The caller owns the map.
-func (g *Gateway) Silences(least time.Duration) map[Key]time.Duration {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	silences, now := map[Key]time.Duration{}, g.now()
-	for k, p := range g.peers {
+func (e *Engine) Silences(least time.Duration) map[Key]time.Duration {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	silences, now := map[Key]time.Duration{}, e.now()
+	for k, p := range e.peers {
 		if heard := time.Duration(p.heard.Load()); heard != 0 && now-heard >= least {
 			silences[k] = now - heard
 		}
@@ -113,27 +113,27 @@ func (g *Gateway) Silences(least time.Duration) map[Key]time.Duration {
 }
 
 // Count is the number of devices with usable keys.
-func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
+func (e *Engine) Count() int { return int(e.confirmed.Load()) }
 
-func (g *Gateway) allPeers() []*peer {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	peers := make([]*peer, 0, len(g.peers))
-	for _, p := range g.peers {
+func (e *Engine) allPeers() []*peer {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	peers := make([]*peer, 0, len(e.peers))
+	for _, p := range e.peers {
 		peers = append(peers, p)
 	}
 	return peers
 }
 
-func (g *Gateway) peer(k Key) *peer {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.peers[k]
+func (e *Engine) peer(k Key) *peer {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.peers[k]
 }
 
 // newPeer creates the state of a device. It costs one X25519 unless the secret is cached.
-func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
-	p := g.newPeerLazily(d)
+func (e *Engine) newPeer(d Device, id *clusterIdentity) (*peer, error) {
+	p := e.newPeerLazily(d)
 	if err := p.ensureSecret(id); err != nil {
 		return nil, err
 	}
@@ -141,8 +141,8 @@ func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 }
 
 // newPeerLazily is like newPeer, but leaves the static shared secret to a later ensureSecret unless the secret is cached.
-func (g *Gateway) newPeerLazily(d Device) *peer {
-	kept, _ := g.staticSecrets.get(d.Key)
+func (e *Engine) newPeerLazily(d Device) *peer {
+	kept, _ := e.staticSecrets.get(d.Key)
 	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
 	p.setDevice(d)
 	return p
@@ -159,17 +159,17 @@ func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
 }
 
 // addPeer publishes p. If its device has a peer already, that one is returned instead.
-func (g *Gateway) addPeer(p *peer) *peer {
-	g.mu.Lock()
-	if live := g.peers[p.key]; live != nil && !live.dead.Load() {
-		g.mu.Unlock()
+func (e *Engine) addPeer(p *peer) *peer {
+	e.mu.Lock()
+	if live := e.peers[p.key]; live != nil && !live.dead.Load() {
+		e.mu.Unlock()
 		return live
 	}
-	g.peers[p.key] = p
-	g.mu.Unlock()
-	erase := g.now() + eraseAfter
+	e.peers[p.key] = p
+	e.mu.Unlock()
+	erase := e.now() + eraseAfter
 	p.timers.erase.Store(int64(erase))
-	g.schedule.at(p, erase)
+	e.schedule.at(p, erase)
 	return p
 }
 
@@ -186,19 +186,19 @@ func (p *peer) setDevice(d Device) {
 }
 
 // applyDevice is setDevice for a published peer: it also updates the allowed IPs. Called with p.mu held.
-func (g *Gateway) applyDevice(p *peer, d Device) { g.assignAddresses(p, g.releaseAddresses(p, d)) }
+func (e *Engine) applyDevice(p *peer, d Device) { e.assignAddresses(p, e.releaseAddresses(p, d)) }
 
 // releaseAddresses is the first half of applyDevice: it removes the addresses that p has lost. Called with p.mu held.
-func (g *Gateway) releaseAddresses(p *peer, d Device) (changed bool) {
+func (e *Engine) releaseAddresses(p *peer, d Device) (changed bool) {
 	before, keepalive := p.addresses, p.keepalive
 	p.setDevice(d)
 	if p.keepalive != keepalive {
-		g.schedulePersistent(p, time.Duration(p.heard.Load()))
+		e.schedulePersistent(p, time.Duration(p.heard.Load()))
 	}
 	changed = !slices.Equal(before, p.addresses)
 	if changed && p.routed {
 		lost := slices.DeleteFunc(slices.Clone(before), func(a netip.Prefix) bool { return slices.Contains(p.addresses, a) })
-		g.allowed.remove(p, lost)
+		e.allowed.remove(p, lost)
 	}
 	return changed
 }
@@ -206,86 +206,86 @@ func (g *Gateway) releaseAddresses(p *peer, d Device) (changed bool) {
 // assignAddresses is the second half of applyDevice. If p's addresses have changed, it routes all of them to p, even those that
 // another device has. If they have not changed, it routes only those that no device has. p thus gets back an address that another
 // device had for a while. Called with p.mu held.
-func (g *Gateway) assignAddresses(p *peer, changed bool) {
+func (e *Engine) assignAddresses(p *peer, changed bool) {
 	switch {
 	case !p.routed:
 	case changed:
-		g.allowed.insert(p, p.addresses)
+		e.allowed.insert(p, p.addresses)
 	default:
-		g.allowed.insertFree(p, p.addresses)
+		e.allowed.insertFree(p, p.addresses)
 	}
 }
 
 // route routes the device's addresses to p, even if another peer had them. Called with p.mu held.
-func (g *Gateway) route(p *peer) {
-	g.importedFlows.giveTo(p, g.now()) // do this first, because packets may arrive as soon as the route exists
+func (e *Engine) route(p *peer) {
+	e.importedFlows.giveTo(p, e.now()) // do this first, because packets may arrive as soon as the route exists
 	if p.flows.HasConnections() {      // they may have been lost while the device was elsewhere or out of reach
-		g.tickles.request(func(r *tickleRequest) { r.peers[p] = true })
+		e.tickles.request(func(r *tickleRequest) { r.peers[p] = true })
 	}
 	if !p.routed {
-		p.arrived.Store(int64(g.now()))
+		p.arrived.Store(int64(e.now()))
 	}
 	p.routed = true
-	g.allowed.insert(p, p.addresses)
+	e.allowed.insert(p, p.addresses)
 }
 
 // Refresh applies changes in the store. It looks up the given devices again, or all known devices if none is given. It ends the
 // sessions of removed or disabled devices. Addresses and speed limits apply at once, preshared key changes with the next handshake. A
 // worker whose handshake used an outdated Lookup result repeats the lookup.
-func (g *Gateway) Refresh(keys ...Key) {
-	g.generation.Add(1) // first, so that a worker that adds a device from now on notices it
+func (e *Engine) Refresh(keys ...Key) {
+	e.generation.Add(1) // first, so that a worker that adds a device from now on notices it
 	if len(keys) == 0 {
-		for _, p := range g.allPeers() {
+		for _, p := range e.allPeers() {
 			keys = append(keys, p.key)
 		}
-		keys = append(keys, g.imports.devices()...) // duplicates are harmless
-		keys = append(keys, g.backupPeers.devices()...)
-		keys = append(keys, g.staticSecrets.devices()...)
+		keys = append(keys, e.imports.devices()...) // duplicates are harmless
+		keys = append(keys, e.backupPeers.devices()...)
+		keys = append(keys, e.staticSecrets.devices()...)
 	}
-	g.refresh(keys...)
+	e.refresh(keys...)
 }
 
 // refreshIfChanged looks a device up again if Refresh has been called since a handshake looked the device up. The second argument is
-// the value of g.generation at that lookup. Refresh may have missed the device, because the handshake had not added its session yet.
-func (g *Gateway) refreshIfChanged(k Key, generation uint64) {
-	if g.generation.Load() != generation {
-		g.refresh(k)
+// the value of e.generation at that lookup. Refresh may have missed the device, because the handshake had not added its session yet.
+func (e *Engine) refreshIfChanged(k Key, generation uint64) {
+	if e.generation.Load() != generation {
+		e.refresh(k)
 	}
 }
 
 // refresh looks up the devices and applies the results. It releases old addresses before it assigns new ones, so that an address
 // can move between devices regardless of the order of keys.
-func (g *Gateway) refresh(keys ...Key) {
+func (e *Engine) refresh(keys ...Key) {
 	type refreshed struct {
 		*peer
 		changed bool
 	}
 	var rest []refreshed
 	for _, k := range keys {
-		d, ok := g.cfg.Lookup(k)
+		d, ok := e.cfg.Lookup(k)
 		if !ok {
-			g.imports.drop(k)
-			g.backupPeers.drop(k)
-			if p := g.peer(k); p != nil {
-				g.endSession(p, true)
+			e.imports.drop(k)
+			e.backupPeers.drop(k)
+			if p := e.peer(k); p != nil {
+				e.endSession(p, true)
 			}
-			g.staticSecrets.drop(k) // last, because endSession caches the secret
+			e.staticSecrets.drop(k) // last, because endSession caches the secret
 			continue
 		}
-		p := g.peer(k)
+		p := e.peer(k)
 		if p == nil {
 			continue
 		}
 		p.mu.Lock()
 		if !p.dead.Load() {
-			rest = append(rest, refreshed{p, g.releaseAddresses(p, d)})
+			rest = append(rest, refreshed{p, e.releaseAddresses(p, d)})
 		}
 		p.mu.Unlock()
 	}
 	for _, p := range rest {
 		p.mu.Lock()
 		if !p.dead.Load() {
-			g.assignAddresses(p.peer, p.changed)
+			e.assignAddresses(p.peer, p.changed)
 		}
 		p.mu.Unlock()
 	}
@@ -293,66 +293,66 @@ func (g *Gateway) refresh(keys ...Key) {
 
 // Drop ends a session at once. Call it when another gateway has a newer session. It stops sending, erases the keys, and cancels
 // a call of Initiate whose handshake has not started. An import that was not taken over is kept.
-func (g *Gateway) Drop(k Key) {
-	g.initiations.cancel(k) // cancel first: if an Initiate has already begun, it has a peer, which the next line finds
-	if p := g.peer(k); p != nil {
-		g.endSession(p, true)
+func (e *Engine) Drop(k Key) {
+	e.initiations.cancel(k) // cancel first: if an Initiate has already begun, it has a peer, which the next line finds
+	if p := e.peer(k); p != nil {
+		e.endSession(p, true)
 	}
 }
 
 // endSession ends p, and reports Ended if the session was reported before.
-func (g *Gateway) endSession(p *peer, dropped bool) {
+func (e *Engine) endSession(p *peer, dropped bool) {
 	p.mu.Lock()
 	if p.dead.Load() {
 		p.mu.Unlock()
 		return
 	}
 	if p.established { // queue the event before setting p.dead, so that Ended precedes the events of the next session
-		gone := p.event(Ended, g.cfg.Now())
+		gone := p.event(Ended, e.cfg.Now())
 		gone.Dropped, gone.Initiator = dropped, gone.Initiator || p.handshake.IsZero()
-		g.events.put(&queuedEvent{Event: gone})
-		g.keepUsage(p)
+		e.events.put(&queuedEvent{Event: gone})
+		e.keepUsage(p)
 	}
 	if p.trunk == nil {
-		g.staticSecrets.put(p)
+		e.staticSecrets.put(p)
 	}
 	p.dead.Store(true)
-	g.knownSources.move(p.endpoint.Load(), nil)
+	e.knownSources.move(p.endpoint.Load(), nil)
 	current := p.current.Swap(nil)
 	if current != nil && p.trunk == nil {
-		g.confirmed.Add(-1)
+		e.confirmed.Add(-1)
 	}
-	g.eraseKeypairs(current, p.previous, p.next)
+	e.eraseKeypairs(current, p.previous, p.next)
 	p.previous, p.next = nil, nil
-	g.eraseAlternates(p)
-	g.cancelHandshake(p)
-	g.dropStaged(p)
+	e.eraseAlternates(p)
+	e.cancelHandshake(p)
+	e.dropStaged(p)
 	if p.routed {
 		p.routed = false
-		g.allowed.remove(p, p.addresses)
+		e.allowed.remove(p, p.addresses)
 	}
 	clear(p.secret[:])
 	clear(p.psk[:])
 	clear(p.cookie[:])
 	p.mu.Unlock()
 
-	g.schedule.remove(p)
-	g.mu.Lock()
-	if g.peers[p.key] == p {
-		delete(g.peers, p.key)
+	e.schedule.remove(p)
+	e.mu.Lock()
+	if e.peers[p.key] == p {
+		delete(e.peers, p.key)
 	}
-	g.mu.Unlock()
+	e.mu.Unlock()
 }
 
 // eraseKeypairs erases keypairs and releases their indices. It skips nil ones.
-func (g *Gateway) eraseKeypairs(keypairs ...*keypair) {
+func (e *Engine) eraseKeypairs(keypairs ...*keypair) {
 	for _, kp := range keypairs {
 		if kp != nil {
-			g.indices.remove(kp)
+			e.indices.remove(kp)
 			if !kp.foreignIndex {
-				g.indices.release(kp.local)
+				e.indices.release(kp.local)
 			}
-			g.imports.untrackKeypair(kp)
+			e.imports.untrackKeypair(kp)
 			kp.erase()
 		}
 	}

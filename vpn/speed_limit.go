@@ -126,7 +126,7 @@ func (all *shapers) bucketOf(pkt []byte) uint16 {
 
 // withinLimit reports whether a packet may pass now. Otherwise it queues a copy, and drops from the longest queue what exceeds the
 // shaper's capacity.
-func (g *Gateway) withinLimit(s *shaper, pkt []byte, now time.Duration) bool {
+func (e *Engine) withinLimit(s *shaper, pkt []byte, now time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.waiting && s.free <= now {
@@ -134,42 +134,42 @@ func (g *Gateway) withinLimit(s *shaper, pkt []byte, now time.Duration) bool {
 		return true
 	}
 	had, capacity := s.queues.bytes, s.capacity()
-	if g.shapers.bytes.Load() >= maxShapedBytes {
+	if e.shapers.bytes.Load() >= maxShapedBytes {
 		capacity = min(capacity, had)
 	}
-	s.queues.push(g.shapers.bucketOf(pkt), withRoom(pkt), capacity, &g.count.limited)
-	g.shapers.bytes.Add(int64(s.queues.bytes - had))
+	s.queues.push(e.shapers.bucketOf(pkt), withRoom(pkt), capacity, &e.count.limited)
+	e.shapers.bytes.Add(int64(s.queues.bytes - had))
 	if !s.waiting {
 		s.waiting = true
-		g.shapers.schedule(s, max(s.free, now+shaperTick))
+		e.shapers.schedule(s, max(s.free, now+shaperTick))
 	}
 	return false
 }
 
 // limitRun sets the size of each packet that may not pass now to 0.
-func (g *Gateway) limitRun(s *shaper, buffers [][]byte, sizes []int, now time.Duration) {
+func (e *Engine) limitRun(s *shaper, buffers [][]byte, sizes []int, now time.Duration) {
 	for i, b := range buffers {
-		if sizes[i] > 0 && !g.withinLimit(s, b[headerSize:][:sizes[i]], now) {
+		if sizes[i] > 0 && !e.withinLimit(s, b[headerSize:][:sizes[i]], now) {
 			sizes[i] = 0
 		}
 	}
 }
 
 // runShapers releases waiting packets when they are due, until ctx ends. The writer may be nil; see receiver.super.
-func (g *Gateway) runShapers(ctx context.Context, out *tun.BatchWriter) error {
-	r := &releaser{receiver: receiver{g: g, super: out}, down: transmitter{g: g}}
+func (e *Engine) runShapers(ctx context.Context, out *tun.BatchWriter) error {
+	r := &releaser{receiver: receiver{engine: e, super: out}, down: transmitter{engine: e}}
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
 	for ctx.Err() == nil {
-		now := g.now()
-		switch s, next := g.shapers.pop(now); {
+		now := e.now()
+		switch s, next := e.shapers.pop(now); {
 		case s != nil:
 			r.release(s, now)
 		case next == 0:
-			loop.Wait(ctx, g.shapers.wake, nil)
+			loop.Wait(ctx, e.shapers.wake, nil)
 		default:
 			timer.Reset(next - now)
-			loop.Wait(ctx, g.shapers.wake, timer.C)
+			loop.Wait(ctx, e.shapers.wake, timer.C)
 		}
 	}
 	return nil
@@ -188,7 +188,7 @@ func (r *releaser) release(s *shaper, now time.Duration) {
 	r.takeDue(s, now)
 	switch {
 	case s.peer.dead.Load():
-		r.g.count.noSession.Add(uint64(len(r.buffers)))
+		r.engine.count.noSession.Add(uint64(len(r.buffers)))
 	case s.upload:
 		for _, m := range r.buffers {
 			r.fromPeer(s.peer, m, now)
@@ -203,7 +203,7 @@ func (r *releaser) release(s *shaper, now time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.waiting = s.queues.bytes > 0; s.waiting {
-		r.g.shapers.schedule(s, max(s.free, now+shaperTick))
+		r.engine.shapers.schedule(s, max(s.free, now+shaperTick))
 	} else {
 		s.queues = flowQueues{}
 	}
@@ -220,7 +220,7 @@ func (r *releaser) takeDue(s *shaper, now time.Duration) {
 		s.charge(n, now)
 		r.buffers, r.sizes = append(r.buffers, b), append(r.sizes, n)
 	}
-	r.g.shapers.bytes.Add(int64(s.queues.bytes - had))
+	r.engine.shapers.bytes.Add(int64(s.queues.bytes - had))
 }
 
 // flowQueues is the scheduler of RFC 8290, without CoDel. Flows take turns, and a flow that had no queue goes first. So a call or a

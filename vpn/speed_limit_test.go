@@ -15,9 +15,9 @@ import (
 
 // limitedLink is one direction of a device with a limit of 2 Mb/s. A packet carries the time at which it was sent.
 type limitedLink struct {
-	g    *Gateway
-	peer *peer
-	send func(port uint16, size int)
+	engine *Engine
+	peer   *peer
+	send   func(port uint16, size int)
 
 	mu     sync.Mutex // guards the fields below
 	bytes  int        // of the messages that have arrived
@@ -36,12 +36,12 @@ func withLimitedLink(t *testing.T, test func(*testing.T, *limitedLink)) {
 }
 
 func newLimitedLink(t *testing.T, upload bool) *limitedLink {
-	g := idle(t)
-	p, far := live(t, g, heavyAddr)
-	l := &limitedLink{g: g, peer: p, delays: map[uint16][]time.Duration{}}
-	var dev wgtun.Device = writeFuncTUN{g.tun(), l.arrive}
-	g.dev.Store(&dev)
-	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+	e := idle(t)
+	p, far := live(t, e, heavyAddr)
+	l := &limitedLink{engine: e, peer: p, delays: map[uint16][]time.Duration{}}
+	var dev wgtun.Device = writeFuncTUN{e.tun(), l.arrive}
+	e.dev.Store(&dev)
+	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			plain, _ := far.opener.open(m)
 			l.arrive(plain)
@@ -58,19 +58,19 @@ func newLimitedLink(t *testing.T, upload bool) *limitedLink {
 		pkt := udpPacket(src, dst, byte(port), 7, size-28)
 		number++
 		be.PutUint32(pkt[28:], number)
-		be.PutUint64(pkt[32:], uint64(g.now()))
+		be.PutUint64(pkt[32:], uint64(e.now()))
 		if !upload {
-			(&transmitter{g: g}).sendBatch([][]byte{withRoom(pkt)}, []int{size}, g.now())
+			(&transmitter{engine: e}).sendBatch([][]byte{withRoom(pkt)}, []int{size}, e.now())
 			return
 		}
 		m, _ := sealPacket(far, withRoom(pkt), size, defaultMTU)
-		r := &receiver{g: g}
-		r.datagram(m, len(m), p.endpoint.Load(), g.now())
-		r.flush(g.now())
+		r := &receiver{engine: e}
+		r.datagram(m, len(m), p.endpoint.Load(), e.now())
+		r.flush(e.now())
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
-	go g.runShapers(ctx, nil)
+	go e.runShapers(ctx, nil)
 	return l
 }
 
@@ -79,7 +79,7 @@ func (l *limitedLink) arrive(pkt []byte) {
 	defer l.mu.Unlock()
 	port := be.Uint16(pkt[20:])
 	l.bytes += len(pkt) + keepaliveSize
-	l.delays[port] = append(l.delays[port], l.g.now()-time.Duration(be.Uint64(pkt[32:])))
+	l.delays[port] = append(l.delays[port], l.engine.now()-time.Duration(be.Uint64(pkt[32:])))
 	l.order = append(l.order, be.Uint32(pkt[28:]))
 }
 
@@ -100,7 +100,7 @@ func TestSpeedLimitHoldsAndSparesSmallFlows(t *testing.T) {
 		const ping, seconds = 100, 2
 		ports := []uint16{ping}
 		bucket := func(port uint16) [2]uint16 {
-			return [2]uint16{l.g.shapers.bucketOf(udpPacket("10.0.0.9", "192.168.0.1", byte(port), 7, 0)), l.g.shapers.bucketOf(udpPacket("192.168.0.1", "10.0.0.9", byte(port), 7, 0))}
+			return [2]uint16{l.engine.shapers.bucketOf(udpPacket("10.0.0.9", "192.168.0.1", byte(port), 7, 0)), l.engine.shapers.bucketOf(udpPacket("192.168.0.1", "10.0.0.9", byte(port), 7, 0))}
 		}
 		for port := uint16(1); len(ports) < 5; port++ { // four bulk flows, of which none shares the queue of the ping
 			if bucket(port)[0] != bucket(ping)[0] && bucket(port)[1] != bucket(ping)[1] {
@@ -114,14 +114,14 @@ func TestSpeedLimitHoldsAndSparesSmallFlows(t *testing.T) {
 			l.sleep(2 * time.Millisecond)
 		}
 		_, bytes := l.arrived()
-		if share := float64(bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 || l.g.Stats().Limited == 0 {
-			t.Errorf("%.3f of the limit has passed, and %d packets were dropped", share, l.g.Stats().Limited)
+		if share := float64(bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 || l.engine.Stats().Limited == 0 {
+			t.Errorf("%.3f of the limit has passed, and %d packets were dropped", share, l.engine.Stats().Limited)
 		}
 		l.sleep(time.Second)
 		if d := l.delays[ping]; len(d) != seconds*10 || slices.Max(d) > 15*time.Millisecond {
 			t.Errorf("delays of the pings: %v", d)
 		}
-		if n := l.g.shapers.bytes.Load(); n != 0 {
+		if n := l.engine.shapers.bytes.Load(); n != 0 {
 			t.Errorf("%d bytes still count as waiting", n)
 		}
 	})
@@ -170,21 +170,21 @@ func TestWaitingPacketsEndWithTheSession(t *testing.T) {
 			l.send(1, 1420)
 		}
 		passed, _ := l.arrived()
-		l.g.endSession(l.peer, true)
-		if l.sleep(time.Second); passed == 12 || len(l.order) != passed || l.g.shapers.bytes.Load() != 0 {
-			t.Errorf("%d packets before the end, %d after it; %d bytes wait", passed, len(l.order), l.g.shapers.bytes.Load())
+		l.engine.endSession(l.peer, true)
+		if l.sleep(time.Second); passed == 12 || len(l.order) != passed || l.engine.shapers.bytes.Load() != 0 {
+			t.Errorf("%d packets before the end, %d after it; %d bytes wait", passed, len(l.order), l.engine.shapers.bytes.Load())
 		}
 	})
 }
 
 func TestShapersShareBoundedMemory(t *testing.T) {
 	withLimitedLink(t, func(t *testing.T, l *limitedLink) {
-		l.g.shapers.bytes.Store(maxShapedBytes)
+		l.engine.shapers.bytes.Store(maxShapedBytes)
 		for range 12 {
 			l.send(1, 1420)
 		}
 		passed, _ := l.arrived()
-		if n := l.g.shapers.bytes.Load(); n != maxShapedBytes || passed == 0 {
+		if n := l.engine.shapers.bytes.Load(); n != maxShapedBytes || passed == 0 {
 			t.Errorf("%d bytes above the bound; %d packets have passed", n-maxShapedBytes, passed)
 		}
 		l.sleep(time.Second)
@@ -200,24 +200,24 @@ func TestShapersShareBoundedMemory(t *testing.T) {
 func BenchmarkSpeedLimit(b *testing.B) {
 	for name, limit := range map[string]uint64{"none": 0, "100G": 100e9} {
 		b.Run(name, func(b *testing.B) {
-			g := idle(b)
-			p, far := live(b, g, heavyAddr)
-			discardEdges(g)
+			e := idle(b)
+			p, far := live(b, e, heavyAddr)
+			discardEdges(e)
 			p.setLimit(&p.upload, limit)
 			p.setLimit(&p.download, limit)
 			up, down := udpPacket("10.0.0.9", "192.168.0.1", 1, 7, 36), udpPacket("192.168.0.1", "10.0.0.9", 7, 1, 36)
-			r, t, from := &receiver{g: g}, &transmitter{g: g}, p.endpoint.Load().Endpoint
+			r, t, from := &receiver{engine: e}, &transmitter{engine: e}, p.endpoint.Load().Endpoint
 			buffers, sizes := [][]byte{withRoom(up)}, []int{0}
 			b.ReportAllocs()
 			for b.Loop() {
-				now := g.now()
+				now := e.now()
 				m, _ := sealPacket(far, buffers[0], copy(buffers[0][headerSize:], up), defaultMTU)
 				r.datagram(m, len(m), from, now)
 				r.flush(now)
 				sizes[0] = copy(buffers[0][headerSize:], down)
 				t.sendBatch(buffers, sizes, now)
 			}
-			if s := g.Stats(); s.RxPackets != uint64(b.N) || s.TxPackets != uint64(b.N) {
+			if s := e.Stats(); s.RxPackets != uint64(b.N) || s.TxPackets != uint64(b.N) {
 				b.Errorf("not all packets have passed: %+v", s)
 			}
 		})

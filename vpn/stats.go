@@ -117,8 +117,8 @@ func (c *counters) newStripe() stripe {
 }
 
 // Stats returns the counters. It may be called at any time.
-func (g *Gateway) Stats() Stats {
-	c := &g.count
+func (e *Engine) Stats() Stats {
+	c := &e.count
 	s := Stats{
 		InitiationsReceived: c.initiationsReceived.Load(), InitiationsInjected: c.initiationsInjected.Load(),
 		InitiationsSteered: c.initiationsSteered.Load(), InitiationsSent: c.initiationsSent.Load(),
@@ -126,7 +126,7 @@ func (g *Gateway) Stats() Stats {
 		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
 		BackupPeerResponses: c.backupPeerResponses.Load(), BackupPeerKeepalives: c.backupPeerKeepalives.Load(),
 		PassedInVain: c.passedInVain.Load(),
-		BadCookie:    c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
+		BadCookie:    c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: e.handshakes.timeLoaded(e.now()),
 		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),
 		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),
 		UnknownIndex: c.unknownIndex.Load(), Expired: c.expired.Load(), Forged: c.forged.Load(), Replayed: c.replayed.Load(),
@@ -172,28 +172,28 @@ type endedUsage struct {
 // TakeUsage returns the usage of sessions that are new, have ended, or have carried at least the given number of bytes. Each
 // byte is returned once. It adds no cost to the packet path. It must be called from one goroutine at a time, and regularly after
 // the first call. The slice belongs to the caller.
-func (g *Gateway) TakeUsage(least uint64) []Usage {
+func (e *Engine) TakeUsage(least uint64) []Usage {
 	var live []Usage
-	for _, p := range g.peersWithUsage(least) {
+	for _, p := range e.peersWithUsage(least) {
 		p.mu.Lock()
 		if !p.since.IsZero() && !p.dead.Load() {
-			live = append(live, g.usageOf(p))
+			live = append(live, e.usageOf(p))
 		}
 		p.mu.Unlock()
 	}
-	g.ended.mu.Lock()
-	defer g.ended.mu.Unlock()
-	ended := g.ended.list
-	g.ended.list, g.ended.wanted = nil, true
+	e.ended.mu.Lock()
+	defer e.ended.mu.Unlock()
+	ended := e.ended.list
+	e.ended.list, e.ended.wanted = nil, true
 	return append(ended, live...)
 }
 
 // peersWithUsage returns the peers that are new or have carried at least the given number of bytes. Idle peers cause no
 // allocation.
-func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	for _, p := range g.peers {
+func (e *Engine) peersWithUsage(least uint64) (peers []*peer) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, p := range e.peers {
 		if taken := p.takenRx.Load() + p.takenTx.Load(); taken == 0 || p.rxBytes.Load()+p.txBytes.Load()-taken >= least {
 			peers = append(peers, p)
 		}
@@ -202,24 +202,24 @@ func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
 }
 
 // usageOf returns p's traffic since the last call and marks it as reported. Called with p.mu held.
-func (g *Gateway) usageOf(p *peer) Usage {
+func (e *Engine) usageOf(p *peer) Usage {
 	rx, tx := p.rxBytes.Load(), p.txBytes.Load()
 	u := Usage{Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since, Heard: p.handshake}
-	u.Quality, u.MTU = p.quality.take(), g.mtuOf(p)
+	u.Quality, u.MTU = p.quality.take(), e.mtuOf(p)
 	if ep := p.endpoint.Load(); ep != nil {
 		u.Endpoint, u.Proxied = ep.addr, ep.via != nil
 	}
 	if heard := p.heard.Load(); heard != 0 && !p.since.IsZero() {
-		u.Heard = g.cfg.Now().Add(time.Duration(heard) - g.now())
+		u.Heard = e.cfg.Now().Add(time.Duration(heard) - e.now())
 	}
 	return u
 }
 
 // keepUsage saves the unreported traffic of an ending session. Called with p.mu held.
-func (g *Gateway) keepUsage(p *peer) {
-	g.ended.mu.Lock()
-	defer g.ended.mu.Unlock()
-	if g.ended.wanted && p.trunk == nil {
-		g.ended.list = append(g.ended.list, g.usageOf(p))
+func (e *Engine) keepUsage(p *peer) {
+	e.ended.mu.Lock()
+	defer e.ended.mu.Unlock()
+	if e.ended.wanted && p.trunk == nil {
+		e.ended.list = append(e.ended.list, e.usageOf(p))
 	}
 }

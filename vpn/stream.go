@@ -75,42 +75,42 @@ type streamTable struct {
 }
 
 // startStreams makes one receiver for each shard.
-func (g *Gateway) startStreams(queues []tun.Queue, mergesUDP bool) {
+func (e *Engine) startStreams(queues []tun.Queue, mergesUDP bool) {
 	receivers := make(chan *receiver, tun.MaxQueues())
 	for i := range cap(receivers) {
-		receivers <- &receiver{g: g, stripe: g.count.newStripe(), super: writerOf(queues, i, mergesUDP)}
+		receivers <- &receiver{engine: e, stripe: e.count.newStripe(), super: writerOf(queues, i, mergesUDP)}
 	}
-	g.streams.receivers.Store(&receivers)
+	e.streams.receivers.Store(&receivers)
 }
 
 // Stream is the engine's end of a TCP connection that carries a device's datagrams.
 type Stream struct {
-	g    *Gateway
-	from *streamEndpoint
-	send func(datagrams [][]byte)
+	engine *Engine
+	from   *streamEndpoint
+	send   func(datagrams [][]byte)
 }
 
 // OpenStream adds a connection from that source. The packet path calls send, from several goroutines: it must not block,
 // and must copy what it keeps. The caller must call Close.
-func (g *Gateway) OpenStream(source netip.AddrPort, send func(datagrams [][]byte)) *Stream {
-	s := &Stream{g: g, from: &streamEndpoint{newStreamAddr(source)}, send: send}
-	g.streams.open.Store(s.from.AddrPort, s)
+func (e *Engine) OpenStream(source netip.AddrPort, send func(datagrams [][]byte)) *Stream {
+	s := &Stream{engine: e, from: &streamEndpoint{newStreamAddr(source)}, send: send}
+	e.streams.open.Store(s.from.AddrPort, s)
 	return s
 }
 
 // Receive handles datagrams as if a socket had received them, and may overwrite them. It drops gateway-to-gateway messages, and
 // drops everything while Run is not running.
 func (s *Stream) Receive(datagrams [][]byte) {
-	g := s.g
-	receivers := g.streams.receivers.Load()
+	e := s.engine
+	receivers := e.streams.receivers.Load()
 	if receivers == nil {
 		return
 	}
 	r := <-*receivers
-	now := g.now()
+	now := e.now()
 	for _, m := range datagrams {
 		if messageType(m) == 0 {
-			g.count.malformed.Add(1)
+			e.count.malformed.Add(1)
 			continue
 		}
 		r.datagram(m, len(m), s.from, now)
@@ -122,19 +122,19 @@ func (s *Stream) Receive(datagrams [][]byte) {
 // InUse reports whether the stream is the confirmed address of a session, either here or at an owner for which this gateway is
 // the proxy. A device has only one confirmed address.
 func (s *Stream) InUse() bool {
-	return s.g.knownSources.has(s.from.AddrPort) || s.g.channels.uplinksOf(s.from.AddrPort).inUse != nil
+	return s.engine.knownSources.has(s.from.AddrPort) || s.engine.channels.uplinksOf(s.from.AddrPort).inUse != nil
 }
 
 // Close removes the stream. The session stays, and what is sent to the stream's address is lost.
-func (s *Stream) Close() { s.g.streams.open.Delete(s.from.AddrPort) }
+func (s *Stream) Close() { s.engine.streams.open.Delete(s.from.AddrPort) }
 
 // write sends messages through the bind or, if the destination is a stream address, through that stream.
-func (g *Gateway) write(messages [][]byte, to conn.Endpoint) error {
-	e, ok := to.(*streamEndpoint)
+func (e *Engine) write(messages [][]byte, to conn.Endpoint) error {
+	ep, ok := to.(*streamEndpoint)
 	if !ok {
-		return g.cfg.Bind.Send(messages, to)
+		return e.cfg.Bind.Send(messages, to)
 	}
-	if s, open := g.streams.open.Load(e.AddrPort); open {
+	if s, open := e.streams.open.Load(ep.AddrPort); open {
 		s.(*Stream).send(messages)
 	}
 	return nil

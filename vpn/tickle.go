@@ -13,8 +13,8 @@ import (
 )
 
 // A program that waits for data does not notice that its TCP connection is lost, and a reset works only with the right sequence
-// number. So the gateway sends the device a "tickle ACK", as CTDB does: an empty segment outside the window. The device answers with
-// an ACK that has its sequence numbers (RFC 9293 §3.10.7.4), and the gateway answers that ACK with a reset.
+// number. So the engine sends the device a "tickle ACK", as CTDB does: an empty segment outside the window. The device answers with
+// an ACK that has its sequence numbers (RFC 9293 §3.10.7.4), and the engine answers that ACK with a reset.
 //
 // A tickle does not harm a connection that works. It also reveals a connection that the device has forgotten: the device then answers
 // with a reset.
@@ -63,8 +63,8 @@ func (t *tickles) take() (r tickleRequest) {
 
 // ProbeConnections tickles the TCP connections that leave at an exit, for the devices that this gateway serves. A connection ends
 // if its device or its exit no longer knows the connection. ProbeConnections does not block.
-func (g *Gateway) ProbeConnections(exit PartnerID) {
-	g.tickles.request(func(r *tickleRequest) { r.allPeers, r.exits[exit] = true, true })
+func (e *Engine) ProbeConnections(exit PartnerID) {
+	e.tickles.request(func(r *tickleRequest) { r.allPeers, r.exits[exit] = true, true })
 }
 
 // tickleQueue holds the connections that are being tickled.
@@ -81,34 +81,34 @@ type tickleAttempt struct {
 }
 
 // runTickles tickles the connections whose exit is lost, and those that ProbeConnections asks for, until ctx ends.
-func (g *Gateway) runTickles(ctx context.Context) error {
+func (e *Engine) runTickles(ctx context.Context) error {
 	queue := tickleQueue{}
 	for {
 		if len(queue) == 0 {
 			queue = tickleQueue{} // maps do not shrink
 		}
-		if len(queue) == 0 || len(g.tickles.wake) > 0 {
-			if !loop.Wait(ctx, g.tickles.wake, nil) {
+		if len(queue) == 0 || len(e.tickles.wake) > 0 {
+			if !loop.Wait(ctx, e.tickles.wake, nil) {
 				return nil
 			}
-			g.queueTickles(queue)
+			e.queueTickles(queue)
 		}
-		g.sendTickles(queue)
+		e.sendTickles(queue)
 		if loop.Sleep(ctx, ticklePause) != nil {
 			return nil
 		}
 	}
 }
 
-func (g *Gateway) queueTickles(queue tickleQueue) {
-	r := g.tickles.take()
+func (e *Engine) queueTickles(queue tickleQueue) {
+	r := e.tickles.take()
 	peers := slices.Collect(maps.Keys(r.peers))
 	if r.allPeers {
-		peers = g.allPeers()
+		peers = e.allPeers()
 	}
-	g.eachConnection(peers, func(p *peer, c filter.Connection, e exit) {
+	e.eachConnection(peers, func(p *peer, c filter.Connection, ex exit) {
 		key := deviceConnection{p, c}
-		if _, queued := queue[key]; !queued && c.Protocol == filter.TCP && (e.state == ExitLost || r.exits[e.id]) {
+		if _, queued := queue[key]; !queued && c.Protocol == filter.TCP && (ex.state == ExitLost || r.exits[ex.id]) {
 			queue[key] = tickleAttempt{}
 		}
 	})
@@ -116,8 +116,8 @@ func (g *Gateway) queueTickles(queue tickleQueue) {
 
 // sendTickles sends one round of the tickles that are due. A connection gets all tries even if it has been reset meanwhile, because
 // the reset may have been lost.
-func (g *Gateway) sendTickles(queue tickleQueue) {
-	t, sent, now := &transmitter{g: g}, map[*peer]int{}, g.now()
+func (e *Engine) sendTickles(queue tickleQueue) {
+	t, sent, now := &transmitter{engine: e}, map[*peer]int{}, e.now()
 	for c, a := range queue {
 		if now < a.due || sent[c.peer] == ticklesEach {
 			continue

@@ -165,17 +165,17 @@ func (p *peer) before(other *peer) bool { return p.due.Load() < other.due.Load()
 func (p *peer) position() *int          { return &p.index }
 
 // runTimers handles the deadlines of devices and imported sessions when they are due.
-func (g *Gateway) runTimers(ctx context.Context) error {
+func (e *Engine) runTimers(ctx context.Context) error {
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
 	for {
-		now := g.now()
-		p, next := g.schedule.pop(now)
+		now := e.now()
+		p, next := e.schedule.pop(now)
 		if p == nil {
-			next = earliest(next, earliest(g.imports.expire(now), g.importedFlows.expire(now)))
+			next = earliest(next, earliest(e.imports.expire(now), e.importedFlows.expire(now)))
 		}
 		if p != nil {
-			g.fireTimers(p, now)
+			e.fireTimers(p, now)
 			continue
 		}
 		wait := time.Hour
@@ -187,56 +187,56 @@ func (g *Gateway) runTimers(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-timer.C:
-		case <-g.schedule.wake:
+		case <-e.schedule.wake:
 		}
 	}
 }
 
 // fireTimers handles p's due timers and reschedules p.
-func (g *Gateway) fireTimers(p *peer, now time.Duration) {
+func (e *Engine) fireTimers(p *peer, now time.Duration) {
 	if p.dead.Load() {
 		return
 	}
 	if p.trunk != nil {
-		g.fireTrunkTimers(p, now)
+		e.fireTrunkTimers(p, now)
 		return
 	}
 	if due(&p.timers.keepalive, now) {
-		g.sendKeepalive(p)
+		e.sendKeepalive(p)
 		if p.timers.anotherKeepalive.Swap(false) && p.timers.keepalive.Load() == 0 {
 			p.timers.keepalive.Store(int64(now + KeepaliveTimeout))
 		}
 	}
 	if due(&p.timers.persistent, now) {
-		g.sendPersistent(p, now)
+		e.sendPersistent(p, now)
 	}
 	if due(&p.timers.repeat, now) {
-		g.sendRepeat(p, now)
+		e.sendRepeat(p, now)
 	}
 	if due(&p.timers.held, now) {
-		g.sendHeld(p)
-		g.responded(p, nil)
+		e.sendHeld(p)
+		e.responded(p, nil)
 	}
 	if due(&p.timers.renew, now) {
-		g.renew(p, now)
+		e.renew(p, now)
 	}
 	if due(&p.timers.handshake, now) {
 		p.mu.Lock()
-		g.clearSource(p)
+		e.clearSource(p)
 		p.mu.Unlock()
-		g.requestHandshake(p, now)
+		e.requestHandshake(p, now)
 	}
-	if g.expire(p, now) {
-		g.keepPins(p, now)
-		g.endSession(p, false)
+	if e.expire(p, now) {
+		e.keepPins(p, now)
+		e.endSession(p, false)
 		return
 	}
 	p.flows.Tidy(now)
 	p.mu.Lock()
-	at := earliest(p.timers.next(), g.eraseAt(p.nextExpiry()))
+	at := earliest(p.timers.next(), e.eraseAt(p.nextExpiry()))
 	p.mu.Unlock()
 	if at != 0 {
-		g.schedule.at(p, at)
+		e.schedule.at(p, at)
 	}
 }
 
@@ -245,8 +245,8 @@ const manyDevices = 1000
 
 // eraseAt returns when to erase keys that expire at expiry. With many devices it rounds up to a full second, to batch the
 // wake-ups. Expired keys are never used, even before they are erased.
-func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
-	if g.confirmed.Load() < manyDevices {
+func (e *Engine) eraseAt(expiry time.Duration) time.Duration {
+	if e.confirmed.Load() < manyDevices {
 		return expiry
 	}
 	return (expiry + time.Second - 1).Truncate(time.Second)
@@ -254,66 +254,66 @@ func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
 
 // schedulePersistent schedules p's next persistent keepalive one interval after the given time. It stops the timer if p has no
 // keepalive interval. Called with p.mu held.
-func (g *Gateway) schedulePersistent(p *peer, since time.Duration) {
+func (e *Engine) schedulePersistent(p *peer, since time.Duration) {
 	if p.keepalive == 0 {
 		p.timers.persistent.Store(0)
 		return
 	}
 	p.timers.persistent.Store(int64(since + p.keepalive))
-	g.schedule.at(p, since+p.keepalive)
+	e.schedule.at(p, since+p.keepalive)
 }
 
 // sendPersistent handles p's persistent keepalive timer. It sends a keepalive, unless a message has arrived from the device within
 // the keepalive interval. Because this check happens when the timer fires, the packet path need not reset the timer for each
 // message. Pause and the send deadline block the keepalive like any other message.
-func (g *Gateway) sendPersistent(p *peer, now time.Duration) {
+func (e *Engine) sendPersistent(p *peer, now time.Duration) {
 	p.mu.Lock()
 	since := time.Duration(p.heard.Load())
 	silent := now-since >= p.keepalive
 	if silent {
 		since = now
 	}
-	g.schedulePersistent(p, since)
+	e.schedulePersistent(p, since)
 	p.mu.Unlock()
 	switch {
 	case !silent:
 	case p.current.Load().usable(now):
-		g.sendKeepalive(p)
+		e.sendKeepalive(p)
 	case p.timers.retransmit.Load() == 0:
-		g.requestHandshake(p, now)
+		e.requestHandshake(p, now)
 	}
 }
 
 // expire retransmits or gives up a handshake, erases keys that are too old, and reports whether the session has ended.
-func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
+func (e *Engine) expire(p *peer, now time.Duration) (forget bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	current := p.current.Load()
 	retired := p.expire(now)
 	if current != nil && p.current.Load() == nil {
-		g.confirmed.Add(-1)
+		e.confirmed.Add(-1)
 	}
-	g.eraseKeypairs(retired[:]...)
+	e.eraseKeypairs(retired[:]...)
 	if len(p.alternates) > 0 && p.alternates[0].expired(now) {
-		g.eraseAlternates(p)
+		e.eraseAlternates(p)
 	}
 	if p.paused.Load() && p.hasNoKeys() {
 		return true
 	}
 	if due(&p.timers.retransmit, now) {
 		if p.attempts++; p.attempts > maxAttempts {
-			g.count.givenUp.Add(1)
-			g.cancelHandshake(p)
-			g.dropStaged(p)
+			e.count.givenUp.Add(1)
+			e.cancelHandshake(p)
+			e.dropStaged(p)
 			p.target = nil
 			p.timers.keepalive.Store(0)
 		} else {
-			g.clearSource(p)
-			g.queueInitiation(p, true)
+			e.clearSource(p)
+			e.queueInitiation(p, true)
 		}
 	}
 	if p.pending != nil && p.pending.timedOut(now) && p.timers.retransmit.Load() == 0 && !p.queued.Load() {
-		g.cancelHandshake(p)
+		e.cancelHandshake(p)
 	}
 	if due(&p.timers.erase, now) {
 		return true
@@ -324,12 +324,12 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 
 // clearSource resets the local source address for a device, in case messages from that address no longer reach it. Called with
 // p.mu held.
-func (g *Gateway) clearSource(p *peer) {
+func (e *Engine) clearSource(p *peer) {
 	old := p.endpoint.Load()
-	if old == nil || !old.src.IsValid() || old.via != nil || g.behindBalancer.Load() || (g.cfg.Virtual != nil && g.cfg.Virtual(old.src)) {
+	if old == nil || !old.src.IsValid() || old.via != nil || e.behindBalancer.Load() || (e.cfg.Virtual != nil && e.cfg.Virtual(old.src)) {
 		return
 	}
-	if ep, err := g.parseEndpoint(old.addr); err == nil {
+	if ep, err := e.parseEndpoint(old.addr); err == nil {
 		p.endpoint.Store(newEndpoint(ep))
 	}
 }

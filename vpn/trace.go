@@ -45,7 +45,7 @@ const (
 	TraceAnswered
 )
 
-// TraceResult is the result of [Gateway.Trace].
+// TraceResult is the result of [Engine.Trace].
 type TraceResult struct {
 	Outcome   TraceOutcome
 	Next      PartnerID     // the gateway that the packet was passed to; zero: none
@@ -80,8 +80,8 @@ func newTracing(f Flow, payload []byte) *tracing {
 // Trace sends the first packet of a flow as if a device had sent it: a TCP SYN, a UDP datagram with the payload, or an ICMP echo
 // request. It waits up to 3 s for the reply, which the device does not get, and resets a TCP connection that has opened. The two
 // addresses must be of the same family, and the payload must fit the MTU.
-func (g *Gateway) Trace(ctx context.Context, device Key, f Flow, payload []byte) (r TraceResult) {
-	p, t := g.peer(device), newTracing(f, payload)
+func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) (r TraceResult) {
+	p, t := e.peer(device), newTracing(f, payload)
 	if p == nil || p.paused.Load() {
 		return TraceResult{Outcome: TraceNoSession}
 	}
@@ -90,8 +90,8 @@ func (g *Gateway) Trace(ctx context.Context, device Key, f Flow, payload []byte)
 	}
 	defer p.trace.Store(nil)
 	for try := 0; try < traceTries && ctx.Err() == nil; try++ {
-		sent := g.now()
-		switch h := (&transmitter{g: g}).sendAs(p, t.request, sent); h.kind {
+		sent := e.now()
+		switch h := (&transmitter{engine: e}).sendAs(p, t.request, sent); h.kind {
 		case denied, badSource, toControl:
 			return TraceResult{Outcome: TraceDenied}
 		case unreachable, exitAway, exitLost:
@@ -101,12 +101,12 @@ func (g *Gateway) Trace(ctx context.Context, device Key, f Flow, payload []byte)
 		}
 		select {
 		case reply := <-t.replies:
-			r.RoundTrip = g.now() - sent
+			r.RoundTrip = e.now() - sent
 			if r.Outcome, r.Replier = t.outcomeOf(reply); r.Outcome == TraceAnswered {
 				r.Payload = packet.Payload(reply)
 			}
 			if reset := packet.Reset(reply); reset != nil {
-				(&transmitter{g: g}).sendAs(p, reset, g.now())
+				(&transmitter{engine: e}).sendAs(p, reset, e.now())
 			}
 			return r
 		case <-time.After(traceRetry):
@@ -163,7 +163,7 @@ func (t *tracing) takeReplies(buffers [][]byte, sizes []int) {
 	}
 }
 
-// MaxDenials is the number of denied flows that a gateway remembers for each device.
+// MaxDenials is the number of denied flows that an engine remembers for each device.
 const MaxDenials = 8
 
 // Denial counts the packets of a device that were dropped, and that have the same Flow.
@@ -203,8 +203,8 @@ func (p *peer) noteDenial(pkt *filter.Packet, badSource bool, now time.Duration)
 
 // Denials returns the last flows of a device whose packets this gateway has dropped during the device's session, the newest first.
 // The caller owns the slice.
-func (g *Gateway) Denials(device Key) []Denial {
-	p := g.peer(device)
+func (e *Engine) Denials(device Key) []Denial {
+	p := e.peer(device)
 	if p == nil || p.denials.Load() == nil {
 		return nil
 	}
@@ -213,7 +213,7 @@ func (g *Gateway) Denials(device Key) []Denial {
 	defer d.mu.Unlock()
 	all := slices.Clone(d.list)
 	for i := range all {
-		all[i].Age = g.now() - all[i].Age
+		all[i].Age = e.now() - all[i].Age
 	}
 	return all
 }

@@ -13,19 +13,19 @@ import (
 var tracedAddr = netip.MustParseAddr("10.0.0.2")
 
 // traced returns a gateway with one device. The function host gets a copy of each packet that the gateway writes to the TUN.
-func traced(t *testing.T, policy filter.Policy, host func(g *Gateway, pkt []byte)) (*Gateway, *peer) {
-	g := idle(t)
-	p, _ := live(t, g, tracedAddr)
-	g.SetFilter(filter.Compile(policy), false)
-	var dev wgtun.Device = writeFuncTUN{g.tun(), func(pkt []byte) { host(g, append([]byte(nil), pkt...)) }}
-	g.dev.Store(&dev)
-	return g, p
+func traced(t *testing.T, policy filter.Policy, host func(e *Engine, pkt []byte)) (*Engine, *peer) {
+	e := idle(t)
+	p, _ := live(t, e, tracedAddr)
+	e.SetFilter(filter.Compile(policy), false)
+	var dev wgtun.Device = writeFuncTUN{e.tun(), func(pkt []byte) { host(e, append([]byte(nil), pkt...)) }}
+	e.dev.Store(&dev)
+	return e, p
 }
 
 func TestTraceTCP(t *testing.T) {
 	const flagsAt, syn, rst, ack = packet.IPv4Header + 13, 0x02, 0x04, 0x10
 	var sent []byte // the TCP flags of each packet
-	g, p := traced(t, openPolicy(), func(g *Gateway, pkt []byte) {
+	e, p := traced(t, openPolicy(), func(e *Engine, pkt []byte) {
 		var request filter.Packet
 		request.Parse(pkt)
 		if sent = append(sent, pkt[flagsAt]); !request.SYN {
@@ -40,13 +40,13 @@ func TestTraceTCP(t *testing.T) {
 		default:
 			reply = packet.Unreachable(pkt, 0)
 		}
-		g.Send(reply)
+		e.Send(reply)
 	})
 	for to, want := range map[string]struct {
 		outcome TraceOutcome
 		last    byte
 	}{"192.0.2.9:1": {TraceAnswered, rst}, "192.0.2.9:2": {TraceRefused, syn}, "192.0.2.9:3": {TraceUnreachable, syn}} {
-		r := g.Trace(t.Context(), p.key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
+		r := e.Trace(t.Context(), p.key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
 		if r.Outcome != want.outcome || sent[len(sent)-1] != want.last {
 			t.Errorf("%s: %+v after the flags %x, want %+v", to, r, sent, want)
 		}
@@ -59,7 +59,7 @@ func TestTraceTCP(t *testing.T) {
 func TestTraceObeysTheFilter(t *testing.T) {
 	policy := openPolicy()
 	policy.BetweenDevices, policy.Guarded = false, []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7443")}
-	g, p := traced(t, policy, func(_ *Gateway, pkt []byte) { t.Errorf("the host got %x", pkt) })
+	e, p := traced(t, policy, func(_ *Engine, pkt []byte) { t.Errorf("the host got %x", pkt) })
 	for _, f := range [][2]string{
 		{"10.0.0.2", "10.0.0.3:22"},
 		{"10.0.0.2", "192.0.2.1:7443"},
@@ -67,24 +67,24 @@ func TestTraceObeysTheFilter(t *testing.T) {
 		{"10.0.0.2", "169.254.169.254:80"},
 		{"10.0.0.3", "192.0.2.9:22"},
 	} {
-		if r := g.Trace(t.Context(), p.key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
+		if r := e.Trace(t.Context(), p.key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
 			t.Errorf("%v: %+v", f, r)
 		}
 	}
 }
 
 func TestDenialsAreBounded(t *testing.T) {
-	g := idle(t)
-	p, _ := live(t, g, tracedAddr)
+	e := idle(t)
+	p, _ := live(t, e, tracedAddr)
 	const again = MaxDenials + 2
 	deny := func(port uint16) {
-		p.noteDenial(&filter.Packet{Src: tracedAddr, Dst: tracedAddr.Next(), DstPort: port, Protocol: filter.UDP}, false, g.now())
+		p.noteDenial(&filter.Packet{Src: tracedAddr, Dst: tracedAddr.Next(), DstPort: port, Protocol: filter.UDP}, false, e.now())
 	}
 	for port := range uint16(2 * MaxDenials) {
 		deny(port)
 	}
 	deny(again)
-	all := g.Denials(p.key)
+	all := e.Denials(p.key)
 	if len(all) != MaxDenials || all[0].To.Port() != again || all[0].Packets != 2 || all[1].To.Port() != 2*MaxDenials-1 ||
 		all[MaxDenials-1].To.Port() != MaxDenials {
 		t.Errorf("%+v", all)

@@ -20,7 +20,7 @@ const (
 
 // transmitter is the state of one transmitting goroutine.
 type transmitter struct {
-	g      *Gateway
+	engine *Engine
 	stripe stripe
 	out    [][]byte // sealed messages of the current run
 	team   team
@@ -33,17 +33,17 @@ type transmitter struct {
 
 // transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently; an error
 // for one packet does not affect others.
-func (g *Gateway) transmit(ctx context.Context) error {
-	n := g.tun().BatchSize()
+func (e *Engine) transmit(ctx context.Context) error {
+	n := e.tun().BatchSize()
 	buffers, sizes := makeBuffers(n), make([]int, n)
-	t := &transmitter{g: g, stripe: g.count.newStripe(), out: make([][]byte, 0, n)}
-	pause := backoff{log: g.cfg.Log}
+	t := &transmitter{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, n)}
+	pause := backoff{log: e.cfg.Log}
 	for {
-		n, err := g.tun().Read(buffers, sizes, headerSize)
-		t.sendBatch(buffers[:n], sizes, g.now())
+		n, err := e.tun().Read(buffers, sizes, headerSize)
+		t.sendBatch(buffers[:n], sizes, e.now())
 		if err == nil || errors.Is(err, wgtun.ErrTooManySegments) {
 			pause.succeeded()
-		} else if end, err := g.readFailed(ctx, err, &pause); end {
+		} else if end, err := e.readFailed(ctx, err, &pause); end {
 			return err
 		}
 	}
@@ -51,14 +51,14 @@ func (g *Gateway) transmit(ctx context.Context) error {
 
 // readFailed handles a TUN error. It reports whether the read loop must stop, and with which error. If the loop may continue,
 // readFailed backs off before it returns.
-func (g *Gateway) readFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
+func (e *Engine) readFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	switch {
 	case ctx.Err() != nil:
 		return true, nil
 	case errors.Is(err, os.ErrClosed):
 		return true, fmt.Errorf("%w: read: %w", ErrTUN, err)
 	}
-	g.count.readErrors.Add(1)
+	e.count.readErrors.Add(1)
 	if !pause.failed(ctx, "read from TUN", err) {
 		return true, nil
 	}
@@ -75,7 +75,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 	begin := 0 // index of the first packet of the current run
 	for i := range buffers {
 		if sizes[i] = p.Parse(buffers[i][headerSize : headerSize+sizes[i]]); sizes[i] == 0 {
-			t.g.count.badPacket.Add(1)
+			t.engine.count.badPacket.Add(1)
 			continue
 		}
 		if p == last {
@@ -83,8 +83,8 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 			continue
 		}
 		last = p
-		h := t.g.fromHost(&p, now)
-		t.tally.begin(&t.g.routes, ofHost, &p, h.kind, now)
+		h := t.engine.fromHost(&p, now)
+		t.tally.begin(&t.engine.routes, ofHost, &p, h.kind, now)
 		t.tally.add(sizes[i])
 		if h != next {
 			t.sendHop(next, buffers[begin:i], sizes[begin:i], now)
@@ -103,20 +103,20 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 	switch h.kind {
 	case toPeer:
 		t.fair.served(h.peer, len(buffers))
-		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
+		if t.engine.mtuOf(h.peer) < t.engine.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}
 		if s := h.peer.download.Load(); s != nil && !h.peer.paused.Load() {
-			t.g.limitRun(s, buffers, sizes, now)
+			t.engine.limitRun(s, buffers, sizes, now)
 		}
 		t.sendRun(h.peer, buffers, sizes, now)
 	case toTrunk:
 		t.sendTrunk(h.trunk, buffers, sizes, now)
 	default:
 		for i, b := range buffers {
-			if n := sizes[i]; n > 0 && !t.g.takeUndelivered(h, b[headerSize:headerSize+n]) {
-				t.g.countDropped(h)
-				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.g.wanted(packet) {
+			if n := sizes[i]; n > 0 && !t.engine.takeUndelivered(h, b[headerSize:headerSize+n]) {
+				t.engine.countDropped(h)
+				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.engine.wanted(packet) {
 					t.add(packet, now)
 				}
 			}
@@ -126,12 +126,12 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 
 // sendRun is sendHop for a device.
 func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.Duration) {
-	g := t.g
+	e := t.engine
 	if p.paused.Load() {
 		t.flushOutbox(now)
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 {
-				g.forwardOrDrop(p, b[headerSize:headerSize+n])
+				e.forwardOrDrop(p, b[headerSize:headerSize+n])
 			}
 		}
 		return
@@ -146,7 +146,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		n := t.sendShared(p, kp, buffers, sizes, now)
 		buffers, sizes = buffers[n:], sizes[n:]
 	}
-	bytes, mtu := 0, g.mtuOf(p)
+	bytes, mtu := 0, e.mtuOf(p)
 	t.out = t.out[:0]
 	for i, b := range buffers {
 		n := sizes[i]
@@ -154,13 +154,13 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 			continue
 		}
 		if !kp.usable(now) {
-			g.stage(p, b[headerSize:headerSize+n], now)
+			e.stage(p, b[headerSize:headerSize+n], now)
 			continue
 		}
 		m, ok := sealPacket(kp, b, n, mtu)
 		if !ok {
 			kp = nil
-			g.stage(p, b[headerSize:headerSize+n], now)
+			e.stage(p, b[headerSize:headerSize+n], now)
 			continue
 		}
 		t.out = append(t.out, m)
@@ -186,67 +186,67 @@ func pad(b []byte, n, mtu int) int {
 
 // sendData sends transport messages to the confirmed address, and updates timers and counters once for all of them. It reports
 // whether they were sent. kp is nil if its counters were used up meanwhile.
-func (g *Gateway) sendData(s stripe, p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
+func (e *Engine) sendData(s stripe, p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
 	to := p.endpoint.Load()
-	if to == nil || p.dead.Load() || !g.send(messages, to) {
+	if to == nil || p.dead.Load() || !e.send(messages, to) {
 		return false
 	}
-	g.noteSent(s, p, kp, len(messages), bytes, data, now)
+	e.noteSent(s, p, kp, len(messages), bytes, data, now)
 	return true
 }
 
 // noteSent updates timers and counters after n transport messages were sent.
-func (g *Gateway) noteSent(s stripe, p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
-	g.count.stripes[s].txPackets.Add(uint64(n))
-	g.count.stripes[s].txBytes.Add(uint64(bytes))
+func (e *Engine) noteSent(s stripe, p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
+	e.count.stripes[s].txPackets.Add(uint64(n))
+	e.count.stripes[s].txBytes.Add(uint64(bytes))
 	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	p.txBytes.Add(uint64(bytes))
-	g.dueFlows.note(p)
+	e.dueFlows.note(p)
 	p.timers.anySent()
 	if data {
 		if at := p.timers.dataSent(now); at != 0 {
-			g.schedule.at(p, at)
+			e.schedule.at(p, at)
 		}
 	}
 	if kp != nil {
-		kp.sealer.mu.countWaits(&g.count.lockWaits)
+		kp.sealer.mu.countWaits(&e.count.lockWaits)
 	}
 	if kp == nil || kp.stale(now) {
-		g.requestHandshake(p, now)
+		e.requestHandshake(p, now)
 	}
 }
 
 // sendKeepalive sends an empty message if there are keys. It tries again soon if the send deadline has passed.
-func (g *Gateway) sendKeepalive(p *peer) {
-	now := g.now()
+func (e *Engine) sendKeepalive(p *peer) {
+	now := e.now()
 	kp := p.current.Load()
 	if !kp.usable(now) {
 		return
 	}
 	if kp.imported.Load() && !kp.confirmed.Load() {
-		g.announceTakeover(p)
+		e.announceTakeover(p)
 		return
 	}
 	m, ok := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 	if !ok {
 		return
 	}
-	if !g.sendData(sharedStripe, p, kp, [][]byte{m}, len(m), false, now) {
-		g.retryKeepalive(p, now)
+	if !e.sendData(sharedStripe, p, kp, [][]byte{m}, len(m), false, now) {
+		e.retryKeepalive(p, now)
 	}
 }
 
 // retryKeepalive schedules a keepalive after a failed send, because the device may be waiting for the first message under new
 // keys.
-func (g *Gateway) retryKeepalive(p *peer, now time.Duration) {
+func (e *Engine) retryKeepalive(p *peer, now time.Duration) {
 	at := now + fenceRetry
 	p.timers.keepalive.Store(int64(at))
-	g.schedule.at(p, at)
+	e.schedule.at(p, at)
 }
 
 // stage keeps a copy of a packet until there are keys, and requests a handshake. If there is no room, it drops the
 // oldest packet.
-func (g *Gateway) stage(p *peer, packet []byte, now time.Duration) {
+func (e *Engine) stage(p *peer, packet []byte, now time.Duration) {
 	b := make([]byte, headerSize+len(packet), headerSize+len(packet)+paddingMultiple+tagSize)
 	copy(b[headerSize:], packet)
 	p.mu.Lock()
@@ -254,72 +254,72 @@ func (g *Gateway) stage(p *peer, packet []byte, now time.Duration) {
 	paused := p.paused.Load()
 	switch {
 	case p.dead.Load():
-		g.count.noSession.Add(1)
+		e.count.noSession.Add(1)
 	case paused: // paused meanwhile; handled below
 	case p.current.Load().usable(now): // a handshake has finished meanwhile
-		staged = append(g.takeStaged(p), b)
-	case len(p.staged) < stagedPerPeer && g.staged.Load() < stagedTotal:
-		g.staged.Add(1)
+		staged = append(e.takeStaged(p), b)
+	case len(p.staged) < stagedPerPeer && e.staged.Load() < stagedTotal:
+		e.staged.Add(1)
 		p.staged = append(p.staged, b)
 	case len(p.staged) > 0:
-		g.count.overflow.Add(1)
+		e.count.overflow.Add(1)
 		p.staged = append(p.staged[1:], b)
 	default:
-		g.count.overflow.Add(1)
+		e.count.overflow.Add(1)
 	}
 	p.mu.Unlock()
 	if paused {
-		g.forwardOrDrop(p, packet)
+		e.forwardOrDrop(p, packet)
 		return
 	}
 	if staged != nil {
-		g.sendStaged(p, staged)
+		e.sendStaged(p, staged)
 		return
 	}
 	if p.timers.retransmit.Load() == 0 {
-		g.queueInitiation(p, false) // if it is too soon for an initiation, the worker schedules one
+		e.queueInitiation(p, false) // if it is too soon for an initiation, the worker schedules one
 		return
 	}
-	g.requestHandshake(p, now)
+	e.requestHandshake(p, now)
 }
 
 // takeStaged removes the waiting packets and returns them. Called with p.mu held.
-func (g *Gateway) takeStaged(p *peer) [][]byte {
+func (e *Engine) takeStaged(p *peer) [][]byte {
 	staged := p.staged
 	p.staged = nil
-	g.staged.Add(-int64(len(staged)))
+	e.staged.Add(-int64(len(staged)))
 	return staged
 }
 
 // dropStaged drops the waiting packets. Called with p.mu held.
-func (g *Gateway) dropStaged(p *peer) {
-	g.count.overflow.Add(uint64(len(g.takeStaged(p))))
+func (e *Engine) dropStaged(p *peer) {
+	e.count.overflow.Add(uint64(len(e.takeStaged(p))))
 }
 
 // sendStaged seals and sends packets that have waited for keys.
-func (g *Gateway) sendStaged(p *peer, packets [][]byte) {
+func (e *Engine) sendStaged(p *peer, packets [][]byte) {
 	if len(packets) == 0 {
 		return
 	}
-	now := g.now()
+	now := e.now()
 	kp := p.current.Load()
 	bytes := 0
 	messages := make([][]byte, 0, len(packets))
 	for _, b := range packets {
 		if !kp.usable(now) {
-			g.count.overflow.Add(1)
+			e.count.overflow.Add(1)
 			continue
 		}
 		n := len(b) - headerSize
-		m, ok := sealPacket(kp, b[:cap(b)], n, g.mtuOf(p))
+		m, ok := sealPacket(kp, b[:cap(b)], n, e.mtuOf(p))
 		if !ok {
-			g.count.overflow.Add(1)
+			e.count.overflow.Add(1)
 			continue
 		}
 		messages = append(messages, m)
 		bytes += len(m)
 	}
-	if len(messages) > 0 && !g.sendData(sharedStripe, p, kp, messages, bytes, true, now) {
-		g.retryKeepalive(p, now)
+	if len(messages) > 0 && !e.sendData(sharedStripe, p, kp, messages, bytes, true, now) {
+		e.retryKeepalive(p, now)
 	}
 }

@@ -21,7 +21,7 @@ type Trunk struct {
 	Addrs       []netip.AddrPort // candidate addresses of its WireGuard port, the most likely first
 
 	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was room.
-	// See [Gateway.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
+	// See [Engine.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
 	Fallback func(packet []byte) bool
 }
 
@@ -63,16 +63,16 @@ type trunkIndex struct {
 }
 
 // openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a device.
-func (g *Gateway) openTrunks() {
-	t := &g.trunks
+func (e *Engine) openTrunks() {
+	t := &e.trunks
 	t.byID = map[PartnerID]*trunk{}
 	t.index.Store(new(trunkIndex))
-	if g.backupPeers.identity == nil {
+	if e.backupPeers.identity == nil {
 		return
 	}
-	t.identity = &clusterIdentity{identity: g.backupPeers.identity}
-	lookup := g.cfg.Lookup
-	g.cfg.Lookup = func(k Key) (Device, bool) {
+	t.identity = &clusterIdentity{identity: e.backupPeers.identity}
+	lookup := e.cfg.Lookup
+	e.cfg.Lookup = func(k Key) (Device, bool) {
 		if t.index.Load().byKey[k] != nil || k == t.identity.public {
 			return Device{}, false
 		}
@@ -82,13 +82,13 @@ func (g *Gateway) openTrunks() {
 
 // trunkTo returns the trunk to a gateway. The result is the same for the engine's lifetime, even while the gateway is down or
 // unknown; the trunk then drops packets. Do not call it on the packet path.
-func (g *Gateway) trunkTo(id PartnerID) *trunk {
-	g.trunks.mu.Lock()
-	defer g.trunks.mu.Unlock()
-	return g.trunks.to(id)
+func (e *Engine) trunkTo(id PartnerID) *trunk {
+	e.trunks.mu.Lock()
+	defer e.trunks.mu.Unlock()
+	return e.trunks.to(id)
 }
 
-// to is like Gateway.trunkTo, but the caller must hold mu.
+// to is like Engine.trunkTo, but the caller must hold mu.
 func (t *trunkTable) to(id PartnerID) *trunk {
 	if t.byID[id] == nil {
 		t.byID[id] = &trunk{id: id}
@@ -99,14 +99,14 @@ func (t *trunkTable) to(id PartnerID) *trunk {
 // SetTrunks replaces the set of gateways that have a trunk to this gateway. The keys of all other trunks are erased before it
 // returns. A trunk sends nothing until there is a packet for it. A device with the key of one of these gateways is treated as
 // unknown.
-func (g *Gateway) SetTrunks(members ...Trunk) {
-	if added := g.setTrunks(members); len(added) > 0 {
-		g.Refresh(added...)
+func (e *Engine) SetTrunks(members ...Trunk) {
+	if added := e.setTrunks(members); len(added) > 0 {
+		e.Refresh(added...)
 	}
 }
 
-func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
-	table := &g.trunks
+func (e *Engine) setTrunks(members []Trunk) (added []Key) {
+	table := &e.trunks
 	table.mu.Lock()
 	defer table.mu.Unlock()
 	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}}
@@ -116,7 +116,7 @@ func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
 			continue
 		}
 		t := table.to(m.ID)
-		g.setMember(t, m)
+		e.setMember(t, m)
 		delete(gone, m.ID)
 		if index.byKey[m.Key] = t; old.byKey[m.Key] == nil {
 			added = append(added, m.Key)
@@ -124,17 +124,17 @@ func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
 	}
 	table.index.Store(index)
 	for _, t := range gone {
-		g.endTrunk(t)
+		e.endTrunk(t)
 	}
 	return added
 }
 
 // setMember updates t with the member's current description. Called with the table's lock held.
-func (g *Gateway) setMember(t *trunk, m Trunk) {
+func (e *Engine) setMember(t *trunk, m Trunk) {
 	m.Addrs = slices.Clone(m.Addrs)
 	old := t.member.Load()
 	if old == nil || old.Key != m.Key {
-		g.endTrunk(t)
+		e.endTrunk(t)
 		old = &trunkMember{peer: &peer{staticKey: newStaticKey(m.Key), trunk: t}}
 	}
 	p := old.peer
@@ -154,13 +154,13 @@ func (g *Gateway) setMember(t *trunk, m Trunk) {
 	}
 	t.member.Store(&trunkMember{m, p})
 	if old.Incarnation != 0 && m.Incarnation != old.Incarnation { // the member's host may have lost its NAT mappings
-		g.ProbeConnections(m.ID)
+		e.ProbeConnections(m.ID)
 	}
 }
 
-func (g *Gateway) endTrunk(t *trunk) {
+func (e *Engine) endTrunk(t *trunk) {
 	if m := t.member.Swap(nil); m != nil {
-		g.endSession(m.peer, true)
+		e.endSession(m.peer, true)
 	}
 }
 
@@ -176,14 +176,14 @@ type TrunkStats struct {
 }
 
 // TrunkStats returns the state of the trunk to a gateway.
-func (g *Gateway) TrunkStats(id PartnerID) TrunkStats {
-	t, now := g.trunkTo(id), g.now()
+func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
+	t, now := e.trunkTo(id), e.now()
 	s := TrunkStats{RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), FallbackBytes: t.viaFallback.Load(), Dropped: t.dropped.Load()}
 	m := t.member.Load()
 	if s.Up = m != nil && m.Alive; !s.Up {
 		return s
 	}
-	p, reaches := m.peer, g.Reaches(id)
+	p, reaches := m.peer, e.Reaches(id)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -218,7 +218,7 @@ func (t *trunk) carries(p *peer, now time.Duration) bool {
 
 // sendTrunk is sendRun for another gateway.
 func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now time.Duration) {
-	g, m := t.g, to.member.Load()
+	e, m := t.engine, to.member.Load()
 	alive := m != nil && m.Alive
 	var kp *keypair
 	if alive && to.carries(m.peer, now) {
@@ -233,7 +233,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 			continue
 		}
 		pkt := b[headerSize:][:n]
-		if !alive || g.isTrunkDatagram(pkt) {
+		if !alive || e.isTrunkDatagram(pkt) {
 			dropped++
 			continue
 		}
@@ -241,7 +241,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 			packet.ClampMSS(pkt, mtu)
 		}
 		if kp != nil && (mtu == 0 || n <= mtu) {
-			if message, ok := sealPacket(kp, b, n, g.cfg.MTU); ok {
+			if message, ok := sealPacket(kp, b, n, e.cfg.MTU); ok {
 				t.out, sent = append(t.out, message), sent+uint64(n)
 				continue
 			}
@@ -257,21 +257,21 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		if to.awaited.Load() == 0 {
 			to.awaited.Store(int64(now))
 		}
-		g.sendSealed(m.peer, t.out)
-		kp.sealer.mu.countWaits(&g.count.lockWaits)
+		e.sendSealed(m.peer, t.out)
+		kp.sealer.mu.countWaits(&e.count.lockWaits)
 	}
 	if viaFallback+dropped > 0 {
 		to.viaFallback.Add(viaFallback)
 		to.dropped.Add(dropped)
 	}
 	if (viaFallback > 0 && (kp == nil || mtu == 0)) || (kp != nil && kp.dueAtTrunk(now)) {
-		g.requestTrunk(m.peer, now)
+		e.requestTrunk(m.peer, now)
 	}
 }
 
 // isTrunkDatagram reports whether a packet is UDP from our WireGuard port to another gateway's WireGuard port. The host routes
 // these into the TUN if a network includes a gateway's address, and they would be encapsulated again without end.
-func (g *Gateway) isTrunkDatagram(packet []byte) bool {
+func (e *Engine) isTrunkDatagram(packet []byte) bool {
 	var dst netip.Addr
 	var udp []byte
 	switch {
@@ -282,14 +282,14 @@ func (g *Gateway) isTrunkDatagram(packet []byte) bool {
 	case packet[0]>>4 == 6 && packet[6] == ipv6Fragment && len(packet) > 48 && packet[40] == filter.UDP:
 		dst, udp = netip.AddrFrom16([16]byte(packet[24:])), packet[48:]
 	}
-	return len(udp) >= 4 && be.Uint16(udp) == g.port && g.isTrunkAddr(netip.AddrPortFrom(dst, be.Uint16(udp[2:])))
+	return len(udp) >= 4 && be.Uint16(udp) == e.port && e.isTrunkAddr(netip.AddrPortFrom(dst, be.Uint16(udp[2:])))
 }
 
 const ipv6Fragment = 44 // RFC 8200, section 4.5
 
 // isTrunkAddr reports whether the datagrams of a trunk may go to that address.
-func (g *Gateway) isTrunkAddr(addr netip.AddrPort) bool {
-	for _, t := range g.trunks.index.Load().byKey {
+func (e *Engine) isTrunkAddr(addr netip.AddrPort) bool {
+	for _, t := range e.trunks.index.Load().byKey {
 		if m := t.member.Load(); m != nil {
 			if at := m.peer.endpoint.Load(); (at != nil && at.addr == addr) || slices.Contains(m.Addrs, addr) {
 				return true
@@ -300,48 +300,48 @@ func (g *Gateway) isTrunkAddr(addr netip.AddrPort) bool {
 }
 
 // sendSealed sends a trunk's transport messages. It ignores the fence, which only keeps two gateways from sending to the same device.
-func (g *Gateway) sendSealed(p *peer, messages [][]byte) {
+func (e *Engine) sendSealed(p *peer, messages [][]byte) {
 	p.timers.anySent() // before sending, so that the timer started by a packet that arrives meanwhile is not stopped
 	if to := p.endpoint.Load(); to != nil {
-		g.sendUnfenced(messages, to)
+		e.sendUnfenced(messages, to)
 	}
 }
 
-func (g *Gateway) sendTrunkKeepalive(p *peer, now time.Duration) {
+func (e *Engine) sendTrunkKeepalive(p *peer, now time.Duration) {
 	if kp := p.current.Load(); kp.usable(now) {
 		if m, ok := kp.sealer.seal(make([]byte, keepaliveSize), 0); ok {
-			g.sendSealed(p, [][]byte{m})
+			e.sendSealed(p, [][]byte{m})
 		}
 	}
 }
 
 // heardTrunk is the part of finishRun that handles a trunk. It does not update the address, because only a handshake changes a
 // trunk's address.
-func (g *Gateway) heardTrunk(p *peer, data bool, now time.Duration) {
+func (e *Engine) heardTrunk(p *peer, data bool, now time.Duration) {
 	p.heard.Store(int64(now))
 	if p.trunk.awaited.Load() != 0 {
 		p.trunk.awaited.Store(0)
 	}
 	if data && p.timers.keepalive.Load() == 0 {
 		p.timers.keepalive.Store(int64(now + trunkKeepalive))
-		g.schedule.at(p, now+trunkKeepalive)
+		e.schedule.at(p, now+trunkKeepalive)
 	}
 }
 
 // FromFallback handles packets that another gateway has sent through its Trunk.Fallback. The caller must have authenticated that
 // gateway. It copies the packets.
-func (g *Gateway) FromFallback(from PartnerID, packets [][]byte) {
-	t, now := g.trunkTo(from), g.now()
+func (e *Engine) FromFallback(from PartnerID, packets [][]byte) {
+	t, now := e.trunkTo(from), e.now()
 	m := t.member.Load()
 	if m == nil {
 		return
 	}
-	r := &receiver{g: g}
+	r := &receiver{engine: e}
 	for _, packet := range packets {
 		r.fromTrunk(t, withRoom(packet)[:headerSize+len(packet)+tagSize], now)
 	}
 	r.flush(now)
 	if !t.carries(m.peer, now) { // initiate from this end too: this gateway may be behind a NAT
-		g.requestTrunk(m.peer, now)
+		e.requestTrunk(m.peer, now)
 	}
 }

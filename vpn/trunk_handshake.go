@@ -26,21 +26,21 @@ func (kp *keypair) dueAtTrunk(now time.Duration) bool {
 }
 
 // requestTrunk asks a worker to start a handshake, unless it is too soon. The packet path may call it.
-func (g *Gateway) requestTrunk(p *peer, now time.Duration) {
+func (e *Engine) requestTrunk(p *peer, now time.Duration) {
 	if int64(now) >= p.trunk.nextAttempt.Load() {
-		g.queueInitiation(p, false)
+		e.queueInitiation(p, false)
 	}
 }
 
 // initiateTrunk sends an initiation. The first attempt goes to the most likely address, and later attempts go to all addresses.
 // A retry is triggered by the next packet, not by a timer.
-func (g *Gateway) initiateTrunk(p *peer) {
+func (e *Engine) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
-	member, now := p.trunk.member.Load(), g.now()
+	member, now := p.trunk.member.Load(), e.now()
 	if member == nil || int64(now) < p.trunk.nextAttempt.Load() {
 		return
 	}
-	targets := g.trunkTargets(member)
+	targets := e.trunkTargets(member)
 	p.mu.Lock()
 	if p.attempts == 0 {
 		targets = targets[:min(len(targets), 1)]
@@ -52,25 +52,25 @@ func (g *Gateway) initiateTrunk(p *peer) {
 	if len(targets) == 0 {
 		return
 	}
-	m, _, err := g.makeInitiation(p, targets[0])
+	m, _, err := e.makeInitiation(p, targets[0])
 	if err != nil {
-		g.cfg.Log.Debug("create trunk initiation", "error", err)
+		e.cfg.Log.Debug("create trunk initiation", "error", err)
 		return
 	}
-	g.schedule.at(p, now+2*RekeyTimeout) // to discard the handshake if it gets no response
+	e.schedule.at(p, now+2*RekeyTimeout) // to discard the handshake if it gets no response
 	for _, to := range targets {
-		g.sendUnfenced([][]byte{m[:]}, to)
+		e.sendUnfenced([][]byte{m[:]}, to)
 	}
 }
 
 // trunkTargets returns a gateway's candidate addresses, the last confirmed address first.
-func (g *Gateway) trunkTargets(m *trunkMember) (targets []*endpoint) {
+func (e *Engine) trunkTargets(m *trunkMember) (targets []*endpoint) {
 	addrs := m.Addrs
 	if at := m.peer.endpoint.Load(); at != nil {
 		addrs = slices.Insert(slices.Clone(addrs), 0, at.addr)
 	}
 	for i, addr := range addrs {
-		if ep, err := g.parseEndpoint(addr); err == nil && !slices.Contains(addrs[:i], addr) {
+		if ep, err := e.parseEndpoint(addr); err == nil && !slices.Contains(addrs[:i], addr) {
 			targets = append(targets, newEndpoint(ep))
 		}
 	}
@@ -78,23 +78,23 @@ func (g *Gateway) trunkTargets(m *trunkMember) (targets []*endpoint) {
 }
 
 // answerTrunk responds to an initiation that names the key of another gateway.
-func (g *Gateway) answerTrunk(t *trunk, in *incoming, from *endpoint) {
+func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 	member := t.member.Load()
 	if member == nil || member.Key != in.device {
 		return
 	}
-	m, err := g.acceptTrunk(member.peer, in, from)
+	m, err := e.acceptTrunk(member.peer, in, from)
 	if err != nil {
-		g.countRefused(err)
+		e.countRefused(err)
 		return
 	}
-	g.sendUnfenced([][]byte{m}, from)
+	e.sendUnfenced([][]byte{m}, from)
 }
 
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp counts as
 // received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
-func (g *Gateway) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
-	id, now := g.trunks.identity, g.now()
+func (e *Engine) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
+	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
@@ -110,38 +110,38 @@ func (g *Gateway) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, er
 	if err := p.checkTimestamp(ts, Device{}, now); err != nil {
 		return nil, err
 	}
-	local, err := g.indices.reserve()
+	local, err := e.indices.reserve()
 	if err != nil {
 		return nil, err
 	}
 	m, k, err := in.respond(p.key, &trunkPSK, local)
 	if err != nil {
-		g.indices.release(local)
+		e.indices.release(local)
 		return nil, err
 	}
 	p.noteUnconfirmed(ts)
-	g.eraseKeypairs(p.next)
+	e.eraseKeypairs(p.next)
 	p.next, p.nextTimestamp, p.candidate, p.lastInitiation = newKeypair(p, id, &k, now, false), ts, from, now
-	g.indices.put(p.next)
-	g.schedule.at(p, now+RejectAfterTime)
-	g.putMACs(p, m[:])
+	e.indices.put(p.next)
+	e.schedule.at(p, now+RejectAfterTime)
+	e.putMACs(p, m[:])
 	return m[:], nil
 }
 
 // answeredTrunk returns the peer of the trunk whose initiation a message claims to answer, or nil.
-func (g *Gateway) answeredTrunk(m []byte) *peer {
+func (e *Engine) answeredTrunk(m []byte) *peer {
 	if messageType(m) != typeResponse {
 		return nil
 	}
-	if p := g.awaitingPeer(m); p != nil && p.trunk != nil && checkMAC1(&g.trunks.identity.mac1Key, m) {
+	if p := e.awaitingPeer(m); p != nil && p.trunk != nil && checkMAC1(&e.trunks.identity.mac1Key, m) {
 		return p
 	}
 	return nil
 }
 
 // finishTrunk handles the response to our initiation, and confirms the keys at once.
-func (g *Gateway) finishTrunk(p *peer, m []byte, from *endpoint) {
-	id, now := g.trunks.identity, g.now()
+func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
+	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	out := p.pending
 	var k keys
@@ -151,24 +151,24 @@ func (g *Gateway) finishTrunk(p *peer, m []byte, from *endpoint) {
 	}
 	if err != nil {
 		p.mu.Unlock()
-		g.count.badHandshake.Add(1)
+		e.count.badHandshake.Add(1)
 		return
 	}
-	g.pending.remove(out.local)
+	e.pending.remove(out.local)
 	out.erase()
 	p.pending = nil
 	kp := newKeypair(p, id, &k, now, true)
-	g.indices.put(kp)
-	g.useAtTrunk(p, kp, from, now)
+	e.indices.put(kp)
+	e.useAtTrunk(p, kp, from, now)
 	p.mu.Unlock()
-	g.sendTrunkKeepalive(p, now)
+	e.sendTrunkKeepalive(p, now)
 	if p.trunk.requestWaits.Swap(false) {
-		g.sendLiveness(p, livenessRequest, NoReply, now)
+		e.sendLiveness(p, livenessRequest, NoReply, now)
 	}
 }
 
 // confirmTrunk is confirmKeypair for a trunk.
-func (g *Gateway) confirmTrunk(kp *keypair) {
+func (e *Engine) confirmTrunk(kp *keypair) {
 	p := kp.peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -176,51 +176,51 @@ func (g *Gateway) confirmTrunk(kp *keypair) {
 		p.next = nil
 		p.confirmTimestamp(p.nextTimestamp)
 		kp.confirmed.Store(true)
-		g.useAtTrunk(p, kp, p.candidate, g.now())
+		e.useAtTrunk(p, kp, p.candidate, e.now())
 	}
 }
 
 // useAtTrunk installs kp, which the other gateway is known to have, as the current keypair. Called with p.mu held.
-func (g *Gateway) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Duration) {
-	g.setEndpoint(p, at)
+func (e *Engine) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Duration) {
+	e.setEndpoint(p, at)
 	if old := p.current.Swap(kp); old != nil {
 		p.alternates = append(p.alternates, old)
 	}
 	if len(p.alternates) > maxFormerKeys {
-		g.eraseKeypairs(p.alternates[0])
+		e.eraseKeypairs(p.alternates[0])
 		p.alternates = slices.Delete(p.alternates, 0, 1)
 	}
 	p.attempts = 0
 	p.trunk.blocked.Store(false)
-	g.heardTrunk(p, false, now)
-	g.schedule.at(p, kp.created+RejectAfterTime)
+	e.heardTrunk(p, false, now)
+	e.schedule.at(p, kp.created+RejectAfterTime)
 }
 
 // fireTrunkTimers is fireTimers for a trunk, whose peer lasts for as long as the gateway is a member.
-func (g *Gateway) fireTrunkTimers(p *peer, now time.Duration) {
+func (e *Engine) fireTrunkTimers(p *peer, now time.Duration) {
 	if due(&p.timers.keepalive, now) {
-		g.sendTrunkKeepalive(p, now)
+		e.sendTrunkKeepalive(p, now)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	retired := p.expire(now)
-	g.eraseKeypairs(retired[:]...)
+	e.eraseKeypairs(retired[:]...)
 	at := earliest(p.timers.next(), p.nextExpiry())
 	p.alternates = slices.DeleteFunc(p.alternates, func(kp *keypair) bool {
 		if kp.expired(now) {
-			g.eraseKeypairs(kp)
+			e.eraseKeypairs(kp)
 			return true
 		}
 		at = earliest(at, kp.created+RejectAfterTime)
 		return false
 	})
 	if p.pending != nil && p.pending.timedOut(now) {
-		g.cancelHandshake(p)
+		e.cancelHandshake(p)
 	} else if p.pending != nil {
 		at = earliest(at, p.pending.created+2*RekeyTimeout)
 	}
 	if at != 0 {
-		g.schedule.at(p, at)
+		e.schedule.at(p, at)
 	}
 }
 
@@ -235,7 +235,7 @@ const (
 	livenessSize    = 16
 )
 
-// Liveness is what a gateway replies to [Gateway.AskLiveness].
+// Liveness is what a gateway replies to [Engine.AskLiveness].
 type Liveness uint8
 
 // The values of Liveness.
@@ -246,18 +246,18 @@ const (
 )
 
 // SetLiveness sets the reply to liveness requests. No reply is sent after the send deadline.
-func (g *Gateway) SetLiveness(l Liveness) { g.trunks.liveness.Store(uint32(l)) }
+func (e *Engine) SetLiveness(l Liveness) { e.trunks.liveness.Store(uint32(l)) }
 
 // AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it starts a
 // handshake at all of that gateway's addresses, and sends the request after the handshake. Config.Replied gets the reply.
-func (g *Gateway) AskLiveness(id PartnerID) {
-	t, now := g.trunkTo(id), g.now()
+func (e *Engine) AskLiveness(id PartnerID) {
+	t, now := e.trunkTo(id), e.now()
 	m := t.member.Load()
 	if m == nil {
 		return
 	}
 	p, works := m.peer, t.carries(m.peer, now)
-	g.sendLiveness(p, livenessRequest, NoReply, now)
+	e.sendLiveness(p, livenessRequest, NoReply, now)
 	t.awaited.CompareAndSwap(0, int64(now))
 	if kp := p.current.Load(); works && kp != nil && !kp.dueAtTrunk(now) {
 		return
@@ -267,35 +267,35 @@ func (g *Gateway) AskLiveness(id PartnerID) {
 	t.nextAttempt.Store(min(t.nextAttempt.Load(), int64(t.lastAttempt+trunkRetry)))
 	p.mu.Unlock()
 	t.requestWaits.Store(true)
-	g.requestTrunk(p, now)
+	e.requestTrunk(p, now)
 }
 
 // sendLiveness sends a liveness request or reply, if there are usable keys.
-func (g *Gateway) sendLiveness(p *peer, kind byte, l Liveness, asked time.Duration) {
+func (e *Engine) sendLiveness(p *peer, kind byte, l Liveness, asked time.Duration) {
 	kp := p.current.Load()
-	if !kp.usable(g.now()) {
+	if !kp.usable(e.now()) {
 		return
 	}
 	b := make([]byte, headerSize+livenessSize+tagSize)
 	b[headerSize], b[headerSize+1] = kind, byte(l)
 	le.PutUint64(b[headerSize+8:], uint64(asked))
 	if m, ok := kp.sealer.seal(b, livenessSize); ok {
-		g.sendSealed(p, [][]byte{m})
+		e.sendSealed(p, [][]byte{m})
 	}
 }
 
 // handleLiveness reports whether the content of a trunk's message is a request or a reply, and handles it.
-func (g *Gateway) handleLiveness(p *peer, content []byte) bool {
+func (e *Engine) handleLiveness(p *peer, content []byte) bool {
 	if len(content) != livenessSize || (content[0] != livenessRequest && content[0] != livenessReply) {
 		return false
 	}
-	says, asked, now := Liveness(content[1]), time.Duration(le.Uint64(content[8:])), g.now()
+	says, asked, now := Liveness(content[1]), time.Duration(le.Uint64(content[8:])), e.now()
 	if content[0] == livenessRequest {
-		if own := Liveness(g.trunks.liveness.Load()); own != NoReply && !g.fenced() {
-			g.sendLiveness(p, livenessReply, own, asked)
+		if own := Liveness(e.trunks.liveness.Load()); own != NoReply && !e.fenced() {
+			e.sendLiveness(p, livenessReply, own, asked)
 		}
-	} else if says <= TakingOver && asked >= 0 && asked <= now && g.cfg.Replied != nil {
-		g.cfg.Replied(p.trunk.id, says, now-asked)
+	} else if says <= TakingOver && asked >= 0 && asked <= now && e.cfg.Replied != nil {
+		e.cfg.Replied(p.trunk.id, says, now-asked)
 	}
 	return true
 }

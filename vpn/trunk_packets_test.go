@@ -26,31 +26,31 @@ func (b *countingBind) Send(messages [][]byte, _ conn.Endpoint) error {
 
 func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	const batch, runs = 8, 200
-	g := idle(t)
+	e := idle(t)
 	here, there := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
-	_, device := live(t, g, here)
-	bind := &countingBind{Bind: g.cfg.Bind}
-	g.cfg.Bind, g.batch = bind, batch
-	g.SetFilter(nil, false)
-	g.SetOwners(Owner{[]netip.Prefix{netip.PrefixFrom(there, 32)}, PartnerID{2}})
+	_, device := live(t, e, here)
+	bind := &countingBind{Bind: e.cfg.Bind}
+	e.cfg.Bind, e.batch = bind, batch
+	e.SetFilter(nil, false)
+	e.SetOwners(Owner{[]netip.Prefix{netip.PrefixFrom(there, 32)}, PartnerID{2}})
 
-	to := g.trunkTo(PartnerID{2})
-	g.setMember(to, Trunk{Key: Key{9}, Alive: true})
+	to := e.trunkTo(PartnerID{2})
+	e.setMember(to, Trunk{Key: Key{9}, Alive: true})
 	p := to.member.Load().peer
-	kp := newKeypair(p, nil, &keys{send: Key{1}, receive: Key{2}, local: 1 << 19, remote: 7}, g.now(), true)
-	gateway := newKeypair(nil, nil, &keys{send: Key{2}, receive: Key{1}, local: 7, remote: 1 << 19}, g.now(), false)
-	g.indices.put(kp)
+	kp := newKeypair(p, nil, &keys{send: Key{1}, receive: Key{2}, local: 1 << 19, remote: 7}, e.now(), true)
+	gateway := newKeypair(nil, nil, &keys{send: Key{2}, receive: Key{1}, local: 7, remote: 1 << 19}, e.now(), false)
+	e.indices.put(kp)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
-	g.useAtTrunk(p, kp, newEndpoint(from), g.now())
+	e.useAtTrunk(p, kp, newEndpoint(from), e.now())
 
-	r, buffers := &receiver{g: g}, makeBuffers(batch)
+	r, buffers := &receiver{engine: e}, makeBuffers(batch)
 	pass := func(sender *keypair, packet []byte) {
 		for _, b := range buffers {
 			copy(b[headerSize:], packet)
 			m, _ := sealPacket(sender, b, len(packet), defaultMTU)
-			r.datagram(b, len(m), from, g.now())
+			r.datagram(b, len(m), from, e.now())
 		}
-		r.flush(g.now())
+		r.flush(e.now())
 	}
 	up, down := vpntest.Packet(here, there, 17, make([]byte, 1000)), vpntest.Packet(there, here, 17, make([]byte, 1000))
 	n := testing.AllocsPerRun(runs-1, func() {
@@ -68,11 +68,11 @@ type withoutIPv6 struct{ wgtun.Device }
 func (withoutIPv6) Refuses([]byte) bool { return true }
 
 func TestExitRefusesIPv6ByTrunk(t *testing.T) {
-	g := idle(t)
-	g.SetFilter(filter.Compile(openPolicy()), false)
-	g.dev.Store(new(wgtun.Device(withoutIPv6{g.tun()})))
-	from, r := g.trunkTo(PartnerID{2}), &receiver{g: g}
-	receive := func(pkt []byte) { r.fromTrunk(from, withRoom(pkt), g.now()) }
+	e := idle(t)
+	e.SetFilter(filter.Compile(openPolicy()), false)
+	e.dev.Store(new(wgtun.Device(withoutIPv6{e.tun()})))
+	from, r := e.trunkTo(PartnerID{2}), &receiver{engine: e}
+	receive := func(pkt []byte) { r.fromTrunk(from, withRoom(pkt), e.now()) }
 
 	pkt := udpPacket("fd00::2", "2001:db8::1", 1, 7, 0)
 	receive(pkt)
@@ -87,15 +87,15 @@ func TestExitRefusesIPv6ByTrunk(t *testing.T) {
 
 // BenchmarkSetOwners is the failover of 10,000 of 20,000 devices.
 func BenchmarkSetOwners(b *testing.B) {
-	g, all := idle(b), make([]Owner, 20_000)
+	e, all := idle(b), make([]Owner, 20_000)
 	for i := range all {
 		all[i] = Owner{[]netip.Prefix{
 			netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, byte(i >> 8), byte(i)}), 32),
 			netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)}), 128),
 		}, PartnerID{1}}
 	}
-	g.SetOwners(all...)
+	e.SetOwners(all...)
 	for b.Loop() {
-		g.SetOwners(all[:10_000]...)
+		e.SetOwners(all[:10_000]...)
 	}
 }

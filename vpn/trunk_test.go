@@ -48,7 +48,7 @@ func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 	if addrs == nil {
 		addrs = []netip.AddrPort{o.addr}
 	}
-	far := o.Gateway
+	far := o.Engine
 	s.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
 	s.SetTrunks(vpn.Trunk{ID: o.id, Key: o.public, Alive: true, Incarnation: o.Incarnation(), Addrs: addrs, Fallback: func(p []byte) bool {
 		p = slices.Clone(p)

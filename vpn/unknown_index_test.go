@@ -10,23 +10,23 @@ import (
 // TestInjectedMessageKeepsTheAddress opens what another gateway has seen come from elsewhere.
 func TestInjectedMessageKeepsTheAddress(t *testing.T) {
 	elsewhere := netip.MustParseAddrPort("203.0.113.1:4500")
-	g := idle(t)
-	p, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
+	e := idle(t)
+	p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	sent := new([]sentMessage)
-	g.cfg.Bind = captureBind{g.cfg.Bind, sent}
-	g.InjectTransport(sealed(t, far, ""), deviceAddr, nil)
+	e.cfg.Bind = captureBind{e.cfg.Bind, sent}
+	e.InjectTransport(sealed(t, far, ""), deviceAddr, nil)
 	if at := p.endpoint.Load(); at.addr != deviceAddr || len(*sent) != 0 {
 		t.Errorf("at %v, sent %v", at.addr, *sent)
 	}
-	g.InjectTransport(sealed(t, far, ""), elsewhere, nil)
+	e.InjectTransport(sealed(t, far, ""), elsewhere, nil)
 	back := []sentMessage{{deviceAddr, 7, typeTransport}}
 	if at := p.endpoint.Load(); at.addr != deviceAddr || !slices.Equal(*sent, back) {
 		t.Errorf("at %v, sent %v", at.addr, *sent)
 	}
-	if n := g.Stats().RxPackets; n != 2 {
+	if n := e.Stats().RxPackets; n != 2 {
 		t.Errorf("%d opened", n)
 	}
-	g.receiveOne(sealed(t, far, ""), elsewhere)
+	e.receiveOne(sealed(t, far, ""), elsewhere)
 	if at := p.endpoint.Load(); at.addr != elsewhere {
 		t.Errorf("did not follow the device itself: %v", at.addr)
 	}
@@ -58,9 +58,9 @@ func TestTakeoverIsConfirmedFromTheKnownAddress(t *testing.T) {
 }
 
 // confirmations removes the queued Confirmed events and returns their number.
-func confirmations(g *Gateway) (n int) {
-	for _, e := range g.events.take() {
-		if e.Kind == Confirmed {
+func confirmations(e *Engine) (n int) {
+	for _, event := range e.events.take() {
+		if event.Kind == Confirmed {
 			n++
 		}
 	}

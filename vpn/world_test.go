@@ -144,7 +144,7 @@ func (w *world) remove(k vpn.Key) {
 
 // gateway is a running gateway with an echoing network behind it.
 type gateway struct {
-	*vpn.Gateway
+	*vpn.Engine
 	t      *testing.T
 	addr   netip.AddrPort
 	tun    *vpntest.TUN
@@ -170,7 +170,7 @@ func (w *world) gateway(host string, options ...func(*vpn.Config)) *gateway {
 		cfg.Bind, cfg.TUN = vpn.FastEdges(cfg.Bind, cfg.TUN)
 	}
 	var err error
-	if g.Gateway, err = vpn.New(cfg); err != nil {
+	if g.Engine, err = vpn.New(cfg); err != nil {
 		w.t.Fatal(err)
 	}
 	g.SetSendDeadline(time.Now().Add(1000 * time.Hour))

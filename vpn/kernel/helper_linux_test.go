@@ -47,7 +47,7 @@ type tunOrder struct {
 	ID      string // of the TUN
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
-	Stock   bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
+	Stock   bool           // open: the device is a stock one behind an Engine, else it is at the TUN itself
 	Relay   bool           // open: the device is a namespace, whose TUN is the helper's file 3
 	To      netip.AddrPort // dial
 	Limit   time.Duration  // dial: only connect, and give up after this; 0: no. open: how long to wait for the lock

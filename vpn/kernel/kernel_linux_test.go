@@ -117,7 +117,7 @@ func TestTUNForwards(t *testing.T) {
 	expectNoRecord(t, o)
 }
 
-// The whole way: a stock device, the Gateway, the kernel with its offloads, the LAN.
+// The whole way: a stock device, the Engine, the kernel with its offloads, the LAN.
 func TestTUNBehindGateway(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
@@ -131,7 +131,7 @@ func TestTUNBehindGateway(t *testing.T) {
 		gw.must(tunOrder{Do: "dial", ID: "1", To: netip.AddrPortFrom(to.Addr(), echoPort)})
 	}
 	gw.must(tunOrder{Do: "close", ID: "1"})
-	n.expectState("after the Gateway's Close", before)
+	n.expectState("after the Engine's Close", before)
 	expectNoRecord(t, o)
 }
 

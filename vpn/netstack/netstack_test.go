@@ -627,7 +627,7 @@ func exchange(t *testing.T, c, s net.Conn, data []byte) {
 	s.Close()
 }
 
-// A stock device reaches a TCP server of the host's network through a Gateway
+// A stock device reaches a TCP server of the host's network through an Engine
 // without privileges.
 func TestUserspaceBehindGateway(t *testing.T) {
 	server, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})

@@ -87,7 +87,7 @@ func (d *differential) route(name string) {
 	}
 }
 
-// ours opens an interface as a Gateway does.
+// ours opens an interface as an Engine does.
 func (d *differential) ours(name string) ([]Queue, bool) {
 	d.t.Helper()
 	device, queues, err := create(name, 1500)

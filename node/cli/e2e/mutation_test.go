@@ -65,7 +65,7 @@ var mutations = []mutation{
 	{
 		name: "ignore the send fence",
 		edits: []sourceEdit{
-			{"vpn/gateway.go", "	if g.fenced() {\n		g.count.fenced.Add(uint64(len(messages)))\n		return false\n	}\n", ""},
+			{"vpn/engine.go", "	if e.fenced() {\n		e.count.fenced.Add(uint64(len(messages)))\n		return false\n	}\n", ""},
 		},
 		pkg: "./vpn", test: "TestFence", failure: `\d+ messages left after the deadline`,
 	},

@@ -61,7 +61,7 @@ func NewExits(cfg ExitsConfig) *Exits {
 	}
 }
 
-// Attach installs the initial routes by calling set, which is [vpn.Gateway.SetExits]. setNAT is [NATSync.Set]. Call Attach before
+// Attach installs the initial routes by calling set, which is [vpn.Engine.SetExits]. setNAT is [NATSync.Set]. Call Attach before
 // the engine and the mesh run.
 func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]NATAddress)) error {
 	x.set, x.setNAT = set, setNAT

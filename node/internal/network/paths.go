@@ -28,7 +28,7 @@ const (
 	maxFreshRounds = 4                // per call of Paths.Probe
 )
 
-// PathEngine is the part of [vpn.Gateway] that sends probes and sets trunk MTUs.
+// PathEngine is the part of [vpn.Engine] that sends probes and sets trunk MTUs.
 type PathEngine interface {
 	EchoHost(ctx context.Context, from, to netip.Addr, size int) bool
 	EchoPartner(ctx context.Context, id vpn.PartnerID, size int) bool

@@ -29,7 +29,7 @@ const maxProbeAnswers = 1000
 type PoolProberConfig struct {
 	Self  gateway.ID
 	Mesh  mesh.Sender
-	Write func(packet []byte) // see [vpn.Gateway.WriteHost]
+	Write func(packet []byte) // see [vpn.Engine.WriteHost]
 }
 
 // PoolProber sends probes into routed networks as a device would. The answer follows the network's return route, so it

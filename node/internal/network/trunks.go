@@ -47,7 +47,7 @@ type TrunksConfig struct {
 	Self   gateway.ID
 	Store  *cluster.Store
 	Peers  *peers.Tracker
-	Engine *vpn.Gateway
+	Engine *vpn.Engine
 	Mesh   *mesh.Mesh
 	Log    *slog.Logger
 

@@ -91,7 +91,7 @@ type Running struct {
 	Cluster     membership.Cluster
 	Dataplane   string                       // the data plane in use
 	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
-	Engine      *vpn.Gateway
+	Engine      *vpn.Engine
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
 	Rules       *network.Rules

@@ -80,7 +80,7 @@ type Manager struct {
 	log   *slog.Logger
 
 	table  *placement.Table
-	engine *vpn.Gateway
+	engine *vpn.Engine
 	mesh   *mesh.Mesh
 
 	conditions    conditions
@@ -141,7 +141,7 @@ func (m *Manager) Table() *placement.Table { return m.table }
 
 // Attach connects the Manager to the engine and the mesh. It must be called before any of the three runs. New cannot take them,
 // because their configurations need the Manager's methods.
-func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
+func (m *Manager) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
 	m.refreshSettings() // an input may reach the core before settingsLoop has run
 	m.handleMessages()

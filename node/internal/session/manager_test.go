@@ -52,15 +52,15 @@ func newTestStore(tb testing.TB, keys ...cluster.Key) *cluster.Store {
 func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
 	private, _ := vpntest.NewKey()
-	g, err := vpn.New(vpn.Config{
+	e, err := vpn.New(vpn.Config{
 		PrivateKey: private, Bind: vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")), TUN: vpntest.NewTUN(0),
 		Lookup: func(k vpn.Key) (vpn.Device, bool) { return vpn.Device{Key: k}, true }, Log: log,
 	})
 	if err != nil {
 		tb.Fatal(err)
 	}
-	tb.Cleanup(func() { g.Close() })
-	g.SetSendDeadline(time.Now().Add(time.Hour))
+	tb.Cleanup(func() { e.Close() })
+	e.SetSendDeadline(time.Now().Add(time.Hour))
 	m := New(Config{
 		Self: self, Store: store, Peers: new(peers.Tracker), Virtual: vip.New(vip.Config{Self: self}), Now: time.Now, Log: log,
 		Offer:        func() (int, bool) { return 10_000, false },
@@ -71,7 +71,7 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 		Report:       func(core.Report) {},
 		Probes:       func(bool) peers.Probes { return peers.Probes{} },
 	})
-	m.engine, m.mesh = g, new(mesh.Mesh)
+	m.engine, m.mesh = e, new(mesh.Mesh)
 	return m
 }
 

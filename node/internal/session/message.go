@@ -26,8 +26,8 @@ const (
 	kindTransfer         mesh.Method[transferRequest, []bool] = "handover"          // the reply says which exports were accepted
 	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the owner of devices
 	kindPacket           mesh.Message[[]byte]                 = "packet"            // to the successor of a device: the device's key, then a packet
-	kindMinCounters      mesh.Message[[]byte]                 = "floors"            // a chunk from vpn.Gateway.MinCounters
-	kindFlows            mesh.Message[[]byte]                 = "flows"             // a chunk from vpn.Gateway.ExportFlows
+	kindMinCounters      mesh.Message[[]byte]                 = "floors"            // a chunk from vpn.Engine.MinCounters
+	kindFlows            mesh.Message[[]byte]                 = "flows"             // a chunk from vpn.Engine.ExportFlows
 )
 
 func (m *Manager) handleMessages() {
@@ -86,7 +86,7 @@ type steeredInitiation struct {
 	Local      netip.Addr     `cbor:"5,keyasint"`           // the address that the device sent it to
 	Channel    uint32         `cbor:"6,keyasint,omitempty"` // proxy channel for the response; 0: none
 	Load       int            `cbor:"7,keyasint,omitempty"` // the sender's sessions plus pending handshakes; 0: unknown
-	Backlog    bool           `cbor:"8,keyasint,omitempty"` // see vpn.Gateway.HasBacklog
+	Backlog    bool           `cbor:"8,keyasint,omitempty"` // see vpn.Engine.HasBacklog
 }
 
 func (i *steeredInitiation) Valid() bool {

@@ -26,11 +26,11 @@ const (
 // transferRequest carries sessions that the receiver should keep as copies or, if Final is set, take over now.
 type transferRequest struct {
 	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
-	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
+	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Engine.Export
 	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, the epoch of the sender's row for each export; the row itself may arrive later
 	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // the route in the sender's row for each export
 	Spread  bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
-	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
+	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Engine.ExportFlows
 
 	Stopping bool `cbor:"7,keyasint,omitempty"` // see peers.Report
 }

@@ -18,16 +18,16 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// StockDevice is the module's device at a Gateway of ours, over real sockets.
+// StockDevice is the module's device at an Engine of ours, over real sockets.
 type StockDevice struct {
 	*device.Device
-	client  *netstack.Net
-	gateway *vpn.Gateway
-	done    chan error // Run's
-	cancel  context.CancelFunc
+	client *netstack.Net
+	engine *vpn.Engine
+	done   chan error // Run's
+	cancel context.CancelFunc
 }
 
-// NewStockDevice starts a Gateway that has dev and knows one device.
+// NewStockDevice starts an Engine that has dev and knows one device.
 func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *StockDevice {
 	t.Helper()
 	gatewayPrivate, gatewayPublic := vpntest.NewKey()
@@ -36,7 +36,7 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	for _, a := range addresses {
 		known.Addresses = append(known.Addresses, netip.PrefixFrom(a, a.BitLen()))
 	}
-	g, err := vpn.New(vpn.Config{
+	e, err := vpn.New(vpn.Config{
 		PrivateKey: gatewayPrivate,
 		TUN:        dev,
 		Lookup:     func(k vpn.Key) (vpn.Device, bool) { return known, k == known.Key },
@@ -44,11 +44,11 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.SetSendDeadline(time.Now().Add(time.Hour))
-	d := &StockDevice{gateway: g, done: make(chan error, 1)}
+	e.SetSendDeadline(time.Now().Add(time.Hour))
+	d := &StockDevice{engine: e, done: make(chan error, 1)}
 	ctx, cancel := context.WithCancel(context.Background())
 	d.cancel = cancel
-	go func() { d.done <- g.Run(ctx) }()
+	go func() { d.done <- e.Run(ctx) }()
 
 	var inner wgtun.Device
 	if inner, d.client, err = netstack.CreateNetTUN(addresses, nil, 1420); err != nil {
@@ -57,7 +57,7 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	d.Device = device.NewDevice(inner, conn.NewStdNetBind(), device.NewLogger(device.LogLevelSilent, ""))
 	if err := d.IpcSet(fmt.Sprintf(
 		"private_key=%s\npublic_key=%s\nendpoint=127.0.0.1:%d\nallowed_ip=0.0.0.0/0\nallowed_ip=::/0\n",
-		hex.EncodeToString(devicePrivate[:]), hex.EncodeToString(gatewayPublic[:]), g.Port(),
+		hex.EncodeToString(devicePrivate[:]), hex.EncodeToString(gatewayPublic[:]), e.Port(),
 	)); err != nil {
 		t.Fatal(err)
 	}
@@ -67,12 +67,12 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	return d
 }
 
-// Stop ends both, and the Gateway's tun.Device.
+// Stop ends both, and the Engine's tun.Device.
 func (d *StockDevice) Stop() error {
 	d.Device.Close()
 	d.cancel()
 	<-d.done
-	return d.gateway.Close()
+	return d.engine.Close()
 }
 
 // Dial connects from the device, and gives up after 20 s.

@@ -98,7 +98,7 @@ type Config struct {
 // Monitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call Attach and Run.
 type Monitor struct {
 	cfg      Config
-	engine   *vpn.Gateway
+	engine   *vpn.Engine
 	mesh     *mesh.Mesh
 	symptoms symptoms
 	alarms   alarms
@@ -112,7 +112,7 @@ func New(cfg Config) *Monitor {
 }
 
 // Attach connects the Monitor to the engine and the mesh, before either runs.
-func (m *Monitor) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
+func (m *Monitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
 	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))

@@ -66,7 +66,7 @@ type Parts struct {
 type Doctor struct {
 	cfg    Config
 	parts  Parts
-	engine *vpn.Gateway
+	engine *vpn.Engine
 	mesh   *mesh.Mesh
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
@@ -85,7 +85,7 @@ func New(cfg Config) *Doctor {
 }
 
 // Attach registers the other checks, and the mesh handlers. The mesh must not be running yet.
-func (d *Doctor) Attach(engine *vpn.Gateway, links *mesh.Mesh, parts Parts) {
+func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
 	d.engine, d.mesh, d.parts = engine, links, parts
 	kindReach.Handle(links, d.onReach)
 	kindMalformed.Handle(links, d.onMalformed)

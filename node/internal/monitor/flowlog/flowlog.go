@@ -48,7 +48,7 @@ type Settings struct {
 	Syslog string // name of the receiver; "": none
 }
 
-// Engine is the part of [vpn.Gateway] that counts flows.
+// Engine is the part of [vpn.Engine] that counts flows.
 type Engine interface {
 	CountFlows(vpn.CountFunc)
 	Clock() time.Duration

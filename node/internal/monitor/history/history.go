@@ -348,7 +348,7 @@ const (
 	connectedPeriod = 15 * time.Second
 )
 
-// Engine is the part of [vpn.Gateway] that counts traffic.
+// Engine is the part of [vpn.Engine] that counts traffic.
 type Engine interface {
 	TakeUsage(least uint64) []vpn.Usage
 	Stats() vpn.Stats

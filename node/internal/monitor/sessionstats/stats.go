@@ -42,7 +42,7 @@ type Config struct {
 type Collector struct {
 	cfg    Config
 	table  *placement.Table
-	engine *vpn.Gateway
+	engine *vpn.Engine
 	mesh   *mesh.Mesh
 	moves  *migrationLog
 }
@@ -53,7 +53,7 @@ func New(cfg Config) *Collector {
 }
 
 // Attach connects the Collector to the engine and the mesh, before either runs.
-func (c *Collector) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
+func (c *Collector) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	c.engine, c.mesh = engine, network
 	kindSessionStats.Handle(network, c.onStatsRequest)
 	kindTransitions.Handle(network, c.onTransitionsRequest)

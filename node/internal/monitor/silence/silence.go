@@ -41,7 +41,7 @@ type Config struct {
 	Least func() (int, bool)
 }
 
-// Engine tells when devices were heard, as [vpn.Gateway] does.
+// Engine tells when devices were heard, as [vpn.Engine] does.
 type Engine interface {
 	Silences(least time.Duration) map[vpn.Key]time.Duration
 	Activity(vpn.Key) vpn.Activity

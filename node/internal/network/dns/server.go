@@ -40,7 +40,7 @@ import (
 	"gatemesh/vpn/netstack"
 )
 
-// Engine carries the packets of devices, as [vpn.Gateway] does.
+// Engine carries the packets of devices, as [vpn.Engine] does.
 type Engine interface {
 	SetResolver([]netip.Addr, vpn.QueryFunc)
 	Send(packet []byte)

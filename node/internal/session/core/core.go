@@ -43,10 +43,10 @@ type Readers struct {
 	Device   func(cluster.Key) (record *cluster.DeviceRecord, allowed bool)
 	Activity func(cluster.Key) vpn.Activity
 	Traffic  func() Traffic
-	Backlog  func() bool // see vpn.Gateway.AnyBacklog
+	Backlog  func() bool // see vpn.Engine.AnyBacklog
 
 	// Only rebalancing needs the following two.
-	Flows       func(cluster.Key) map[vpn.PartnerID]int // see vpn.Gateway.ExitsInUse
+	Flows       func(cluster.Key) map[vpn.PartnerID]int // see vpn.Engine.ExitsInUse
 	DirectTrunk func(gateway.ID) bool                   // whether the trunk to a gateway works without a fallback
 }
 

@@ -14,7 +14,7 @@ import (
 // [Answer] or [Report]. The slices in an effect are read-only.
 type Effect any
 
-// EngineEffect is a call of the WireGuard engine or the host. Most are named after a method of [vpn.Gateway].
+// EngineEffect is a call of the WireGuard engine or the host. Most are named after a method of [vpn.Engine].
 type EngineEffect interface{ forEngine() }
 
 // MeshEffect is a message to another gateway. It may be lost.

@@ -12,7 +12,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// HandshakeMode selects the method of [vpn.Gateway] that starts a handshake.
+// HandshakeMode selects the method of [vpn.Engine] that starts a handshake.
 type HandshakeMode uint8
 
 // The values of HandshakeMode. The last three use the route of the device's session, and do nothing without a session.

@@ -22,7 +22,7 @@ type (
 	Heartbeat struct{}
 	// Changed says that the [World] has changed, other than by a [PeerEvent].
 	Changed struct{}
-	// KeysRetired says that the engine has stopped sending under all its keys; see [vpn.Gateway.RetireKeys].
+	// KeysRetired says that the engine has stopped sending under all its keys; see [vpn.Engine.RetireKeys].
 	KeysRetired struct{}
 	// AddressesLost lists addresses that devices send to, and that this gateway's host no longer has.
 	AddressesLost []netip.Addr

@@ -183,7 +183,7 @@ func (g *simGateway) step(in Input) (answer Answer) {
 	return answer
 }
 
-// inject is vpn.Gateway.InjectTransport.
+// inject is vpn.Engine.InjectTransport.
 func (g *simGateway) inject(m message, from netip.AddrPort, reroute func() vpn.Route) {
 	if s := g.devices[m.device.n].session; s == nil || !s.awaits(m) {
 		g.traffic.Unknown++

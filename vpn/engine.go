@@ -23,7 +23,7 @@ import (
 )
 
 // ErrClosed is returned by Run after Close.
-var ErrClosed = errors.New("gateway is closed")
+var ErrClosed = errors.New("engine is closed")
 
 // PortError is returned by New when the UDP port cannot be opened.
 type PortError struct {
@@ -34,8 +34,8 @@ type PortError struct {
 func (e *PortError) Error() string { return fmt.Sprintf("open UDP port %d: %v", e.Port, e.Err) }
 func (e *PortError) Unwrap() error { return e.Err }
 
-// Gateway is the WireGuard engine behind one UDP port. All methods may be called at any time from any goroutine.
-type Gateway struct {
+// Engine is the WireGuard engine behind one UDP port. All methods may be called at any time from any goroutine.
+type Engine struct {
 	cfg     Config
 	start   time.Time                    // zero point of the engine's clock; an hour before New, so that 0 can mean never
 	dev     atomic.Pointer[wgtun.Device] // written by New and Reopen
@@ -99,7 +99,7 @@ type Gateway struct {
 }
 
 // New opens the UDP port but starts no goroutine. It returns a *PortError if the port cannot be opened.
-func New(cfg Config) (*Gateway, error) {
+func New(cfg Config) (*Engine, error) {
 	if cfg.TUN == nil {
 		return nil, errors.New("no TUN device")
 	}
@@ -126,7 +126,7 @@ func New(cfg Config) (*Gateway, error) {
 	if cfg.BackupPeer == nil {
 		cfg.BackupPeer = func(BackupPeerEvent) {}
 	}
-	g := &Gateway{
+	e := &Engine{
 		cfg:            cfg,
 		start:          time.Now().Add(-time.Hour),
 		schedule:       newSchedule(),
@@ -139,48 +139,48 @@ func New(cfg Config) (*Gateway, error) {
 		knownSources:   newKnownSources(),
 		peers:          make(map[Key]*peer),
 	}
-	g.routes.init()
-	g.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
-	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
-	g.moves.wake = make(chan struct{}, 1)
-	g.shapers.wake, g.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
-	g.dev.Store(&cfg.TUN)
-	g.cfg.TUN = nil
-	g.renewIncarnation()
-	g.life.closed = make(chan struct{})
-	g.life.closeIO = g.ioCloser()
-	if err := g.open(); err != nil {
-		g.life.closeIO()
+	e.routes.init()
+	e.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
+	e.dueFlows.wake, e.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
+	e.moves.wake = make(chan struct{}, 1)
+	e.shapers.wake, e.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
+	e.dev.Store(&cfg.TUN)
+	e.cfg.TUN = nil
+	e.renewIncarnation()
+	e.life.closed = make(chan struct{})
+	e.life.closeIO = e.ioCloser()
+	if err := e.open(); err != nil {
+		e.life.closeIO()
 		return nil, err
 	}
-	return g, nil
+	return e, nil
 }
 
-func (g *Gateway) open() (err error) {
-	if g.cfg.Lookup == nil {
+func (e *Engine) open() (err error) {
+	if e.cfg.Lookup == nil {
 		return errors.New("no lookup function")
 	}
-	if g.cfg.MTU < 576 || g.cfg.MTU > 1<<16-1 {
-		return fmt.Errorf("MTU %d is not between 576 and 65535", g.cfg.MTU)
+	if e.cfg.MTU < 576 || e.cfg.MTU > 1<<16-1 {
+		return fmt.Errorf("MTU %d is not between 576 and 65535", e.cfg.MTU)
 	}
-	keys := g.cfg.ClusterKeys
+	keys := e.cfg.ClusterKeys
 	if keys == nil {
-		keys = []ClusterKey{{Private: g.cfg.PrivateKey, First: true}}
+		keys = []ClusterKey{{Private: e.cfg.PrivateKey, First: true}}
 	}
-	if err := g.SetClusterKeys(keys...); err != nil {
+	if err := e.SetClusterKeys(keys...); err != nil {
 		return err
 	}
-	clear(g.cfg.PrivateKey[:])
-	g.cfg.ClusterKeys = nil
-	if g.backupPeers, err = newBackupPeerTable(g.cfg.GatewayKey); err != nil {
+	clear(e.cfg.PrivateKey[:])
+	e.cfg.ClusterKeys = nil
+	if e.backupPeers, err = newBackupPeerTable(e.cfg.GatewayKey); err != nil {
 		return err
 	}
-	clear(g.cfg.GatewayKey[:])
-	g.openTrunks()
-	if g.receive, g.port, err = g.cfg.Bind.Open(g.cfg.Port); err != nil {
-		return &PortError{g.cfg.Port, err}
+	clear(e.cfg.GatewayKey[:])
+	e.openTrunks()
+	if e.receive, e.port, err = e.cfg.Bind.Open(e.cfg.Port); err != nil {
+		return &PortError{e.cfg.Port, err}
 	}
-	g.batch = g.cfg.Bind.BatchSize()
+	e.batch = e.cfg.Bind.BatchSize()
 	return nil
 }
 
@@ -188,29 +188,29 @@ func (g *Gateway) open() (err error) {
 // the TUN was closed or set down externally, or has failed continuously for 5 s. Sessions survive such an error, and the caller
 // may call Reopen. Any other socket or TUN error is counted, and the failed operation is retried. The port and the TUN are
 // closed when Run returns.
-func (g *Gateway) Run(ctx context.Context) error {
-	closeIO, err := g.beginRun()
+func (e *Engine) Run(ctx context.Context) error {
+	closeIO, err := e.beginRun()
 	if err != nil {
 		return err
 	}
-	defer g.endRun()
+	defer e.endRun()
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return g.unblock(ctx, cancel, closeIO) })
-	g.movePackets(ctx, group)
-	defer g.streams.receivers.Store(nil)
+	group.Go(func() error { return e.unblock(ctx, cancel, closeIO) })
+	e.movePackets(ctx, group)
+	defer e.streams.receivers.Store(nil)
 	for range workers(runtime.GOMAXPROCS(0)) {
-		group.Go(func() error { return g.handshakeWorker(ctx) })
+		group.Go(func() error { return e.handshakeWorker(ctx) })
 	}
-	group.Go(func() error { return g.sendCookies(ctx) })
-	group.Go(func() error { return g.runTimers(ctx) })
-	group.Go(func() error { return g.runTickles(ctx) })
-	group.Go(func() error { return g.runMoves(ctx) })
-	group.Go(func() error { return g.notify(ctx) })
-	group.Go(func() error { return g.watchTUN(ctx) })
-	group.Go(func() error { return g.watchBackupPeers(ctx) })
+	group.Go(func() error { return e.sendCookies(ctx) })
+	group.Go(func() error { return e.runTimers(ctx) })
+	group.Go(func() error { return e.runTickles(ctx) })
+	group.Go(func() error { return e.runMoves(ctx) })
+	group.Go(func() error { return e.notify(ctx) })
+	group.Go(func() error { return e.watchTUN(ctx) })
+	group.Go(func() error { return e.watchBackupPeers(ctx) })
 	return group.Wait()
 }
 
@@ -218,49 +218,49 @@ func (g *Gateway) Run(ctx context.Context) error {
 // busy, Go's scheduler polls the sockets only every 10 ms.
 func workers(processors int) int { return max(1, processors-1) }
 
-// beginRun marks the gateway as running, or fails if it cannot run now. It returns the function that closes the bind and the
+// beginRun marks the engine as running, or fails if it cannot run now. It returns the function that closes the bind and the
 // TUN.
-func (g *Gateway) beginRun() (closeIO func() error, err error) {
-	g.life.Lock()
-	defer g.life.Unlock()
+func (e *Engine) beginRun() (closeIO func() error, err error) {
+	e.life.Lock()
+	defer e.life.Unlock()
 	switch {
-	case g.life.isClosed:
+	case e.life.isClosed:
 		return nil, ErrClosed
-	case g.life.isRunning || g.life.ended:
-		return nil, errors.New("gateway has been run already")
+	case e.life.isRunning || e.life.ended:
+		return nil, errors.New("engine has been run already")
 	}
-	g.life.started, g.life.isRunning = true, true
-	g.life.running.Add(1)
-	return g.life.closeIO, nil
+	e.life.started, e.life.isRunning = true, true
+	e.life.running.Add(1)
+	return e.life.closeIO, nil
 }
 
-func (g *Gateway) endRun() {
-	g.life.Lock()
-	defer g.life.Unlock()
-	g.life.isRunning, g.life.ended = false, true
-	g.life.running.Done()
+func (e *Engine) endRun() {
+	e.life.Lock()
+	defer e.life.Unlock()
+	e.life.isRunning, e.life.ended = false, true
+	e.life.running.Done()
 }
 
 // unblock waits for ctx or Close, and then closes the socket and the TUN to stop the goroutines that read them.
-func (g *Gateway) unblock(ctx context.Context, cancel context.CancelFunc, closeIO func() error) error {
+func (e *Engine) unblock(ctx context.Context, cancel context.CancelFunc, closeIO func() error) error {
 	select {
 	case <-ctx.Done():
-	case <-g.life.closed:
+	case <-e.life.closed:
 		cancel()
 	}
-	closeIO() // Gateway.Close reports the error
+	closeIO() // Engine.Close reports the error
 	return nil
 }
 
 // notify passes events to Config.Notify, in their order.
-func (g *Gateway) notify(ctx context.Context) error {
+func (e *Engine) notify(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-g.events.wake:
-			for _, n := range g.events.take() {
-				g.cfg.Notify(n.current())
+		case <-e.events.wake:
+			for _, n := range e.events.take() {
+				e.cfg.Notify(n.current())
 				if n.keys != nil {
 					n.keys.unreported.Store(false)
 				}
@@ -271,96 +271,96 @@ func (g *Gateway) notify(ctx context.Context) error {
 
 // Close stops Run and waits for it, closes the port and the TUN, and erases all keys. No events are reported afterwards. It
 // returns the error from closing the port and the TUN, even if Run closed them.
-func (g *Gateway) Close() error {
-	g.life.Lock()
-	if !g.life.isClosed {
-		g.life.isClosed = true
-		close(g.life.closed)
+func (e *Engine) Close() error {
+	e.life.Lock()
+	if !e.life.isClosed {
+		e.life.isClosed = true
+		close(e.life.closed)
 	}
-	g.life.Unlock()
-	g.life.running.Wait()
-	g.life.Lock()
-	closeIO := g.life.closeIO // Reopen cannot replace it any more
-	g.life.Unlock()
+	e.life.Unlock()
+	e.life.running.Wait()
+	e.life.Lock()
+	closeIO := e.life.closeIO // Reopen cannot replace it any more
+	e.life.Unlock()
 	err := closeIO()
-	for _, p := range g.allPeers() {
-		g.endSession(p, true)
+	for _, p := range e.allPeers() {
+		e.endSession(p, true)
 	}
-	g.SetTrunks()
-	g.staticSecrets.erase()
-	g.imports.clear()
-	g.backupPeers.drop(g.backupPeers.devices()...)
+	e.SetTrunks()
+	e.staticSecrets.erase()
+	e.imports.clear()
+	e.backupPeers.drop(e.backupPeers.devices()...)
 	return err
 }
 
 // tun returns the current TUN device, which Reopen replaces.
-func (g *Gateway) tun() wgtun.Device { return *g.dev.Load() }
+func (e *Engine) tun() wgtun.Device { return *e.dev.Load() }
 
 // Port is the UDP port in use.
-func (g *Gateway) Port() uint16 { return g.port }
+func (e *Engine) Port() uint16 { return e.port }
 
 // now is the engine's clock: the time since start. It continues while the process is stopped. AdvanceClock adds the
 // time for which the host was suspended.
-func (g *Gateway) now() time.Duration {
-	return time.Since(g.start) + time.Duration(g.clockAdvance.Load())
+func (e *Engine) now() time.Duration {
+	return time.Since(e.start) + time.Duration(e.clockAdvance.Load())
 }
 
 // SetSendDeadline allows handshake and transport messages to be sent until deadline. Derive deadline from time.Now, so that wall
 // clock steps do not affect it. The zero time stops sending at once, and nothing is sent before the first call. After the
 // deadline, data is dropped and handshakes are retried.
-func (g *Gateway) SetSendDeadline(deadline time.Time) {
+func (e *Engine) SetSendDeadline(deadline time.Time) {
 	if deadline.IsZero() {
-		g.sendDeadline.Store(0)
+		e.sendDeadline.Store(0)
 		return
 	}
-	g.sendDeadline.Store(int64(deadline.Sub(g.start)) + g.clockAdvance.Load())
+	e.sendDeadline.Store(int64(deadline.Sub(e.start)) + e.clockAdvance.Load())
 }
 
 // AdvanceClock adds d, the time for which the host was suspended, to the engine's clock, because the monotonic clock stops
 // during a suspend. Keys age by d, and the send deadline may pass. It ignores d <= 0.
-func (g *Gateway) AdvanceClock(d time.Duration) {
+func (e *Engine) AdvanceClock(d time.Duration) {
 	if d <= 0 {
 		return
 	}
-	g.clockAdvance.Add(int64(d))
-	wake(g.schedule.wake)
+	e.clockAdvance.Add(int64(d))
+	wake(e.schedule.wake)
 }
 
 // send sends sealed messages unless the send deadline has passed, and reports whether it sent them. The deadline is checked once per
 // batch, after sealing, as late as possible. A process that was stopped past the deadline thus sends nothing when it resumes.
-func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
+func (e *Engine) send(messages [][]byte, to *endpoint) bool {
 	if to.via != nil {
-		return (to.direct == nil || g.send(messages, to.direct)) && g.sendThrough(to.via, messages)
+		return (to.direct == nil || e.send(messages, to.direct)) && e.sendThrough(to.via, messages)
 	}
-	if g.fenced() {
-		g.count.fenced.Add(uint64(len(messages)))
+	if e.fenced() {
+		e.count.fenced.Add(uint64(len(messages)))
 		return false
 	}
-	g.sendUnfenced(messages, to)
+	e.sendUnfenced(messages, to)
 	return true
 }
 
 // sendUnfenced sends sealed messages straight to an address, in batches.
-func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
+func (e *Engine) sendUnfenced(messages [][]byte, to *endpoint) {
 	var bare conn.Endpoint // nil until the source is refused
 	for len(messages) > 0 {
-		n := min(len(messages), g.batch)
+		n := min(len(messages), e.batch)
 		if to.single.Load() {
 			n = 1
 		}
-		err := g.write(messages[:n], cmp.Or(bare, to.Endpoint))
+		err := e.write(messages[:n], cmp.Or(bare, to.Endpoint))
 		if n > 1 && tooLarge(err) {
 			to.single.Store(true)
 			continue // resend all: the device drops duplicates as replays
 		}
 		if bare == nil && sourceRefused(err) {
-			if bare = g.withoutSource(to); bare != nil {
+			if bare = e.withoutSource(to); bare != nil {
 				to.single.Store(false) // the source may have been the reason why a batch was refused
 				continue
 			}
 		}
 		if err != nil {
-			g.sendFailed(to, err)
+			e.sendFailed(to, err)
 		}
 		messages = messages[n:]
 	}
@@ -372,20 +372,20 @@ func tooLarge(err error) bool {
 	return errors.Is(err, syscall.EMSGSIZE) || errors.Is(err, syscall.EINVAL)
 }
 
-func (g *Gateway) sendFailed(to *endpoint, err error) {
+func (e *Engine) sendFailed(to *endpoint, err error) {
 	var gso conn.ErrUDPGSODisabled
 	if errors.As(err, &gso) {
-		g.cfg.Log.Info("UDP segmentation offload switched off", "error", err)
+		e.cfg.Log.Info("UDP segmentation offload switched off", "error", err)
 		err = gso.RetryErr
 	}
 	if err != nil {
-		g.count.sendErrors.Add(1)
-		g.cfg.Log.Debug("send", "to", to.addr, "error", err)
+		e.count.sendErrors.Add(1)
+		e.cfg.Log.Debug("send", "to", to.addr, "error", err)
 	}
 }
 
 // fenced reports whether the send deadline has passed.
-func (g *Gateway) fenced() bool { return int64(g.now()) >= g.sendDeadline.Load() }
+func (e *Engine) fenced() bool { return int64(e.now()) >= e.sendDeadline.Load() }
 
 // Run wraps one of these errors if it stops before its context is done. Sessions are kept; call Reopen and Run to continue them.
 var (
@@ -398,34 +398,34 @@ var (
 const minDownTime = time.Second
 
 // Reopen reopens the port and replaces the TUN after Run has returned ErrSocket or ErrTUN, so that Run can be called again. The
-// Gateway takes ownership of dev, even if Reopen fails. Reopen may be retried after an error.
-func (g *Gateway) Reopen(dev wgtun.Device) error {
-	g.life.Lock()
-	defer g.life.Unlock()
+// Engine takes ownership of dev, even if Reopen fails. Reopen may be retried after an error.
+func (e *Engine) Reopen(dev wgtun.Device) error {
+	e.life.Lock()
+	defer e.life.Unlock()
 	switch {
-	case g.life.isClosed:
+	case e.life.isClosed:
 		return errors.Join(ErrClosed, dev.Close())
-	case g.life.isRunning || !g.life.started:
-		return errors.Join(errors.New("gateway has not failed"), dev.Close())
+	case e.life.isRunning || !e.life.started:
+		return errors.Join(errors.New("engine has not failed"), dev.Close())
 	}
-	receive, _, err := g.cfg.Bind.Open(g.port)
+	receive, _, err := e.cfg.Bind.Open(e.port)
 	if err != nil {
-		return errors.Join(&PortError{g.port, err}, dev.Close())
+		return errors.Join(&PortError{e.port, err}, dev.Close())
 	}
-	g.receive, g.life.ended = receive, false
-	g.dev.Store(&dev)
-	g.life.closeIO = g.ioCloser()
+	e.receive, e.life.ended = receive, false
+	e.dev.Store(&dev)
+	e.life.closeIO = e.ioCloser()
 	return nil
 }
 
 // ioCloser returns a function that closes the current bind and TUN, once.
-func (g *Gateway) ioCloser() func() error {
-	bind, dev := g.cfg.Bind, g.tun()
+func (e *Engine) ioCloser() func() error {
+	bind, dev := e.cfg.Bind, e.tun()
 	return sync.OnceValue(func() error { return errors.Join(bind.Close(), dev.Close()) })
 }
 
 // watchTUN returns an error when the interface is set down, because it would drop the packets of devices.
-func (g *Gateway) watchTUN(ctx context.Context) error {
+func (e *Engine) watchTUN(ctx context.Context) error {
 	down := time.NewTimer(time.Hour)
 	down.Stop()
 	defer down.Stop()
@@ -435,13 +435,13 @@ func (g *Gateway) watchTUN(ctx context.Context) error {
 			return nil
 		case <-down.C:
 			return fmt.Errorf("%w: interface is down", ErrTUN)
-		case e, ok := <-g.tun().Events():
+		case event, ok := <-e.tun().Events():
 			switch {
 			case !ok: // closed; the goroutine that reads returns the error
 				return nil
-			case e&wgtun.EventUp != 0:
+			case event&wgtun.EventUp != 0:
 				down.Stop()
-			case e&wgtun.EventDown != 0:
+			case event&wgtun.EventDown != 0:
 				down.Reset(minDownTime)
 			}
 		}
