@@ -33,7 +33,7 @@ var _ = declare(kind{
 		NeedsEpoch: func(id []byte, c *cell) bool { return isRemoval(c) || isFinalDeletion(id, c) },
 	},
 	fields: []field{
-		{name: existence, flags: unreviewed}, // see ForgetDeparted
+		{name: existence}, // see ForgetDeparted
 		{name: fieldAdmission},
 		{name: fieldLeft},
 		{name: fieldPresumedDead},
@@ -331,7 +331,7 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
-// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted, and may omit those that are
+// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted, and those that are
 // forgotten. The caller owns the map.
 func (s *Store) Removals() map[gateway.ID]time.Time {
 	all := map[gateway.ID]time.Time{}

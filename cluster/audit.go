@@ -113,7 +113,9 @@ const (
 
 var (
 	_ = declare(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
-	_ = declare(kind{name: kindAuditCut, flags: unaudited | unreviewed, automatic: true, silent: true})
+	_ = declare(kind{
+		name: kindAuditCut, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed, automatic: true, silent: true,
+	})
 )
 
 func auditRef(a crdt.ReplicaID, seq uint64) ref {

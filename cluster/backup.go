@@ -27,7 +27,7 @@ import (
 // A backup holds no disk-local data, such as the identity or device timestamps. It is not encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
-	backupFormat = 5        // 1 to 4 were never released
+	backupFormat = 6        // 1 to 5 were never released
 	maxBackup    = 16 << 30 // bytes
 
 	frameHead    = 'h'

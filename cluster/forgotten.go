@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -33,8 +34,19 @@ const (
 // forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes entities.
 var _ = declare(kind{
 	name: kindForgotten, flags: unaudited | unreviewed, automatic: true,
-	Kind: crdt.Kind{Membership: true, NeedsEpoch: func([]byte, *cell) bool { return true }},
+	Kind: crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
 })
+
+func forgottenID(value []byte) []byte {
+	sum := sha256.Sum256(value)
+	return sum[:16]
+}
+
+// isNoForgottenList reports whether a received cell must be dropped. So no gateway can overwrite or delete a list.
+func isNoForgottenList(id []byte, c *cell) bool {
+	const longest = 8 + forgottenBatch*len(gateway.ID{})
+	return c.Field != fieldForgotten || c.Generation > 0 || len(c.Value) > longest || !bytes.Equal(id, forgottenID(c.Value))
+}
 
 // deletedGeneration deletes an entity that was never created explicitly, such as the records of a gateway.
 const deletedGeneration = 2
@@ -174,8 +186,7 @@ func (s *Store) forget(ctx context.Context, plan forgetting, pin string) error {
 	}
 	for _, l := range plan.lists {
 		value := l.encode()
-		id := sha256.Sum256(value)
-		err := write(func(t *tx) error { return t.Put(crdt.RefOf(kindForgotten, id[:16]), fieldForgotten, value) })
+		err := write(func(t *tx) error { return t.Put(crdt.RefOf(kindForgotten, forgottenID(value)), fieldForgotten, value) })
 		if err != nil {
 			return err
 		}
@@ -237,31 +248,38 @@ func (v *membership) planForgetting(txn snapshot, self gateway.ID, now time.Time
 	return plan, err
 }
 
-// dueToForget returns the departed gateways beyond the last keptDeparted, as far as they fill whole lists.
+// dueToForget returns the departed gateways beyond the last keptDeparted, as far as they fill whole lists. It adds those whose
+// admissions a modified member has deleted without listing them, because a purge would leave no trace of their departure.
 func (v *membership) dueToForget(s source) (lists []forgottenList, err error) {
 	type departure struct {
 		node gateway.ID
 		at   time.Time
 	}
-	var all []departure
+	var all, deleted []departure
 	err = crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
 		if len(id) != len(gateway.ID{}) || v.isForgotten(gateway.ID(id)) {
 			return nil
 		}
 		departed, err := v.departed(s, gateway.ID(id))
-		if departed {
-			last := slices.MaxFunc(e.Cells, func(a, b cell) int { return a.Stamp.Compare(b.Stamp) })
-			all = append(all, departure{gateway.ID(id), last.Stamp.WallTime()})
+		if err != nil || !departed {
+			return err
 		}
-		return err
+		last := slices.MaxFunc(e.Cells, func(a, b cell) int { return a.Stamp.Compare(b.Stamp) })
+		if d := (departure{gateway.ID(id), last.Stamp.WallTime()}); e.Generation() > 0 {
+			deleted = append(deleted, d)
+		} else {
+			all = append(all, d)
+		}
+		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
 	slices.SortFunc(all, func(a, b departure) int { return cmp.Or(a.at.Compare(b.at), a.node.Compare(b.node)) })
-	for ; len(all) >= keptDeparted+forgottenBatch; all = all[forgottenBatch:] {
-		l := forgottenList{until: all[forgottenBatch-1].at}
-		for _, d := range all[:forgottenBatch] {
+	due := all[:max(len(all)-keptDeparted, 0)/forgottenBatch*forgottenBatch]
+	for some := range slices.Chunk(slices.Concat(due, deleted), forgottenBatch) {
+		l := forgottenList{until: some[len(some)-1].at}
+		for _, d := range some {
 			l.gateways = append(l.gateways, d.node)
 		}
 		lists = append(lists, l)

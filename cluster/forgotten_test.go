@@ -228,6 +228,50 @@ func TestForgettingEndsWithRenewal(t *testing.T) {
 	}
 }
 
+// A modified member can neither erase the lists, nor end a departure by deleting the admission, nor hide the record of a member.
+func TestForgedDeletions(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 2)
+	honest, modified, removed := c.all[0], c.all[1], memberNode(2)
+	c.pool(honest).replace(keptDeparted + forgottenBatch + 10)
+	check(t, errors.Join(honest.Admit(ctx, memberAdmission(2)), honest.RemoveGateway(ctx, removed)))
+	converge(t, c.all...)
+	check(t, modified.submit(ctx, func(t *tx) error {
+		err := crdt.EachIn(t, kindForgotten, func(id []byte, _ *entity) error {
+			return t.Put(crdt.RefOf(kindForgotten, id), fieldForgotten, nil)
+		})
+		return errors.Join(err, t.deleteFinally([]ref{admissionRef(removed)}),
+			t.Write(gatewayRef(honest.node), cell{Generation: deletedGeneration, Value: []byte("for good")}))
+	}))
+	pull(t, storeState{honest}, storeState{modified})
+	check(t, honest.RemoveGateway(ctx, modified.node))
+	c.clock.move(time.Second)
+	c.pool(honest).tidy()
+	if !honest.Departed(poolNode(0)) || !honest.Departed(removed) || c.counts()[0] > 0 {
+		t.Errorf("departed: %t and %t; tombstones: %v", honest.Departed(poolNode(0)), honest.Departed(removed), c.counts())
+	}
+	check(t, honest.PutGateway(ctx, Gateway{Node: honest.node, Name: "gw1"}))
+	if _, err := honest.FindGateway("gw1"); err != nil {
+		t.Error(err)
+	}
+}
+
+// A backup that is newer than a purge does not hide that purge from a member that has missed it.
+func TestBackupAfterMissedPurge(t *testing.T) {
+	c := newCrew(t, 2)
+	a, away := c.all[0], c.all[1]
+	add(t, a, "laptop", testKey(0))
+	c.equal()
+	c.remove(a, 0)
+	c.clock.move(2 * DefaultMaxAbsence)
+	c.round(a)
+	c.want("purged without the absent member", 0, 0)
+	for _, p := range parts(t, storeState{a}, nil) {
+		check(t, away.RestorePart(p))
+	}
+	c.equal()
+	c.gone(0)
+}
+
 // A gateway that has joined an absent member is unknown to the members that purge. It still drops what they have deleted.
 func TestNewcomerAtAbsentMember(t *testing.T) {
 	ctx, c := t.Context(), newCrew(t, 2)

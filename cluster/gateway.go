@@ -282,7 +282,7 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
 func (s *Store) Gateway(n gateway.ID) (Gateway, error) {
 	e := s.config.Load().entity(gatewayRef(n))
-	if len(e.Cells) == 0 || e.IsTombstone() {
+	if !hasFields(e) {
 		return Gateway{}, fmt.Errorf("gateway %s: %w", n, ErrNotFound)
 	}
 	return gatewayOf(n, e), nil
@@ -303,7 +303,7 @@ func cloneGateways(all []Gateway) []Gateway {
 
 func (c *configSnapshot) decodeGateways() (all []Gateway) {
 	for r, e := range c.entities {
-		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || e.IsTombstone() {
+		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || !hasFields(e) {
 			continue
 		}
 		n := gateway.ID(r.ID())

@@ -344,7 +344,7 @@ func readKeyring(s source, v *membership) (Keyring, error) {
 	}
 	r.order(uint64(len(v.Chain.All())))
 	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
-		if len(id) == len(gateway.ID{}) && !e.IsTombstone() {
+		if len(id) == len(gateway.ID{}) && hasFields(e) {
 			r.Status[gateway.ID(id)] = decodeKeyStatus(e)
 		}
 		return nil

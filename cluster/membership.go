@@ -20,7 +20,7 @@ import (
 type membership struct {
 	crdt.Epochs
 	evicted   map[gateway.ID]*epoch.Epoch
-	removed   map[gateway.ID]crdt.Stamp // without the gateways that were also evicted
+	removed   map[gateway.ID]crdt.Stamp // without the gateways that were also evicted, or are forgotten
 	forgotten map[gateway.ID]gateway.ID // see readForgotten and isForgotten
 
 	renewals         []*epoch.Epoch // in force, except the cluster's first epoch, which ends nothing
@@ -34,12 +34,16 @@ func readMembership(s source) (membership, error) {
 	if err != nil {
 		return membership{}, err
 	}
-	return membershipUnder(epochs, s)
+	forgotten, err := readForgotten(s)
+	if err != nil {
+		return membership{}, err
+	}
+	return membershipUnder(epochs, forgotten, s)
 }
 
-// membershipUnder is readMembership for a source whose epochs are known.
-func membershipUnder(epochs crdt.Epochs, s source) (v membership, err error) {
-	v.Epochs = epochs
+// membershipUnder is readMembership for a source whose epochs and forgotten gateways are known.
+func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s source) (v membership, err error) {
+	v.Epochs, v.forgotten = epochs, forgotten
 	v.evicted, v.removed, v.marks = v.Chain.Evictions(), map[gateway.ID]crdt.Stamp{}, map[epoch.ID][]byte{}
 	v.entered, v.awaited = v.Entered(), v.Awaited()
 	v.renewals = filter(v.Chain.Renewals(), func(e *epoch.Epoch) bool { return len(e.Parents) > 0 })
@@ -49,12 +53,12 @@ func membershipUnder(epochs crdt.Epochs, s source) (v membership, err error) {
 			v.marks[r.ID] = mark[:16]
 		}
 	}
-	if v.forgotten, err = readForgotten(s); err != nil {
-		return v, err
-	}
 	return v, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
+		if len(id) != len(gateway.ID{}) || v.evicted[gateway.ID(id)] != nil || v.expects(gateway.ID(id)) || v.isForgotten(gateway.ID(id)) {
+			return nil
+		}
 		for i := range e.Cells {
-			if len(id) == len(gateway.ID{}) && isRemoval(&e.Cells[i]) && v.evicted[gateway.ID(id)] == nil && !v.expects(gateway.ID(id)) {
+			if isRemoval(&e.Cells[i]) || isFinalDeletion(id, &e.Cells[i]) {
 				v.removed[gateway.ID(id)] = e.Cells[i].Stamp
 			}
 		}

@@ -10,7 +10,7 @@ import (
 // first digest describes what the gateway has. A change is counted only if the second digest (upTo) covers it, and if the gateway
 // did not write the change itself. At most 10,000 cells are examined.
 func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int, error) {
-	limit, err := s.ExpandDigest(upTo)
+	limit, err := s.Coverage(upTo)
 	if err != nil {
 		return 0, err
 	}
@@ -21,7 +21,7 @@ func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int
 			if !hasFlag(r, c.Field, revokes) {
 				return true
 			}
-			if c.Stamp.Replica.Node() != gateway && c.Seq <= limit[c.Stamp.Replica] && isRevocation(r, e, c) {
+			if c.Stamp.Replica.Node() != gateway && limit(c) && isRevocation(r, e, c) {
 				found[r] = struct{}{}
 			}
 			cells++

@@ -87,7 +87,11 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 			next.values[key], next.entities[changed.Ref] = writes[key], changed.Entity
 		}
 	}
-	next.membership = must(membershipUnder(epochs, next))
+	forgotten := c.forgotten
+	if slices.ContainsFunc(changes, func(x crdt.ChangedEntity) bool { return x.Ref.Kind() == kindForgotten }) {
+		forgotten = must(readForgotten(next))
+	}
+	next.membership = must(membershipUnder(epochs, forgotten, next))
 	next.version = must(crdt.ReadNumber(next, metaConfigVersion))
 	next.gateways = sync.OnceValue(next.decodeGateways)
 	next.gatewayNames = sync.OnceValue(next.decodeGatewayNames)

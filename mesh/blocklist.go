@@ -50,8 +50,9 @@ func (m *Mesh) Block(ids ...gateway.ID) {
 	}
 	m.mu.Lock()
 	maps.DeleteFunc(m.blocked, func(id gateway.ID, _ struct{}) bool { return !listed[id] })
+	maps.DeleteFunc(listed, func(id gateway.ID, _ bool) bool { _, known := m.blocked[id]; return known })
 	m.mu.Unlock()
-	for _, id := range ids {
+	for id := range listed {
 		m.mu.Lock()
 		if _, known := m.blocked[id]; known || id == m.self.id {
 			m.mu.Unlock()

@@ -21,6 +21,10 @@ const maxFullDeltas = 8
 
 // fullSync tracks the deltas that may serve as a full sync.
 type fullSync struct {
+	// merging is held exclusively while a full sync drops cells and advances the vector, and shared by other merges. A cell that
+	// arrived from a stale peer between the two steps would stay, under a vector that covers its tombstone.
+	merging sync.RWMutex
+
 	mu                 sync.Mutex // guards the fields below
 	restoredFromBackup bool       // the cells came from a backup, so a full sync is needed anyway
 	requested          bool
@@ -44,6 +48,15 @@ func (w *fullSync) load(r Reader) error {
 		w.request()
 	}
 	return cmp.Or(err1, err2)
+}
+
+// requestIfMarked requests a full sync if the store is marked as restored.
+func (w *fullSync) requestIfMarked(txn Snapshot) error {
+	mark, err := txn.Get(MetaRestored)
+	if mark != nil {
+		w.request()
+	}
+	return err
 }
 
 func (w *fullSync) isRequested() bool {
@@ -160,14 +173,18 @@ func (s *Store) needsFullSync(t *Tx, p *part) bool {
 	if s.fullSync.isRestored() || s.fullSync.isRequested() {
 		return true
 	}
-	if len(p.purged) == 0 || !p.received || s.fullSync.hasOnly(p.delta) { // MarkRestored follows the parts of a backup
+	if len(p.purged) == 0 || p.intoEmpty || (p.received && s.fullSync.hasOnly(p.delta)) {
 		return false
 	}
 	pending := t.pendingHeads()
 	for a, seq := range p.purged {
-		if s.runs.table.head(a, pending).Seq < seq {
-			return true
+		if s.runs.table.head(a, pending).Seq >= seq {
+			continue
 		}
+		if !p.received { // a backup cannot serve as a full sync, and there may be no other member: advance, and sync later
+			t.SetKey(MetaRestored, []byte{})
+		}
+		return p.received
 	}
 	return false
 }

@@ -31,6 +31,7 @@ type part struct {
 	proof     []byte
 	epochs    *wireEpochs // nil in most parts
 	received  bool        // the part came from another gateway, not from a backup
+	intoEmpty bool        // the part is of a backup, and the store has no vector yet
 	cellsOnly bool        // the part belongs to no delta
 	repair    bool        // merge cells even if the vector already covers them
 	complete  bool        // set by merge in the last part if all parts were merged; to then has the entries of all parts
@@ -122,10 +123,34 @@ func (s *Store) takePart(p part) (behind bool, err error) {
 	return behind || gap, err
 }
 
-// mergePart merges a part. It splits the part in halves if large entities make it too big for one transaction.
+// mergePart merges a part, and completes a full sync if the part ends one.
 func (s *Store) mergePart(p part) (behind bool, err error) {
+	s.fullSync.merging.RLock()
+	behind, err = s.commitPart(&p)
+	s.fullSync.merging.RUnlock()
+	if err != nil || !p.fullSync {
+		return behind, err
+	}
+	s.fullSync.merging.Lock()
+	defer s.fullSync.merging.Unlock()
+	kept := s.fullSync.hashesOf(&p)
+	if kept == nil {
+		return true, nil // another delta completed the full sync meanwhile
+	}
+	if err := s.dropPurged(kept, &p); err != nil {
+		return false, err
+	}
+	p.dropped = true
+	if behind, err = s.commitPart(&p); err != nil || behind {
+		return behind, err
+	}
+	return false, s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
+}
+
+// commitPart runs the transactions of a part. It splits the part in halves if large entities make it too big for one transaction.
+func (s *Store) commitPart(p *part) (behind bool, err error) {
 	r := newRequest(func(t *Tx) (err error) {
-		behind, err = s.merge(t, &p)
+		behind, err = s.merge(t, p)
 		return err
 	})
 	r.local, r.received = false, p.received
@@ -133,30 +158,17 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	err = s.enqueue(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
 		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received, proof: p.proof}
-		if _, err := s.mergePart(first); err != nil {
+		if _, err := s.commitPart(&first); err != nil {
 			return false, err
 		}
 		p.cells = p.cells[half:]
-		return s.mergePart(p)
-	}
-	if err == nil && p.advancing {
-		return s.mergePart(p)
-	}
-	if err == nil && p.fullSync && !p.dropped {
-		kept := s.fullSync.hashesOf(&p)
-		if kept == nil {
-			return true, nil // another delta completed the full sync meanwhile
-		}
-		if err := s.dropPurged(kept, &p); err != nil {
-			return false, err
-		}
-		p.dropped = true
-		if behind, err = s.mergePart(p); err == nil && !behind {
-			err = s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
-		}
+		return s.commitPart(p)
 	}
 	if err != nil {
 		return false, err
+	}
+	if p.advancing {
+		return s.commitPart(p)
 	}
 	return behind, nil
 }
@@ -401,8 +413,12 @@ func (s *Store) RestorePart(data []byte) error {
 		}
 	}
 	p.cells = slices.DeleteFunc(p.cells, func(c PlacedCell) bool { return s.schema.Kinds.Of(c.Ref).revives(&c.Cell) })
-	_, err = s.mergePart(p)
-	return err
+	_, hasVector := s.runs.state()
+	p.intoEmpty = !hasVector
+	if _, err := s.mergePart(p); err != nil || !p.last {
+		return err
+	}
+	return s.read(s.fullSync.requestIfMarked)
 }
 
 // DecodeCells returns the cells of a part. An error wraps ErrInvalidPart.

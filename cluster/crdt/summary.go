@@ -121,6 +121,15 @@ func (s vectorSummary) each(table runTable, fn func(r *run, covered uint64)) {
 	}
 }
 
+// mayCover reports whether a cell's write is listed, or its run lies in a range that has a hash.
+func (s vectorSummary) mayCover(c *Cell) bool {
+	if seq, ok := s.listed[c.Stamp.Replica]; ok {
+		return c.Seq <= seq
+	}
+	i := s.rangeOf(c.Stamp.Replica)
+	return i < len(s.ranges) && s.ranges[i].Hash != 0
+}
+
 // expand rebuilds the summarized vector with the help of the reader's table. It omits the ranges on which the two disagree.
 func (s vectorSummary) expand(table runTable) Vector {
 	v := Vector{}

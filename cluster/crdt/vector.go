@@ -188,6 +188,16 @@ func (s *Store) ExpandDigest(digest []byte) (v Vector, err error) {
 	return v, err
 }
 
+// Coverage returns a function that reports whether an earlier digest of this store covers a stored cell. It is cheaper than
+// ExpandDigest, and may also return true for a cell of an ended run that no vector covers yet.
+func (s *Store) Coverage(digest []byte) (covers func(*Cell) bool, err error) {
+	var v vectorSummary
+	err = s.View(func(txn Snapshot) error {
+		return s.compare(txn, digest, func(theirs vectorSummary, ours runTable) { v = theirs.confirmedBy(ours) })
+	})
+	return v.mayCover, err
+}
+
 // EachMissing is like [EachDot] for the cells that the replica with the given digest may lack, the oldest run first. For a malformed
 // digest the error wraps ErrInvalidPart.
 func (s *Store) EachMissing(txn Snapshot, digest []byte, fn func(r Ref, e *Entity, c *Cell) bool) error {
