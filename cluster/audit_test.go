@@ -246,3 +246,20 @@ func FuzzRecord(f *testing.F) {
 		}
 	})
 }
+
+func TestAuditSize(t *testing.T) {
+	c := newCrew(t, 1)
+	s, ctx := c.all[0], WithActor(t.Context(), Actor{Name: "anna"})
+	before := must(s.AuditSize())
+	for range 10 {
+		check(t, s.RecordAudit(ctx, "show", strings.Repeat("x", 200)))
+	}
+	if grown := must(s.AuditSize()) - before; grown < 2000 || grown > 6000 {
+		t.Errorf("ten records of 200 bytes take %d bytes", grown)
+	}
+	c.clock.move(time.Minute)
+	must(s.CutAudit(ctx, 0, 0))
+	if size := must(s.AuditSize()); size != 0 {
+		t.Errorf("deleted records take %d bytes", size)
+	}
+}

@@ -222,6 +222,27 @@ func (v *verifier) end() []AuditFault {
 	return v.faults
 }
 
+// AuditSize returns the stored size of the audit records, in bytes. It reads all records.
+func (s *Store) AuditSize() (size int64, err error) {
+	err = s.View(func(txn snapshot) error {
+		it := txn.NewIterator(crdt.Prefixed(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit))))
+		defer it.Close()
+		for it.Rewind(); it.Valid(); it.Next() {
+			err := it.Item().Value(func(b []byte) error {
+				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // not deleted by CutAudit
+					size += int64(len(it.Item().Key()) + len(b))
+				}
+				return nil
+			})
+			if err != nil {
+				return fmt.Errorf("read audit: %w", err)
+			}
+		}
+		return nil
+	})
+	return size, err
+}
+
 // cutsPerWrite limits one transaction of CutAudit.
 const cutsPerWrite = 256
 

@@ -13,18 +13,13 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// An enrol key is a grant that lets devices add themselves at any gateway. Its uses are tracked in a grow-only counter. Each
-// gateway keeps its own count in the rank of its fieldUsed cell, and refuses a device once the sum of the counts it knows
-// reaches the limit. Concurrent uses at several gateways can therefore exceed the limit. A second counter, fieldRefunded,
-// subtracts the duplicate use when two gateways enrol the same device concurrently.
+// An enrol key is a grant that lets devices add themselves at any gateway. enrolment_count.go counts its uses.
 
 const (
 	// fieldEnrolment holds the ID of the enrol key with which a device was added. For an ephemeral device, ephemeralMark follows
 	// the ID.
 	fieldEnrolment = "enrolment"
 	ephemeralMark  = " ephemeral"
-	// fieldRefunded is a field of an enrol key, followed by a gateway ID.
-	fieldRefunded = "refunded/"
 
 	// maxHostName is the maximum length of a name before freeName appends its longest suffix.
 	maxHostName = MaxName - 15
@@ -57,18 +52,6 @@ func enrolmentOf(e *entity) Enrolment {
 	id, _ := ParseGrantID(text)
 	source, tags := identityOf(e)
 	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags}
-}
-
-// usesOf returns how many devices have enrolled with a key.
-func usesOf(e *entity) (n int) {
-	for i := range e.Cells {
-		if strings.HasPrefix(e.Cells[i].Field, fieldUsed) {
-			n += int(e.Cells[i].Rank)
-		} else if strings.HasPrefix(e.Cells[i].Field, fieldRefunded) {
-			n -= int(e.Cells[i].Rank)
-		}
-	}
-	return n
 }
 
 // CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void), ErrExpired or
@@ -161,16 +144,10 @@ func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
 		return EnrolTerms{}, err
 	}
 	r := grantRef(GrantEnrolKey, id)
-	return g.Enrol, t.increment(r, t.Stored(r), fieldUsed)
-}
-
-// increment adds one to this gateway's part of a counter of e.
-func (t *tx) increment(r ref, e *entity, counter string) error {
-	count := cell{Field: counter + t.Replica.Node().String(), Rank: 1}
-	if c := e.Get(count.Field); c != nil {
-		count.Rank += c.Rank
+	if err := t.foldCounters(r, &evictions); err != nil {
+		return EnrolTerms{}, err
 	}
-	return t.Write(r, count)
+	return g.Enrol, t.countUse(r, 1)
 }
 
 // RefundIfReplaced handles a device that enrolled at two gateways concurrently, which spent two uses of the enrol key. If the other
@@ -195,7 +172,7 @@ func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (r
 		if err != nil || !e.Alive() {
 			return err
 		}
-		return t.increment(r, e, fieldRefunded)
+		return t.countUse(r, -1)
 	})
 }
 

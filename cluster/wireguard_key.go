@@ -15,8 +15,8 @@ import (
 const WireGuardKey KeyKind = "wireguard"
 
 const (
-	// maxWireGuardKeys limits how many keys are read. Only evictions and healed partitions can exceed MaxKeys.
-	maxWireGuardKeys = 4 * MaxKeys
+	// MaxWireGuardKeys limits how many keys are read. Only evictions and healed partitions can exceed MaxKeys.
+	MaxWireGuardKeys = 4 * MaxKeys
 
 	// fieldKeyInUse is DeviceFile.KeyInUse as text. If it is missing, the key of the configuration file applies.
 	fieldKeyInUse = "wireguard-key"
@@ -63,7 +63,7 @@ func (s *Store) WireGuardKeys() WireGuardKeys { return slices.Clone(s.config.Loa
 
 func (r *Keyring) wireGuardKeys() (keys WireGuardKeys) {
 	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses an all-zero key
-	for _, k := range all[:min(len(all), maxWireGuardKeys)] {
+	for _, k := range all[:min(len(all), MaxWireGuardKeys)] {
 		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
 	return keys

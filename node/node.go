@@ -418,6 +418,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.doctor.Attach(engine, peers, doctor.Parts{
 		Dataplane: plane.kind, MTU: setup.mtu, Host: plane.host, CheckEcho: plane.checkEcho, Replication: replicas, Paths: n.paths,
 		ProbeDNS: names.Probe, Threshold: n.alerts.Threshold, FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
+		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.service.AuditSize,
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck, n.uplink.Check, n.paths.Check,
 		n.host.Check, n.natSync.Check, names.Check, web.check, tcp.check, n.access.CheckDirectories, n.alerts.Checks, n.history.Check,

@@ -148,13 +148,15 @@ func (s *State) followChainAtPort(c control.Config) {
 
 // Limits of knownPorts.
 const (
-	maxKnownPorts  = 16 // addresses under one key
-	maxEarlierKeys = 3
+	maxKnownPorts   = 32 // addresses under one key
+	keptPorts       = 16 // the first addresses, which are never dropped
+	maxSilentRounds = 6  // of watchEpochs, after which a later address is dropped
+	maxEarlierKeys  = 3
 )
 
 // knownPorts are the device ports that configurations have listed. No configuration under the same cluster key can remove a port or
 // change the pin, so a stolen gateway cannot hide the others. The stolen gateway may also know newer keys than the client does, so the
-// ports of the last few keys are kept.
+// ports of the last few keys are kept. Only a port's own silence frees its place, for a gateway that has replaced the port's gateway.
 type knownPorts struct {
 	Key       key         `json:"key"`
 	Pin       control.Pin `json:"pin"`
@@ -176,12 +178,50 @@ func (p *knownPorts) add(c control.Config) {
 	if p.Key != c.ClusterKey || p.Pin == (control.Pin{}) {
 		p.setKey(c.ClusterKey, c.Pin)
 	}
+	p.addGateways(c.Gateways)
+}
+
+func (p *knownPorts) addGateways(gateways []control.Gateway) {
 	all := slices.Clone(p.Addresses)
-	for _, g := range c.Gateways {
+	for _, g := range gateways {
 		all = append(all, g.TCP)
 	}
 	all = distinct(all)
 	p.Addresses = all[:min(len(all), maxKnownPorts)]
+}
+
+// silentRounds counts, for each address, the consecutive rounds of key requests that it has not answered.
+type silentRounds map[string]int
+
+// after returns the counts after a round. A round without any answer does not count, because the client may be offline.
+func (r silentRounds) after(asked, answered []string) silentRounds {
+	if len(answered) == 0 {
+		return r
+	}
+	next := silentRounds{}
+	for _, address := range asked {
+		if !slices.Contains(answered, address) {
+			next[address] = r[address] + 1
+		}
+	}
+	return next
+}
+
+// withoutSilent returns the addresses, except those after the first keptPorts that have long been silent and that c does not list.
+func (p *knownPorts) withoutSilent(silent silentRounds, c control.Config) (kept []string) {
+	for i, address := range p.Addresses {
+		listed := slices.ContainsFunc(c.Gateways, func(g control.Gateway) bool { return g.TCP == address })
+		if i < keptPorts || listed || silent[address] < maxSilentRounds {
+			kept = append(kept, address)
+		}
+	}
+	return kept
+}
+
+// replaceSilentPorts gives the places of long silent ports to the gateways of the current configuration.
+func (s *State) replaceSilentPorts(silent silentRounds) {
+	s.Ports.Addresses = s.Ports.withoutSilent(silent, s.Config)
+	s.Ports.addGateways(s.Config.Gateways)
 }
 
 func (p *knownPorts) all() []string {
@@ -262,27 +302,35 @@ var epochBackoff = loop.Backoff{Min: time.Minute, Max: time.Hour}
 
 // watchEpochs asks the known device ports for new epochs from time to time, until ctx is done.
 func (a *Agent) watchEpochs(ctx context.Context) {
+	var silent silentRounds
 	for wait := epochBackoff.Min; loop.Sleep(ctx, wait-rand.N(wait/10)) == nil; wait = epochBackoff.Next(wait) {
-		if a.askAllForKeys(ctx) {
+		before := a.store.State()
+		silent = silent.after(before.portAddresses(), a.askAllForKeys(ctx))
+		switch now := a.store.State(); {
+		case now.Config.ClusterKey != before.Config.ClusterKey:
 			a.log.Warn("another gateway reports an eviction or new keys; changing to the cluster's new key")
 			a.outdated.raise()
+		case len(now.Ports.withoutSilent(silent, now.Config)) < len(now.Ports.Addresses):
+			a.save(func(s *State) { s.replaceSilentPorts(silent) })
 		}
 	}
 }
 
-// askAllForKeys sends a key request to every known device port, and reports whether the cluster's key has changed.
-func (a *Agent) askAllForKeys(ctx context.Context) bool {
-	before := a.store.State()
+// askAllForKeys sends a key request to every known device port, and returns the addresses that have given a valid answer.
+func (a *Agent) askAllForKeys(ctx context.Context) (answered []string) {
+	state := a.store.State()
+	addresses := state.portAddresses()
 	var requests errgroup.Group
 	requests.SetLimit(maxKnownPorts)
-	for _, address := range before.portAddresses() {
+	for i, address := range addresses {
 		requests.Go(func() error {
 			if err := a.askForKeys(ctx, address); err != nil {
 				a.log.Debug("cannot ask a gateway for new epochs", "address", address, "error", err)
+				addresses[i] = ""
 			}
 			return nil
 		})
 	}
 	_ = requests.Wait() // the goroutines return no errors
-	return a.store.State().Config.ClusterKey != before.Config.ClusterKey
+	return distinct(addresses)
 }

@@ -102,6 +102,32 @@ func TestNoConfigurationHidesKnownPorts(t *testing.T) {
 	}
 }
 
+// A pool replaces its gateways again and again, and then a thief lists ports of its own.
+func TestLivePortsAreKnownAfterManyReplacements(t *testing.T) {
+	var s State
+	var silent silentRounds
+	rounds := func(answered ...string) {
+		for range maxSilentRounds {
+			silent = silent.after(s.portAddresses(), answered)
+			s.replaceSilentPorts(silent)
+		}
+	}
+	port := func(n byte) string { return configOf(n, key{}, nil).Gateways[0].TCP }
+	const honest = 100
+	for n := byte(1); n <= honest; n++ {
+		s.follow(configOf(n, key{1}, nil))
+		rounds(port(n))
+	}
+	for n := byte(honest + 1); n < 200; n++ {
+		s.follow(configOf(n, key{1}, nil))
+		rounds() // the client is offline
+		rounds(port(honest), port(n))
+	}
+	if all := s.Ports.Addresses; !slices.Contains(all, port(honest)) || all[keptPorts-1] != port(keptPorts) {
+		t.Errorf("known ports: %v", all)
+	}
+}
+
 // A thief knows a key that is newer than the client's, and lists only its own port under that key.
 func TestNewKeyHidesNoKnownPorts(t *testing.T) {
 	first, rotated, _ := chainsOfATheft(t)

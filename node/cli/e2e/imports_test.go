@@ -66,7 +66,7 @@ var mayImport = map[string][]string{
 	"node/internal/monitor/doctor": {
 		"node/internal/expiry", "node/internal/monitor/alarm", "node/internal/monitor/assessment", "node/internal/problem", "node/internal/peers", "node/api", "node/internal/membership", "node/internal/membership/replication", "node/internal/network",
 		"node/internal/session", "node/internal/session/vip", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery",
-		"vpn", "vpn/kernel", "vpn/netstack", "vpn/tun",
+		"vpn", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun",
 	},
 	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
 	"node/internal/network/outbound":     {"node/api", "vpn/filter"},

@@ -84,6 +84,10 @@ var (
 		Code: "join-reverted", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "a gateway could not join another cluster",
 	})
+	GatewayIDsCollide = declare(Kind{
+		Code: "gateway-ids-collide", Scope: Cluster, Category: "cluster", AlertAfter: time.Hour,
+		Summary: "the IDs of two gateways begin with the same 16 bits, so some connections do not survive a move",
+	})
 	Versions = declare(Kind{
 		Code: "versions", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour,
 		Summary: "an update has not reached all gateways",
@@ -292,6 +296,14 @@ var (
 		Code: "old-keys", Scope: Cluster, Category: "cluster", AlertAfter: 24 * time.Hour, Quiet: true,
 		Summary: "an old WireGuard key is in use",
 	})
+	WireGuardKeysMany = declare(Kind{
+		Code: "wireguard-keys-many", Scope: Cluster, Category: "cluster", AlertAfter: time.Hour,
+		Summary: "16 or more WireGuard keys are valid, and only the newest 32 work",
+	})
+	EnrolKeysEnd = declare(Kind{
+		Code: "enrol-keys-end", Scope: Cluster, Category: "expiry", AlertAfter: time.Minute,
+		Summary: "an enrol key that devices use expires soon, or is nearly used up by ephemeral devices", Threshold: Threshold{7, 365, "days"},
+	})
 	DevicesSilent = declare(Kind{
 		Code: "devices-silent", Scope: Cluster, Critical: true, Category: "tunnels", Follows: true,
 		Summary: "many devices have fallen silent together", Threshold: Threshold{5, 1e6, "devices"},
@@ -371,6 +383,10 @@ var (
 	DiskFull = declare(Kind{
 		Code: "disk-full", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
 		Summary: "a gateway refuses changes for lack of space",
+	})
+	AuditLarge = declare(Kind{
+		Code: "audit-large", Scope: Cluster, Category: "disk", AlertAfter: time.Hour,
+		Summary: "the audit log makes joins and backups large", Threshold: Threshold{40, 1e6, "MB"},
 	})
 	History = declare(Kind{
 		Code: "history", Scope: Gateway, Category: "disk", AlertAfter: 5 * time.Minute,

@@ -39,13 +39,25 @@ func (s *Service) trimLoop(ctx context.Context) error {
 			own := time.Duration(min(days, 100*365)) * day
 			_, err = s.store.CutAudit(ctx, own, own+otherAuditExtra)
 		}
-		err = errors.Join(err, s.store.ForgetRemovedDevices(ctx), s.store.ForgetResentWrites(ctx))
+		err = errors.Join(err, s.measureAudit(), s.store.ForgetRemovedDevices(ctx), s.store.ForgetResentWrites(ctx))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			s.log.Error("delete old records", "err", err)
 		}
 	}
 	return nil
 }
+
+func (s *Service) measureAudit() error {
+	size, err := s.store.AuditSize()
+	if err != nil {
+		return err
+	}
+	s.auditSize.Store(size)
+	return nil
+}
+
+// AuditSize returns the size of the audit log in bytes, as of the last hourly clean-up. It is 0 before the first.
+func (s *Service) AuditSize() int64 { return s.auditSize.Load() }
 
 // ListAudit implements [api.ListAudit].
 func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRecord, error) {

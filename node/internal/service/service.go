@@ -138,6 +138,7 @@ type Service struct {
 	pinging        chan struct{}               // semaphore: one element for each device that is being pinged
 	scraping       chan struct{}               // lock (capacity 1), held while metrics are gathered
 	searchingFlows chan struct{}               // capacity 1: held during a search of the flow log
+	auditSize      atomic.Int64                // see AuditSize
 	logins         loginCounts
 	deviceWrites   deviceWrites
 	collector      *diagnostics.Collector

@@ -60,6 +60,8 @@ type Parts struct {
 	Threshold    func(*problem.Kind) (int, bool) // returns false if the kind's alert rule is off
 	FailedLogins func() uint64                   // counts since the start
 	APITokens    func(context.Context) ([]api.APIToken, error)
+	EnrolKeys    func(context.Context) ([]api.EnrolKey, error)
+	AuditSize    func() int64 // in bytes
 }
 
 // Doctor checks one gateway. It is safe for concurrent use.
@@ -94,7 +96,8 @@ func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
 		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace), d.beyond(problem.FailedLogins, d.checkFailedLogins))
 	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches, d.checkAddresses,
 		d.beyond(problem.Capacity, d.checkCapacity), d.beyond(problem.PoolNearlyFull, d.checkPool),
-		d.beyond(problem.APITokensExpire, d.checkAPITokens))
+		d.beyond(problem.APITokensExpire, d.checkAPITokens), d.beyond(problem.EnrolKeysEnd, d.checkEnrolKeys),
+		d.beyond(problem.AuditLarge, d.checkAuditSize), d.checkKeyCount, d.checkExitNames)
 	d.cfg.Problems.WatchCostly(d.checkDependents)
 }
 

@@ -1,0 +1,58 @@
+package cluster
+
+import (
+	"crypto/ed25519"
+	"errors"
+	"testing"
+	"time"
+
+	"gatemesh/internal/gateway"
+)
+
+func TestCountersOfDepartedGatewaysAreFolded(t *testing.T) {
+	const departed = 2 * foldBatch
+	ctx := t.Context()
+	c := newCrew(t, 2)
+	a, b := c.all[0], c.all[1]
+	g := Grant{Kind: GrantEnrolKey, ID: GrantID{1}, Name: "fleet", Expires: wallStart.Add(time.Hour)}
+	g.Enrol.Uses = 3*departed + 3
+	check(t, a.AddGrant(ctx, g))
+	r := grantRef(g.Kind, g.ID)
+	for i := range departed {
+		key := append(make(ed25519.PublicKey, ed25519.PublicKeySize-2), byte(i>>8), byte(i))
+		check(t, a.Admit(ctx, Admission{Key: key, At: wallStart}))
+		check(t, a.update(ctx, func(t *tx) error {
+			if err := a.removeGateway(t, gateway.IDOf(key)); err != nil {
+				return err
+			}
+			return t.Write(r, cell{Field: counterPrefix + gateway.IDOf(key).String(), Rank: 5, Value: []byte("3")})
+		}))
+	}
+	enrol := func(s *Store, i int) error {
+		_, err := s.EnrolDevice(ctx, g.ID, Applicant{Key: testKey(i), PresharedKey: testKey(i + 100)})
+		return err
+	}
+	cells := func() (n int) {
+		check(t, a.Each(string(g.Kind), func(_ []byte, e *entity) error { n = len(e.Cells); return nil }))
+		return n
+	}
+	converge(t, a, b)
+	before := cells()
+	check(t, enrol(a, 1)) // both fold
+	check(t, enrol(b, 2))
+	converge(t, a, b)
+	for range 3 {
+		c.round(a, b)
+	}
+	c.want("the removed counters are purged", 0, 0)
+	if got, want := cells(), before-foldBatch+3; got != want { // the sum, and the counters of a and b
+		t.Errorf("%d cells, want %d", got, want)
+	}
+	if used := must(b.Grant(g.Kind, g.ID)).Used; used != 3*departed+2 {
+		t.Errorf("%d uses, want %d", used, 3*departed+2)
+	}
+	check(t, enrol(a, 3))
+	if err := enrol(a, 4); !errors.Is(err, ErrSpent) {
+		t.Errorf("one use too many: %v", err)
+	}
+}

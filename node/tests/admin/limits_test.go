@@ -1,0 +1,88 @@
+package admin
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// withLimits runs a test on a single gateway. The function warns waits until a problem with some words is there, or gone.
+func withLimits(t *testing.T, test func(t *testing.T, g *nodetest.Gateway, warns func(want bool, words string))) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := nodetest.Alone(nodetest.New(t, 1), 1, "a")
+		test(t, g, func(want bool, words string) {
+			t.Helper()
+			n := 0
+			if want {
+				n = 1
+			}
+			nodetest.WaitWarning(t, time.Minute, n, []*nodetest.Gateway{g}, words)
+		})
+	})
+}
+
+func TestEnrolKeyIsExtended(t *testing.T) {
+	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
+		const day = 24 * time.Hour
+		ctx := t.Context()
+		key := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Name: "kiosks", Uses: 5, Ephemeral: true})
+		enrol := func() error {
+			a := cluster.Applicant{Key: nodetest.Must(cluster.ParseKey(nodetest.NewPublicKey())), PresharedKey: cluster.Key{1}}
+			return nodetest.ErrorOf(g.Store().EnrolDevice(ctx, cluster.GrantIDOf(key.Secret), a))
+		}
+		nodetest.NoError(t, enrol())
+		warns(false, "kiosks")
+		g.Skew(24 * day)
+		warns(true, `"kiosks" expires at`)
+		g.Skew(31 * day)
+		warns(true, `"kiosks" has expired`)
+		if err := enrol(); !errors.Is(err, cluster.ErrExpired) {
+			t.Fatalf("after the expiry: %v", err)
+		}
+		later := api.ConfigEnrolKey{Name: "kiosks", Expires: time.Now().Add(365 * day).Format(time.RFC3339)}
+		nodetest.Must(g.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{EnrolKeys: []api.ConfigEnrolKey{later}}, Merge: true}))
+		warns(false, "kiosks")
+		nodetest.NoError(t, enrol())
+	})
+}
+
+func TestManyWireGuardKeysAreReported(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it replaces all keys 32 times")
+	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
+		ctx, first := t.Context(), g.Store().WireGuardKeys()[0].Public
+		for n := 2; n <= cluster.MaxWireGuardKeys+1; n++ {
+			nodetest.Must(g.RotateKey(ctx, api.KeyAll, api.Rotation{}))
+			time.Sleep(time.Second)
+			warns(n >= 16, "WireGuard keys are valid")
+		}
+		if g.Store().WireGuardKeys().Index(first) >= 0 {
+			t.Fatal("the limit has moved")
+		}
+		nodetest.Must(g.RetireKey(ctx, g.Store().WireGuardKeys()[1].ID.String(), api.Retirement{}))
+		if g.Store().WireGuardKeys().Index(first) < 0 {
+			t.Error("the oldest key does not work again")
+		}
+	})
+}
+
+func TestLargeAuditLogIsReported(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it writes a megabyte of audit records")
+	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
+		text := strings.Repeat("x", 250)
+		ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: text, Source: text})
+		nodetest.Must(g.ChangeAlertRule(t.Context(), "audit-large", api.AlertRuleChange{Threshold: new(1)}))
+		for range 1100 {
+			nodetest.NoError(t, g.Store().RecordAudit(ctx, text, text))
+		}
+		time.Sleep(time.Hour)
+		warns(true, "the audit log takes 1 MB")
+	})
+}
