@@ -45,6 +45,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // Kinds of runs.
@@ -300,7 +301,7 @@ func (r *run) check(ctx context.Context) (err error) {
 		}
 		// A Writes run reads the sync status. Check now that this is allowed, because some roles may change devices but not read the
 		// sync status.
-		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
 			_, err := api.SyncStatus.Call(ctx, s, "", nil)
 			return err
 		})

@@ -22,6 +22,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // API timeouts, after which the next gateway is tried.
@@ -32,7 +33,7 @@ const (
 
 // Cluster is the set of gateways under test.
 type Cluster struct {
-	dial    func(address string) (*api.Client, error)
+	dial    func(address string) (*rpc.Client, error)
 	servers []server
 	current atomic.Int32 // index of the server that answered last
 	status  api.Status   // status of the first server before the run
@@ -44,7 +45,7 @@ type server struct{ gateway, address string }
 
 // Reach connects to the cluster of a running gateway. The call dial("") must return a new client for that gateway. If the parameter
 // others is true, the run may also send requests to the other gateways, so dial must then accept their admin port URLs too.
-func Reach(ctx context.Context, dial func(address string) (*api.Client, error), others bool) (*Cluster, error) {
+func Reach(ctx context.Context, dial func(address string) (*rpc.Client, error), others bool) (*Cluster, error) {
 	first, err := dial("")
 	if err != nil {
 		return nil, err
@@ -79,10 +80,10 @@ func (c *Cluster) asked() string { return c.servers[c.current.Load()].gateway }
 // keeps only two.
 type caller struct {
 	*Cluster
-	clients []*api.Client // by server index; nil until dialled
+	clients []*rpc.Client // by server index; nil until dialled
 }
 
-func (c *Cluster) newCaller() *caller { return &caller{c, make([]*api.Client, len(c.servers))} }
+func (c *Cluster) newCaller() *caller { return &caller{c, make([]*rpc.Client, len(c.servers))} }
 
 func (c *caller) close() {
 	for _, client := range c.clients {
@@ -93,7 +94,7 @@ func (c *caller) close() {
 }
 
 // request is an API request to a gateway.
-type request func(context.Context, *api.Client) error
+type request func(context.Context, *rpc.Client) error
 
 // askAt sends a request to one server, with a timeout.
 func (c *caller) askAt(ctx context.Context, server int, within time.Duration, f request) (err error) {
@@ -141,7 +142,7 @@ func denied(err error) bool {
 // gateways lists the gateways. The first attempt has a short timeout, so that the request quickly moves on to another gateway if
 // the queried gateway is frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
-	list := func(ctx context.Context, s *api.Client) (err error) {
+	list := func(ctx context.Context, s *rpc.Client) (err error) {
 		all, err = api.ListGateways.Call(ctx, s, "", nil)
 		return err
 	}
@@ -153,7 +154,7 @@ func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 
 // devices returns the devices whose name or other text fields contain the run's name.
 func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err error) {
-	err = c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
+	err = c.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
 		all, err = api.ListDevices.Call(ctx, s, "", api.DeviceQuery{Page: api.Page{Search: run}})
 		return err
 	})
@@ -162,7 +163,7 @@ func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err
 
 // awaitCopies waits until all gateways connected to the queried gateway have acknowledged its changes.
 func (c *caller) awaitCopies(ctx context.Context) error {
-	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
 		for began := time.Now(); ; {
 			sync, err := api.SyncStatus.Call(ctx, s, "", nil)
 			if err != nil || !slices.ContainsFunc(sync.Peers, func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }) {
@@ -286,7 +287,7 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	if err != nil {
 		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
 	}
-	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*api.Client, error) { return api.NewClient(path), nil }}
+	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil }}
 	defer func() {
 		if ctx.Err() != nil && err != nil {
 			err = errInterrupted
@@ -303,7 +304,7 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	}
 	for _, p := range slices.Backward(c.own.all) {
 		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
-		err := c.own.await(ctx, p, func(s *api.Client) bool {
+		err := c.own.await(ctx, p, func(s *rpc.Client) bool {
 			all, _ := api.ListGateways.Call(ctx, s, "", nil)
 			c.status, _ = api.ShowStatus.Call(ctx, s, "", nil)
 			unready := func(g api.Gateway) bool {
@@ -347,7 +348,7 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 			continue
 		}
 		var key api.ClusterKey
-		if err := ps.await(ctx, p, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
+		if err := ps.await(ctx, p, func(s *rpc.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
 			return err
 		}
 		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)
@@ -377,8 +378,8 @@ func (p *process) start() error {
 }
 
 // await polls the starting gateway p until ready returns true. It fails as soon as any gateway exits by itself.
-func (ps *processes) await(ctx context.Context, p *process, ready func(*api.Client) bool) error {
-	s, exited := api.NewClient(p.socket()), -1
+func (ps *processes) await(ctx context.Context, p *process, ready func(*rpc.Client) bool) error {
+	s, exited := rpc.NewClient(p.socket()), -1
 	defer s.Close()
 	done := until(ctx, startTimeout, func() bool {
 		exited = slices.IndexFunc(ps.all, func(p *process) bool { return p.hasExited() && !p.killed })

@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // Keys of a [Demo].
@@ -107,7 +108,7 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 // introduce adds an administrator, and prints what is running, the cluster's verdict and the link to the page.
 func (d *demoRun) introduce(ctx context.Context) error {
 	var overview api.Overview
-	err := d.api.askAt(ctx, 0, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
+	err := d.api.askAt(ctx, 0, slowAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
 		if overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
 			return err
 		}
@@ -129,7 +130,7 @@ func (d *demoRun) introduce(ctx context.Context) error {
 func (d *demoRun) printLink(ctx context.Context) error {
 	var link api.Link
 	var status api.Status
-	err := d.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
+	err := d.api.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
 		if link, err = api.CreateLoginLink.Call(ctx, s, demoKind, nil); err == nil {
 			status, err = api.ShowStatus.Call(ctx, s, "", nil)
 		}
@@ -265,7 +266,7 @@ func (d *demoRun) startGateway(ctx context.Context) error {
 	if err := p.start(); err != nil {
 		return err
 	}
-	err := own.await(ctx, p, func(s *api.Client) bool {
+	err := own.await(ctx, p, func(s *rpc.Client) bool {
 		status, _ := api.ShowStatus.Call(ctx, s, "", nil)
 		gateways, _ := d.api.gateways(ctx)
 		return status.Ready && slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Name == p.name && takesDevices(g) })

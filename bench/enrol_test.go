@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // fakeGateway keeps devices, and fails in ways that a real one cannot be made to at the right moment.
@@ -91,7 +92,7 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left []string, err error) {
 	g.devices = map[string]api.Device{}
 	socket := g.listen(t)
-	c, err := Reach(ctx, func(string) (*api.Client, error) { return api.NewClient(socket), nil }, false)
+	c, err := Reach(ctx, func(string) (*rpc.Client, error) { return rpc.NewClient(socket), nil }, false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -154,7 +155,7 @@ func TestInterruptedDrain(t *testing.T) {
 		}
 		return n != 2 && n != 3
 	}}).listen(t)
-	c := &Cluster{servers: make([]server, 2), dial: func(string) (*api.Client, error) { return api.NewClient(socket), nil }}
+	c := &Cluster{servers: make([]server, 2), dial: func(string) (*rpc.Client, error) { return rpc.NewClient(socket), nil }}
 	r := &run{Config: Config{Progress: NewProgress(io.Discard, 0)}, cluster: c, api: c.newCaller()}
 	defer r.api.close()
 	_, _ = r.askDrain(ctx, api.Gateway{})

@@ -24,6 +24,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/vpn/client"
 )
 
@@ -300,7 +301,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 // plan validates a batch of devices at the first gateway. The devices' configurations therefore name that gateway, as they do
 // with `gatemesh device add`.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
-	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *api.Client) (err error) {
+	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *rpc.Client) (err error) {
 		plan, err = api.PlanDevices.Call(ctx, s, "", b)
 		return err
 	})
@@ -320,7 +321,7 @@ func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error
 	for _, d := range b.Devices {
 		r.ids = append(r.ids, d.PublicKey)
 	}
-	err = r.api.askAt(context.WithoutCancel(ctx), 0, time.Minute, func(ctx context.Context, s *api.Client) error {
+	err = r.api.askAt(context.WithoutCancel(ctx), 0, time.Minute, func(ctx context.Context, s *rpc.Client) error {
 		return api.AddDevices.Do(ctx, s, "", plan.Batch)
 	})
 	r.unsure = err != nil && refusal(err) == ""
@@ -412,7 +413,7 @@ func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.
 			caller := c.newCaller()
 			defer caller.close()
 			for i := int(next.Add(1)) - 1; i < len(ids) && !failed.Load(); i = int(next.Add(1)) - 1 {
-				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
+				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
 				if err == nil {
 					removed.Add(1)
 				} else if refusal(err) != api.NotFound {

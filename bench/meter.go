@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const (
@@ -77,8 +78,8 @@ func (r *run) usage(ctx context.Context) usage {
 	for i, d := range r.cluster.servers {
 		all.Go(func() {
 			var text bytes.Buffer
-			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // the gateway may be dead or unreachable
-				return api.Metrics.Call(ctx, s, api.MetricsQuery{}, &text)
+			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *rpc.Client) error { // the gateway may be dead or unreachable
+				return rpc.Download(ctx, s, api.Metrics, api.MetricsQuery{}, &text)
 			})
 			_, value, _ := strings.Cut(text.String(), "\nprocess_cpu_seconds_total ")
 			value, _, _ = strings.Cut(value, "\n")

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const (
@@ -141,7 +142,7 @@ func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained,
 		defer c.close()
 		_ = c.endDrain(context.WithoutCancel(ctx), g) // undrain repeats it
 	})
-	err = r.api.ask(ctx, forDrain, func(ctx context.Context, s *api.Client) (err error) {
+	err = r.api.ask(ctx, forDrain, func(ctx context.Context, s *rpc.Client) (err error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), forDrain)
 		defer cancel()
 		drained, err = api.DrainGateway.Call(ctx, s, "", api.Drain{Gateway: g.ID})
@@ -154,7 +155,7 @@ func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained,
 }
 
 func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
-	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
 		_, err := api.DrainGateway.Call(ctx, s, "", api.Drain{Gateway: g.ID, Undo: true})
 		return err
 	})

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const (
@@ -413,7 +414,7 @@ func (r *run) reportWrites(w *writeCounts, rate float64) {
 func (r *run) write(ctx context.Context, c *caller, id string, w *writeCounts, times *histogram) bool {
 	began := time.Now()
 	change := api.DetailChange{Devices: []string{id}, Details: api.Details{Note: new(fmt.Sprint("changed by `gatemesh bench`: ", began.UnixNano()))}}
-	err := c.ask(context.WithoutCancel(ctx), slowAnswer, func(ctx context.Context, s *api.Client) error { return api.SetDetails.Do(ctx, s, "", change) })
+	err := c.ask(context.WithoutCancel(ctx), slowAnswer, func(ctx context.Context, s *rpc.Client) error { return api.SetDetails.Do(ctx, s, "", change) })
 	if err != nil {
 		w.failed.Add(1)
 		w.lastFailure.Store(&err)

@@ -22,6 +22,7 @@ import (
 	"gatemesh/internal/private"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/admin"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/health"
@@ -75,7 +76,7 @@ func unwritableSocket(err error) error {
 // serveAPI answers requests on the control socket until ctx ends.
 func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 	srv := &http.Server{
-		Handler:           api.Handler(n.service, n.log.With("component", "api")),
+		Handler:           rpc.Handler(n.service, n.log.With("component", "api")),
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		ConnContext:       connContext,
@@ -101,7 +102,7 @@ func connContext(ctx context.Context, c net.Conn) context.Context {
 	if name, pid, ok := peerOf(c); ok {
 		a = cluster.Actor{Name: name, Source: fmt.Sprintf("control socket, process %d", pid)}
 	}
-	return cluster.WithActor(api.WithConn(ctx, c), a)
+	return cluster.WithActor(rpc.WithConn(ctx, c), a)
 }
 
 var errNoMeshAddress = errors.New("this host does not have the address of --mesh")

@@ -12,11 +12,6 @@ import (
 // completes the hint.
 type FlagAdvice map[string]string
 
-// Adviser is implemented by a [Service] whose errors get a FlagAdvice.
-type Adviser interface {
-	FlagAdvice() FlagAdvice
-}
-
 // AddTo returns hint, followed by the advice for each flag that hint names. The same advice appears only once. A flag between
 // backquotes belongs to the command there, and gets no advice.
 func (a FlagAdvice) AddTo(hint string) string {

@@ -1,12 +1,6 @@
 package api
 
-import (
-	"log/slog"
-	"net/http"
-	"net/http/httptest"
-	"strings"
-	"testing"
-)
+import "testing"
 
 func TestFlagAdvice(t *testing.T) {
 	advice := FlagAdvice{"--admin": "lasting", "--open-firewall": "lasting", "--forget-eviction": "once"}
@@ -21,23 +15,5 @@ func TestFlagAdvice(t *testing.T) {
 		if got := advice.AddTo(hint); got != hint+added || advice.AddTo(got) != got || FlagAdvice(nil).AddTo(hint) != hint {
 			t.Errorf("%q became %q", hint, got)
 		}
-	}
-}
-
-type advising struct{}
-
-func (advising) FlagAdvice() FlagAdvice { return FlagAdvice{"--admin": "advice"} }
-
-func (advising) Routes(r *Router) {
-	r.add(ShowStatus.Operation, func(http.ResponseWriter, *http.Request) error {
-		return Errorf(Unavailable, "start it with --admin :7443", "no page")
-	})
-}
-
-func TestErrorsGetFlagAdvice(t *testing.T) {
-	w := httptest.NewRecorder()
-	Handler(advising{}, slog.New(slog.DiscardHandler)).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/v1/status", nil))
-	if !strings.Contains(w.Body.String(), `"start it with --admin :7443 (advice)"`) {
-		t.Error(w.Body)
 	}
 }

@@ -1,34 +1,10 @@
 package api
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"io"
-	"log/slog"
-	"net"
-	"net/http"
 	"net/netip"
-	"net/url"
-	"slices"
-	"strings"
 	"time"
-
-	"gatemesh/internal/loop"
 )
-
-// WebService is a [Service] that can be offered over HTTPS.
-type WebService interface {
-	Service
-	Authenticator
-}
-
-// Authenticator identifies the sender of an HTTPS request.
-type Authenticator interface {
-	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is called for
-	// every request, again once the body has been read, and every recheckInterval during a stream.
-	Authenticate(ctx context.Context, token string) (Caller, error)
-}
 
 // How a [Caller] was authenticated.
 const (
@@ -89,131 +65,7 @@ func CallerOf(ctx context.Context) Caller {
 	return c
 }
 
-type pageURLKey struct{}
-
-// WithPageURL returns a copy of ctx that records url as the base of links and redirects. url must not end with a slash.
-func WithPageURL(ctx context.Context, url string) context.Context {
-	return context.WithValue(ctx, pageURLKey{}, url)
-}
-
-// pageURL returns the URL that WithPageURL stored in ctx, or "" if there is none.
-func pageURL(ctx context.Context) string {
-	url, _ := ctx.Value(pageURLKey{}).(string)
-	return url
-}
-
-// Cookie names. The __Host- prefix restricts a cookie to one host and to HTTPS.
-const (
-	LoginCookie   = "__Host-gatemesh"         // the token of a login
-	browserCookie = "__Host-gatemesh-browser" // Credentials.Browser
-	openIDCookie  = "__Host-gatemesh-oidc"    // OpenIDStart.Secret
-)
-
-// recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
-const recheckInterval = 500 * time.Millisecond
-
-// RemoteHandler is like [Handler], but for HTTPS. It serves each operation only to the operation's [Audience]. The identify
-// function adds the caller's identity to the request's context, for use by other packages.
-func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) http.Handler {
-	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
-	s.Routes(mux)
-	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway, "the gateway has no such operation"))
-	})
-	return &mux.mux
-}
-
-// TokenOf returns the request's API token or login token, or "" if it has neither.
-func TokenOf(r *http.Request) string {
-	if scheme, token, ok := strings.Cut(r.Header.Get("Authorization"), " "); ok && strings.EqualFold(scheme, "Bearer") {
-		return token
-	}
-	return cookie(r, LoginCookie)
-}
-
-func cookie(r *http.Request, name string) string {
-	if c, err := r.Cookie(name); err == nil {
-		return c.Value
-	}
-	return ""
-}
-
-// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller loses
-// access.
-func authorize(op *Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		check := func() (Caller, error) {
-			if op.Audience == Anybody {
-				return Caller{}, nil
-			}
-			c, err := a.Authenticate(r.Context(), TokenOf(r))
-			if err == nil && !op.Audience.Has(c.Role) {
-				err = forbidden(op, c.Role)
-			}
-			if err == nil && c.TOTPMissing && !op.forTOTPSetup {
-				err = c.CodeError()
-			}
-			return c, err
-		}
-		c, err := check()
-		if err != nil {
-			Refuse(w, err)
-			return
-		}
-		from, _ := netip.ParseAddrPort(r.RemoteAddr) // cannot fail over TCP
-		c.Address, c.Origin = from.Addr().Unmap(), cmp.Or(pageURL(r.Context()), "https://"+r.Host)
-		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
-			c.Local, _ = netip.ParseAddrPort(at.String())
-		}
-		ctx, cancel := context.WithCancel(identify(WithCaller(r.Context(), c), c))
-		defer cancel()
-		if op.Stream {
-			go cancelWhen(ctx, cancel, func() bool { _, err := check(); return err != nil })
-		}
-		r = r.WithContext(ctx)
-		r.Body = recheckedBody{r.Body, check}
-		next.ServeHTTP(w, r)
-	})
-}
-
-// recheckedBody is a request body that authorizes the caller again at EOF, and returns an error if access was revoked. Otherwise a
-// caller could start a request, delay the body, and complete the request after losing access. A check at EOF is early enough,
-// because every operation reads the whole body before it acts.
-type recheckedBody struct {
-	io.ReadCloser
-	check func() (Caller, error)
-}
-
-func (b recheckedBody) Read(p []byte) (int, error) {
-	n, err := b.ReadCloser.Read(p)
-	if errors.Is(err, io.EOF) {
-		if _, refusal := b.check(); refusal != nil {
-			return 0, asError(refusal)
-		}
-	}
-	return n, err
-}
-
-// cancelWhen polls revoked every recheckInterval until ctx ends, and calls cancel if it returns true.
-func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
-	tick := time.NewTicker(recheckInterval)
-	defer tick.Stop()
-	for loop.Wait(ctx, nil, tick.C) {
-		if revoked() {
-			cancel()
-		}
-	}
-}
-
-func forbidden(op *Operation, role string) error {
-	may := slices.DeleteFunc(slices.Clone(Roles), func(r string) bool { return !op.Audience.Has(r) })
-	if len(may) == 0 {
-		return Errorf(Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
-	}
-	return Errorf(Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
-}
-
-// These operations start and end logins. The operations that use cookies are served by [ServeLogins] and [ServeOpenID].
+// These operations start and end logins. The operations that use cookies are served by rpc.ServeLogins and rpc.ServeOpenID.
 var (
 	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
 	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
@@ -223,17 +75,6 @@ var (
 	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider", httpsOnly, redirects)
 	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login", httpsOnly, redirects)
 )
-
-// Logins authenticates people. A login's token is kept in an HttpOnly cookie.
-type Logins interface {
-	// Login checks the password of a local user, or else of a person in the LDAP directory. Its errors have the codes
-	// Unauthenticated, NeedsCode, Forbidden (none of the person's groups has a role), TooMany and Unavailable (the directory is
-	// unavailable).
-	Login(ctx context.Context, c Credentials) (NewLogin, error)
-	// LoginWithCode redeems the code of a setup link, a login link or an invitation.
-	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
-	RevokeLogin(ctx context.Context, ref string) error
-}
 
 // LoginMethods is what the login page offers.
 type LoginMethods struct {
@@ -263,14 +104,6 @@ type NewLogin struct {
 	Browser string // "": leave the browser's cookie unchanged
 }
 
-// OpenIDLogins authenticates people through an OpenID provider. No gateway keeps state between the two steps.
-type OpenIDLogins interface {
-	BeginOpenID(ctx context.Context) (OpenIDStart, error)
-	FinishOpenID(ctx context.Context, c OpenIDCallback) (NewLogin, error)
-	// ConfirmLogin returns the next value of OneTimeCode.Browser, or "" to keep the value.
-	ConfirmLogin(ctx context.Context, c OneTimeCode) (browser string, err error)
-}
-
 // OpenIDCallbackPath is appended to Caller.Origin to form the redirect URI.
 const OpenIDCallbackPath = "/api/v1/login/oidc/callback"
 
@@ -286,114 +119,4 @@ type OpenIDCallback struct {
 	State  string `query:"state"`
 	Error  string `query:"error"`
 	Secret string // OpenIDStart.Secret
-}
-
-// setCookie sets a cookie with the given lifetime; a negative lifetime deletes it. SameSite=Lax cookies are also sent on the
-// redirect from the provider.
-func setCookie(w http.ResponseWriter, name, value string, life time.Duration, site http.SameSite) {
-	http.SetCookie(w, &http.Cookie{
-		Name: name, Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: true, HttpOnly: true, SameSite: site,
-	})
-}
-
-func (l NewLogin) setCookies(w http.ResponseWriter) {
-	setCookie(w, LoginCookie, l.Token, 0, http.SameSiteStrictMode)
-	setBrowserCookie(w, l.Browser)
-}
-
-func setBrowserCookie(w http.ResponseWriter, value string) {
-	if value != "" {
-		setCookie(w, browserCookie, value, 365*24*time.Hour, http.SameSiteStrictMode)
-	}
-}
-
-// maxLoginBody bounds what is read from a caller who has not logged in, in bytes.
-const maxLoginBody = 4 << 10
-
-func serveLogin[In any](mux *Router, o Op[In, Caller], login func(*http.Request, In) (NewLogin, error)) {
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var in In
-		if err := readBody(w, r, maxLoginBody, &in); err != nil {
-			return err
-		}
-		l, err := login(r, in)
-		if err == nil {
-			l.setCookies(w)
-		}
-		return replyWith(w, l.Caller, err)
-	})
-}
-
-// ServeLogins serves [LogIn], [LogInWithCode] and [LogOut].
-func ServeLogins(mux *Router, s Logins) {
-	serveLogin(mux, LogIn, func(r *http.Request, c Credentials) (NewLogin, error) {
-		c.Browser = cookie(r, browserCookie)
-		return s.Login(r.Context(), c)
-	})
-	serveLogin(mux, LogInWithCode, func(r *http.Request, c LinkCode) (NewLogin, error) { return s.LoginWithCode(r.Context(), c) })
-	mux.add(LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		c := CallerOf(r.Context())
-		if c.Method == ByAPIToken {
-			return Errorf(Invalid, "revoke it with `gatemesh api-token revoke`", "an API token cannot log out")
-		}
-		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
-		return replyWith(w, None(nil), s.RevokeLogin(r.Context(), c.Login))
-	})
-}
-
-// RefusalCookie passes the detail and hint of a failed OpenID login to the page, encoded like a URL query. A URL parameter is not
-// used, because anybody could then craft a link that puts their own text on the page.
-const RefusalCookie = "__Host-gatemesh-refusal"
-
-func serveConfirmLogin(mux *Router, s OpenIDLogins) {
-	mux.add(ConfirmLogin.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var code OneTimeCode
-		if err := readBody(w, r, maxLoginBody, &code); err != nil {
-			return err
-		}
-		code.Browser = cookie(r, browserCookie)
-		browser, err := s.ConfirmLogin(r.Context(), code)
-		setBrowserCookie(w, browser)
-		return replyWith(w, None(nil), err)
-	})
-}
-
-// ServeOpenID serves [BeginOpenID], [FinishOpenID] and [ConfirmLogin].
-func ServeOpenID(mux *Router, s OpenIDLogins) {
-	serveConfirmLogin(mux, s)
-	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
-		if err != nil && r.Context().Err() == nil { // a cancelled context means that the browser has disconnected
-			e := asError(err)
-			if e.Code == Internal {
-				mux.log.Error("request", "route", r.Pattern, "err", err)
-				e = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
-			}
-			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
-			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})
-		}
-		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)
-		return nil
-	}
-	mux.add(BeginOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		start, err := s.BeginOpenID(r.Context())
-		if err != nil {
-			return backToPage(w, r, err)
-		}
-		setCookie(w, openIDCookie, start.Secret, 10*time.Minute, http.SameSiteLaxMode)
-		http.Redirect(w, r, start.URL, http.StatusSeeOther)
-		return nil
-	})
-	mux.add(FinishOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var back OpenIDCallback
-		if err := decodeQuery(r.URL.Query(), &back); err != nil {
-			return backToPage(w, r, err)
-		}
-		back.Secret = cookie(r, openIDCookie)
-		setCookie(w, openIDCookie, "", -time.Second, http.SameSiteLaxMode)
-		l, err := s.FinishOpenID(r.Context(), back)
-		if err == nil {
-			l.setCookies(w)
-		}
-		return backToPage(w, r, err)
-	})
 }

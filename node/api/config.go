@@ -1,11 +1,8 @@
 package api
 
 import (
-	"bytes"
 	"cmp"
-	"context"
 	"io"
-	"net/http"
 	"net/netip"
 	"slices"
 	"strings"
@@ -221,65 +218,6 @@ type Download[In any] struct{ *Operation }
 
 func download[In any](pattern string, who Audience, summary string, options ...option) Download[In] {
 	return Download[In]{op[In, []byte](pattern, who, summary, options...).Operation}
-}
-
-// Call copies the response to w. After an error the output is incomplete.
-func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) error {
-	return c.download(ctx, o.Operation, in, w)
-}
-
-// download is the body of [Download.Call].
-func (c *Client) download(ctx context.Context, o *Operation, in any, w io.Writer) error {
-	ctx, cancel := withTimeout(ctx, o)
-	defer cancel()
-	path, body, err := encodeRequest(o, "", in)
-	if err != nil {
-		return err
-	}
-	resp, err := c.send(ctx, o.Method, path, bytes.NewReader(body))
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	file := io.Reader(resp.Body)
-	if o.timeout > 0 { // limit the size; only downloads without a timeout grow with the cluster's data
-		file = io.LimitReader(file, maxAnswer)
-	}
-	_, err = io.Copy(w, file)
-	return err
-}
-
-// Serve registers a handler that streams its response.
-func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
-	mux.serveDownload(o.Operation, func(ctx context.Context, in any, w io.Writer) error { return f(ctx, *in.(*In), w) })
-}
-
-// serveDownload is the body of [Download.Serve].
-func (m *Router) serveDownload(o *Operation, f func(ctx context.Context, in any, w io.Writer) error) {
-	m.add(o, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput(o, w, r)
-		if err != nil {
-			return err
-		}
-		w.Header().Set("Content-Type", "application/octet-stream")
-		out := &startedWriter{w: w}
-		if err = f(r.Context(), in, out); err != nil && out.started { // abort, or the client would take the response as complete
-			m.log.Error("request", "route", o.String(), "err", err)
-			panic(http.ErrAbortHandler)
-		}
-		return err
-	})
-}
-
-// startedWriter records whether anything was written.
-type startedWriter struct {
-	w       io.Writer
-	started bool
-}
-
-func (b *startedWriter) Write(p []byte) (int, error) {
-	b.started = true
-	return b.w.Write(p)
 }
 
 // ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a failure,

@@ -1,13 +1,6 @@
 package api
 
 import (
-	"context"
-	"encoding/json"
-	"errors"
-	"fmt"
-	"io"
-	"net/http"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/expfmt"
@@ -63,9 +56,6 @@ type Event struct {
 	About *string `json:"-"`
 }
 
-// maxEvent bounds what a client reads of one event, in bytes.
-const maxEvent = 64 << 10
-
 // Stream is an operation whose response is an endless sequence of values.
 type Stream[T any] struct{ *Operation }
 
@@ -73,31 +63,6 @@ func stream[T any](pattern string, who Audience, summary string, options ...opti
 	o := op[None, T](pattern, who, summary, options...).Operation
 	o.Stream = true
 	return Stream[T]{o}
-}
-
-// Call passes each value to f. It returns nil when ctx ends or the gateway stops.
-func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
-	resp, err := c.send(ctx, o.Method, o.Path, nil)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	lines := &io.LimitedReader{R: resp.Body}
-	d := json.NewDecoder(lines)
-	for {
-		lines.N = maxEvent
-		var e T
-		if err := d.Decode(&e); err != nil {
-			if ctx.Err() != nil || (errors.Is(err, io.EOF) && lines.N > 0) {
-				return nil // cancelled, or the gateway is stopping
-			}
-			return fmt.Errorf("events of the gateway: %w", err)
-		}
-		joinLines(&e)
-		if err := f(e); err != nil {
-			return err
-		}
-	}
 }
 
 // Watch streams a Change immediately, and then whenever something changes. It sends at most four per second, and at least one
@@ -117,37 +82,6 @@ type Change struct {
 	Topics []string `json:"topics"`
 }
 
-// Serve registers a handler that streams values as JSON. The handler sends server-sent events if the client accepts them, and
-// otherwise one value per line.
-func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error) error) {
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		contentType, format := "application/x-ndjson", "%s\n"
-		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
-			contentType, format = "text/event-stream", "data: %s\n\n"
-		}
-		w.Header().Set("Content-Type", contentType)
-		w.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering the stream
-		rc := http.NewResponseController(w)
-		if err := rc.Flush(); err != nil { // the client waits for the header
-			return err
-		}
-		err := stream(r.Context(), func(v T) error {
-			b, err := json.Marshal(v)
-			if err != nil {
-				return err
-			}
-			if _, err := fmt.Fprintf(w, format, b); err != nil {
-				return err
-			}
-			return rc.Flush()
-		})
-		if err != nil && r.Context().Err() == nil {
-			mux.log.Debug("request", "route", o.String(), "err", err) // the client has disconnected
-		}
-		return nil
-	})
-}
-
 // Metrics writes the metrics of this gateway only. It writes nothing if it cannot collect them.
 var Metrics = download[MetricsQuery]("GET /v1/metrics", viewers, "Get this gateway's metrics for Prometheus; also at /metrics")
 
@@ -158,25 +92,6 @@ const MetricsText = "text/plain; version=0.0.4; charset=utf-8"
 type MetricsQuery struct {
 	Devices bool          `query:"devices"` // add series for each device that this gateway serves
 	Format  expfmt.Format // a media type; over HTTP it is taken from the Accept header
-}
-
-// ServeMetrics serves [Metrics] in the format that the client accepts.
-func ServeMetrics(mux *Router, write func(context.Context, MetricsQuery, io.Writer) error) {
-	mux.add(Metrics.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		var q MetricsQuery
-		err := decodeQuery(r.URL.Query(), &q)
-		if err != nil {
-			return err
-		}
-		q.Format = expfmt.NegotiateAccept(r.Header, expfmt.DefaultOpenMetricsAcceptedFormats()...)
-		w.Header().Set("Content-Type", string(q.Format))
-		out := &startedWriter{w: w}
-		err = write(r.Context(), q, out)
-		if !out.started {
-			return err
-		}
-		return nil // an error now means that the client has disconnected
-	})
 }
 
 // ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.

@@ -1,25 +1,20 @@
-// Package api declares the operations that an administrator can call on a running gateway, and carries them as JSON over HTTP.
+// Package api declares the operations that an administrator can call on a running gateway, and their types and errors.
 //
 // Each operation is one variable next to its input and output types, such as [ChangeNetwork]. Its route, its roles, the client's
-// call, the OpenAPI description and the web page's types are derived from that declaration. [Handler] serves the operations on
-// the control socket, and [RemoteHandler] over HTTPS.
+// call, the OpenAPI description and the web page's types are derived from that declaration. Package rpc carries the operations
+// as JSON over HTTP.
 //
 // To add an operation, declare it here, write its method in node/internal/service, and connect the two in node/internal/service/routes.go.
 package api
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
-	"fmt"
 	"io"
 	"net/http"
 	"reflect"
-	"regexp"
+	"slices"
 	"strings"
 	"time"
-
-	"github.com/xrash/smetrics"
 )
 
 // Roles of people and of API tokens.
@@ -72,39 +67,41 @@ type Operation struct {
 	Paged        bool                  // the response has a TotalHeader
 	Stream       bool                  // the response is an endless stream of Out values
 
-	input                                reflect.Type  // the type parameter In of the Op
-	timeout                              time.Duration // client timeout; 0: none
-	maxBody                              int64         // maximum size of the request body, in bytes
-	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
-	readOnly                             bool          // see the option of this name
+	Input        reflect.Type  // the type parameter In of the Op
+	Timeout      time.Duration // how long a client waits; 0: without a limit
+	MaxBody      int64         // maximum size of the request body, in bytes
+	HTTPSOnly    bool          // not served on the control socket
+	BeforeStart  bool          // served while the gateway is not in its cluster yet
+	ForTOTPSetup bool          // served even if Caller.TOTPMissing is set
+	ReadOnly     bool          // a POST that changes nothing
 }
 
 // String returns the pattern, such as "GET /v1/devices/{ref}".
 func (op *Operation) String() string { return op.Method + " " + op.Path }
 
-// isIdempotent reports whether op honours an [IdempotencyHeader]. All changes do, except for logins, file transfers, and operations
+// isIdempotent reports whether op honours an rpc.IdempotencyHeader. All changes do, except for logins, file transfers, and operations
 // whose response contains a secret that may be stored only as a hash.
 func isIdempotent(op *Operation) bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
-	return op.Method != http.MethodGet && !op.readOnly && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
+	return op.Method != http.MethodGet && !op.ReadOnly && op.Audience != Anybody && op.In != RawBytes && op.Out != RawBytes && !secret
 }
 
 // An option changes a default of an operation.
 type option func(*Operation)
 
 // timeout replaces answerTimeout as the time that a client waits.
-func timeout(d time.Duration) option { return func(op *Operation) { op.timeout = d } }
+func timeout(d time.Duration) option { return func(op *Operation) { op.Timeout = d } }
 
 // untimed lets a client wait without a limit, for work that grows with the cluster.
-func untimed(op *Operation) { op.timeout = 0 }
+func untimed(op *Operation) { op.Timeout = 0 }
 
 // largeBody allows a request as large as a whole configuration.
-func largeBody(op *Operation) { op.maxBody = maxConfig }
+func largeBody(op *Operation) { op.MaxBody = maxConfig }
 
 // readOnly marks a POST that changes nothing, so that its response is not cached.
-func readOnly(op *Operation) { op.readOnly = true }
+func readOnly(op *Operation) { op.ReadOnly = true }
 
-// conditional adds the parameter "expect". Serve the operation with [ServeEdit].
+// conditional adds the parameter "expect". Serve the operation with rpc.ServeEdit.
 func conditional(op *Operation) {
 	op.Query = append(op.Query, queryFields(reflect.TypeFor[expectQuery]())...)
 }
@@ -112,19 +109,19 @@ func conditional(op *Operation) {
 // paged adds the parameters of a [Page], unless the input embeds a Page.
 func paged(op *Operation) {
 	op.Paged = true
-	if !op.input.Implements(reflect.TypeFor[interface{ Bounds(int) (int, int) }]()) {
+	if !op.Input.Implements(reflect.TypeFor[interface{ Bounds(int) (int, int) }]()) {
 		op.Query = append(op.Query, queryFields(reflect.TypeFor[Page]())...)
 	}
 }
 
 // httpsOnly keeps the operation off the control socket.
-func httpsOnly(op *Operation) { op.httpsOnly = true }
+func httpsOnly(op *Operation) { op.HTTPSOnly = true }
 
 // beforeStart allows the operation while the gateway is not in its cluster yet.
-func beforeStart(op *Operation) { op.beforeStart = true }
+func beforeStart(op *Operation) { op.BeforeStart = true }
 
 // forTOTPSetup allows the operation even if [Caller.TOTPMissing] is set.
-func forTOTPSetup(op *Operation) { op.forTOTPSetup = true }
+func forTOTPSetup(op *Operation) { op.ForTOTPSetup = true }
 
 // redirects says that the response sends a browser to another page.
 func redirects(op *Operation) { op.Out = nil }
@@ -132,8 +129,8 @@ func redirects(op *Operation) { op.Out = nil }
 // None is the type of an absent input or output. Its value is always nil.
 type None *struct{}
 
-// rawBytes is the type of a body that is not JSON.
-var rawBytes = reflect.TypeFor[[]byte]()
+// RawBytes is the type of a body that is not JSON.
+var RawBytes = reflect.TypeFor[[]byte]()
 
 // Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
 // input as a JSON body, except that an [io.Reader] is sent unchanged.
@@ -154,12 +151,12 @@ func list[In, T any](pattern string, who Audience, summary string, options ...op
 }
 
 func declare(pattern string, who Audience, summary string, in, out reflect.Type, options []option) *Operation {
-	o := &Operation{Summary: summary, Audience: who, Out: out, input: in, timeout: answerTimeout, maxBody: maxBody}
+	o := &Operation{Summary: summary, Audience: who, Out: out, Input: in, Timeout: answerTimeout, MaxBody: DefaultMaxBody}
 	o.Method, o.Path, _ = strings.Cut(pattern, " ")
 	switch {
 	case in == reflect.TypeFor[None]():
 	case in == reflect.TypeFor[io.Reader]():
-		o.In = rawBytes
+		o.In = RawBytes
 	case o.Method == http.MethodGet || o.Method == http.MethodDelete:
 		o.Query = queryFields(in)
 	default:
@@ -173,184 +170,54 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 	return o
 }
 
-// Serve registers f as the handler of an operation. f gets the path's {ref}, or "" if the path has none.
-func Serve[In, Out any](mux *Router, o Op[In, Out], f func(ctx context.Context, ref string, in In) (Out, error)) {
-	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
-}
-
-// untypedHandler implements an operation. The parameter in points to the input.
-type untypedHandler func(ctx context.Context, ref string, in any) (out any, err error)
-
-// serve is the body of [Serve].
-func (m *Router) serve(op *Operation, f untypedHandler) {
-	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput(op, w, r)
-		if err != nil {
-			return err
-		}
-		out, err := f(r.Context(), r.PathValue("ref"), in)
-		if err != nil || !op.Paged {
-			return replyWith(w, out, err)
-		}
-		var p Page
-		if err := decodeQuery(r.URL.Query(), &p); err != nil {
-			return err
-		}
-		page, total, err := selectPage(out, p)
-		return replyPage(w, page, total, err)
-	})
+// Client carries a request to a gateway. Package rpc has the implementation.
+type Client interface {
+	// Exchange sends the input in, and stores the response in the value that out points to.
+	Exchange(ctx context.Context, op *Operation, ref string, in, out any) error
 }
 
 // Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
-func (o Op[In, Out]) Call(ctx context.Context, c *Client, ref string, in In) (out Out, err error) {
+func (o Op[In, Out]) Call(ctx context.Context, c Client, ref string, in In) (out Out, err error) {
 	err = c.Exchange(ctx, o.Operation, ref, in, &out)
 	return out, err
 }
 
 // Do is Call for a caller that does not need the output.
-func (o Op[In, Out]) Do(ctx context.Context, c *Client, ref string, in In) error {
+func (o Op[In, Out]) Do(ctx context.Context, c Client, ref string, in In) error {
 	return c.Exchange(ctx, o.Operation, ref, in, new(Out))
 }
 
-// Code is the kind of an [Error].
-type Code string
+// DefaultMaxBody bounds a request's body, in bytes.
+const DefaultMaxBody = 64 << 10
 
-// Codes of an [Error].
-const (
-	Invalid         Code = "invalid"         // the request is invalid
-	NotFound        Code = "not_found"       // no object has that name
-	Ambiguous       Code = "ambiguous"       // several objects match
-	Exists          Code = "exists"          // the name or key is taken
-	Stale           Code = "stale"           // changed concurrently; see Error.Fields
-	Unauthenticated Code = "unauthenticated" // no valid login or token, or a wrong password
-	NeedsCode       Code = "needs_code"      // the password is right; the one-time code is missing or wrong
-	Forbidden       Code = "forbidden"       // the role is too low
-	TooMany         Code = "too_many"        // locked or busy; try later
-	Unavailable     Code = "unavailable"     // not possible now
-	Internal        Code = "internal"        // a fault of the gateway
-)
+// answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work grows with
+// the number of devices.
+const answerTimeout = 30 * time.Second
 
-// Error is an API error: a one-line message and an optional one-line hint.
-type Error struct {
-	Code    Code         `json:"code"` // "": not known, sent as Internal
-	Message string       `json:"message"`
-	Hint    string       `json:"hint,omitempty"`   // one line, no period
-	Fields  []StaleField `json:"fields,omitempty"` // only with code Stale
-
-	cause error // what Unwrap returns; nil: none
+// Page selects a part of a list. Its zero value selects all, in the list's own order.
+type Page struct {
+	Search string `query:"q" json:"q,omitempty"` // case-insensitive words; an item must contain all of them
+	Sort   string `query:"sort" json:"-"`        // name of a field, with "-" before it for descending order
+	Offset int    `query:"offset" json:"-"`      // items to skip
+	Limit  int    `query:"limit" json:"-"`       // items to return at most; 0: all
 }
 
-func (e *Error) Error() string { return e.Message }
-func (e *Error) Unwrap() error { return e.cause }
-
-// Errorf builds an Error; hint may be empty.
-func Errorf(code Code, hint, format string, args ...any) *Error {
-	return &Error{Code: code, Message: fmt.Sprintf(format, args...), Hint: hint}
-}
-
-// Hintf is like fmt.Errorf, but returns an Error with a hint and no Code.
-func Hintf(hint, format string, args ...any) *Error {
-	err := fmt.Errorf(format, args...)
-	return &Error{Message: err.Error(), Hint: hint, cause: err}
-}
-
-// About returns err with "subject: " before its message. It keeps the code and the hint of an Error, and returns nil for nil.
-func About(subject string, err error) error {
-	if e, ok := errors.AsType[*Error](err); ok {
-		return &Error{Code: e.Code, Message: subject + ": " + e.Message, Hint: e.Hint, cause: err}
-	} else if err != nil {
-		return fmt.Errorf("%s: %w", subject, err)
+// Bounds returns the part of a list of n items that Offset and Limit select.
+func (p Page) Bounds(n int) (from, to int) {
+	from = min(p.Offset, n)
+	if p.Limit == 0 {
+		return from, n
 	}
-	return nil
+	return from, from + min(p.Limit, n-from)
 }
 
-var statusOf = map[Code]int{
-	Invalid:         http.StatusBadRequest,
-	NotFound:        http.StatusNotFound,
-	Ambiguous:       http.StatusConflict,
-	Exists:          http.StatusConflict,
-	Stale:           http.StatusConflict,
-	Unauthenticated: http.StatusUnauthorized,
-	NeedsCode:       http.StatusUnauthorized,
-	Forbidden:       http.StatusForbidden,
-	TooMany:         http.StatusTooManyRequests,
-	Unavailable:     http.StatusServiceUnavailable,
-	Internal:        http.StatusInternalServerError,
+// queryFields returns the fields of a struct that have the tag "query".
+func queryFields(t reflect.Type) []reflect.StructField {
+	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
 }
 
-// Problem is the wire format of an [Error]: RFC 9457, with code, hint and fields as extensions.
-type Problem struct {
-	Title  string       `json:"title"`
-	Status int          `json:"status"`
-	Detail string       `json:"detail"`
-	Code   Code         `json:"code"`
-	Hint   string       `json:"hint,omitempty"`
-	Fields []StaleField `json:"fields,omitempty"`
-}
-
-// secretInText matches the secrets that gatemesh generates: cluster keys, and join, API, login and other tokens.
-var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]+`)
-
-// quotedKey matches a quoted WireGuard key, even a mistyped one. Private and public keys are indistinguishable.
-var quotedKey = regexp.MustCompile(`"[^"]?[A-Za-z0-9+/][^"\s]{38,46}=[^"]{0,2}"`)
-
-// HideSecrets redacts tokens and keys in an error message. Errors quote input, which may be a misplaced secret.
-func HideSecrets(text string) string {
-	return quotedKey.ReplaceAllString(secretInText.ReplaceAllString(text, "$1…"), `"…="`)
-}
-
-// Refuse sends an error as a [Problem].
-func Refuse(w http.ResponseWriter, err error) {
-	e := *asError(err)
-	e.Message = HideSecrets(e.Message)
-	status := statusOf[e.Code]
-	if status == http.StatusUnauthorized {
-		w.Header().Set("WWW-Authenticate", "Bearer")
-	}
-	w.Header().Set("Content-Type", "application/problem+json")
-	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(Problem{http.StatusText(status), status, e.Message, e.Code, e.Hint, e.Fields}) // fails only if the client has disconnected
-}
-
-// asError converts err to an Error with a Code. An error with a Hint method is temporary, and becomes Unavailable.
-func asError(err error) *Error {
-	var e *Error
-	if errors.As(err, &e) && e.Code != "" {
-		return e
-	}
-	var passing interface {
-		error
-		Hint() string
-	}
-	if errors.As(err, &passing) {
-		return Errorf(Unavailable, passing.Hint(), "%v", err)
-	}
-	out := &Error{Code: Internal, Message: err.Error()}
-	if e != nil {
-		out.Hint = e.Hint
-	}
-	return out
-}
-
-// Nearest returns the candidate that is closest to a mistyped word, or "" if none is close.
-func Nearest(word string, all []string) string {
-	best, found := min(max(2, len(word)/3), len(word)/2)+1, ""
-	for _, w := range all {
-		if d := smetrics.WagnerFischer(word, w, 1, 1, 1); d < best {
-			best, found = d, w
-		}
-	}
-	return found
-}
-
-// DidYouMean returns a hint that suggests the Nearest word, or hint if there is none.
-func DidYouMean(word string, all []string, hint string) string {
-	const maxWord = 128 // the search time grows with the length
-	if len(word) > maxWord {
-		return hint
-	}
-	if near := Nearest(word, all); near != "" {
-		return fmt.Sprintf("did you mean %q?", near)
-	}
-	return hint
+// expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.
+type expectQuery struct {
+	// Expect is a JSON object that holds the fields to be changed, with the values that the caller last read.
+	Expect string `query:"expect"`
 }

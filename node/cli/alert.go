@@ -13,6 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 func alertCommand() *cli.Command {
@@ -94,7 +95,7 @@ func secondsText(n int) string {
 
 // parseSeconds parses a duration, which may be in days, and returns it in seconds.
 func parseSeconds(s string) (int, error) {
-	d, ok := api.ParseSpan(s)
+	d, ok := rpc.ParseSpan(s)
 	if !ok || d%time.Second != 0 || d > 1<<19*time.Hour {
 		return 0, usagef("%q is not a duration such as 90s, 30m, 2h or 7d", s)
 	}

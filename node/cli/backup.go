@@ -20,6 +20,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 )
 
@@ -44,7 +45,7 @@ func backup(c *cli.Context, path string) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		var b api.Restored
 		write := func(w io.Writer) (err error) {
 			b, err = encryptBackup(c.Context, s, w, to)
@@ -63,7 +64,7 @@ func backup(c *cli.Context, path string) error {
 }
 
 // encryptBackup writes an encrypted backup to w. It verifies the backup while streaming, so an incomplete backup is an error.
-func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
+func encryptBackup(ctx context.Context, s *rpc.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
 	enc, err := agefile.Encrypt(ctx, w, to...)
 	if err != nil {
 		return b, fmt.Errorf("make backup: %w", err)
@@ -76,7 +77,7 @@ func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Rec
 		pr.CloseWithError(err)
 		checked <- err
 	}()
-	err = api.Backup.Call(ctx, s, nil, io.MultiWriter(enc, pw))
+	err = rpc.Download(ctx, s, api.Backup, nil, io.MultiWriter(enc, pw))
 	pw.CloseWithError(err) // a nil error means EOF
 	bad := <-checked
 	if err == nil {
@@ -157,7 +158,7 @@ func listBackup(c *cli.Context, b api.Restored, plain io.Reader) error {
 	fmt.Fprintf(c.App.ErrWriter, "The backup decrypts and is complete: cluster %s, made %s, %s, %d records.\n",
 		b.Cluster, localTime(b.Made), count(b.Devices, "device"), b.Records)
 	err := restoreObjects(c, plain)
-	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {
+	if errors.Is(err, rpc.ErrNotRunning) && c.String(socketFlag.Name) == "" {
 		fmt.Fprintln(c.App.ErrWriter, "note: the backup was not compared with a cluster, because no gateway is running here for this user")
 		return nil
 	}
@@ -197,7 +198,7 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 		return err
 	}
 	q := api.ObjectRestore{File: file, Objects: c.StringSlice("only"), DryRun: c.Bool("dry-run")}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		if !q.DryRun && !c.Bool("list") && !c.Bool(yesFlag.Name) {
 			if q.Objects, err = confirmObjects(c, s, q); err != nil {
 				return err
@@ -225,7 +226,7 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 }
 
 // confirmObjects shows what q would restore, and returns those objects if the user agrees.
-func confirmObjects(c *cli.Context, s *api.Client, q api.ObjectRestore) (confirmed []string, err error) {
+func confirmObjects(c *cli.Context, s *rpc.Client, q api.ObjectRestore) (confirmed []string, err error) {
 	q.DryRun = true
 	r, err := api.RestoreObjects.Call(c.Context, s, "", q)
 	if err != nil {
@@ -259,14 +260,14 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 		if c.IsSet("as") {
 			return out, "", errRunning
 		}
-		err = ask(c, func(s *api.Client) (err error) { out, err = api.Restore.Call(c.Context, s, "", r); return err })
+		err = ask(c, func(s *rpc.Client) (err error) { out, err = api.Restore.Call(c.Context, s, "", r); return err })
 		return out, "", err
 	}
 	if dir, _, err = dataDir(cmp.Or(c.String("data"), os.Getenv("GATEMESH_DATA"))); err != nil {
 		return out, "", err
 	}
 	socket := cmp.Or(c.String(socketFlag.Name), filepath.Join(dir, node.SocketName))
-	client := api.NewClient(socket)
+	client := rpc.NewClient(socket)
 	defer client.Close()
 	_, err = api.ShowStatus.Call(c.Context, client, "", nil)
 	switch {
@@ -275,7 +276,7 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	case err == nil:
 		out, err = api.Restore.Call(c.Context, client, "", r)
 		return out, "", err
-	case !errors.Is(err, api.ErrNotRunning) || c.String(socketFlag.Name) != "":
+	case !errors.Is(err, rpc.ErrNotRunning) || c.String(socketFlag.Name) != "":
 		return out, "", err
 	}
 	log, err := newLog(c.App.ErrWriter, "text", false)

@@ -25,6 +25,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/command"
 )
@@ -120,9 +121,9 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 		hint = refused.Hint
 	case errors.As(err, &advice):
 		hint = advice.Hint
-	case errors.Is(err, api.ErrNotRunning):
+	case errors.Is(err, rpc.ErrNotRunning):
 		hint = notRunningHint(self() + " up")
-	case errors.Is(err, api.ErrNotAllowed):
+	case errors.Is(err, rpc.ErrNotAllowed):
 		hint = "run this as the gateway's user, with sudo for instance"
 	case errors.As(err, &usage), errors.As(err, &clientUsage):
 		hint, status = "see `"+name(path)+" --help`", exitUsage

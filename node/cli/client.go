@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 )
 
@@ -80,7 +81,7 @@ func socketPath(c *cli.Context) (string, error) {
 }
 
 // ask calls f with a client of the target gateway.
-func ask(c *cli.Context, f func(*api.Client) error) error {
+func ask(c *cli.Context, f func(*rpc.Client) error) error {
 	client, err := newClient(c)
 	if err != nil {
 		return err
@@ -89,7 +90,7 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(400) // by default, listing 20,000 devices spends a third of its CPU time collecting garbage
 	}
-	client.OnStored = func(s api.Stored) {
+	client.OnStored = func(s rpc.Stored) {
 		switch {
 		case s.Of <= 1:
 		case s.On == 1:
@@ -99,7 +100,7 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 		}
 	}
 	err = f(client)
-	if _, hasHint := errors.AsType[*api.Error](err); !hasHint && errors.Is(err, api.ErrNotRunning) {
+	if _, hasHint := errors.AsType[*api.Error](err); !hasHint && errors.Is(err, rpc.ErrNotRunning) {
 		return explainNotRunning(err, startCommand(c), hasRootGateway() && !namesGateway(c))
 	}
 	return err
@@ -121,11 +122,11 @@ func serviceStartCommand(c *cli.Context) string {
 // startCommand returns the command that starts the target gateway.
 func startCommand(c *cli.Context) string { return cmp.Or(serviceStartCommand(c), self()+" up") }
 
-// explainNotRunning adds a hint to an [api.ErrNotRunning]. needsSudo means that the user probably wants the system's gateway, and
+// explainNotRunning adds a hint to an [rpc.ErrNotRunning]. needsSudo means that the user probably wants the system's gateway, and
 // has looked for a gateway of their own.
 func explainNotRunning(err error, start string, needsSudo bool) error {
 	if needsSudo {
-		return api.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", api.ErrNotRunning)
+		return api.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", rpc.ErrNotRunning)
 	}
 	return api.Hintf(notRunningHint(start), "%w", err)
 }
@@ -189,9 +190,9 @@ func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 }
 
 // newClient returns the cached client of the target gateway. Only the first call reads the API token.
-func newClient(c *cli.Context) (*api.Client, error) {
+func newClient(c *cli.Context) (*rpc.Client, error) {
 	const key = "client"
-	if client, ok := c.App.Metadata[key].(*api.Client); ok {
+	if client, ok := c.App.Metadata[key].(*rpc.Client); ok {
 		return client, nil
 	}
 	dial, err := newDialer(c)
@@ -207,13 +208,13 @@ func newClient(c *cli.Context) (*api.Client, error) {
 
 // newDialer returns a function that creates an API client for a URL. An empty URL means the target gateway. With --server, the
 // URL may name another gateway; the client then uses the same token and --trust setting.
-func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
+func newDialer(c *cli.Context) (func(url string) (*rpc.Client, error), error) {
 	if !isRemote(c) {
 		if c.String(apiTokenFlag.Name) != "" {
 			return nil, usagef("--api-token needs --server")
 		}
 		path, err := socketPath(c)
-		return func(string) (*api.Client, error) { return api.NewClient(path), nil }, err
+		return func(string) (*rpc.Client, error) { return rpc.NewClient(path), nil }, err
 	}
 	if hasFlag(c, socketFlag) {
 		return nil, usagef("use --server or --socket, not both")
@@ -227,12 +228,12 @@ func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 		return nil, err
 	}
 	server := c.String(serverFlag.Name)
-	return func(url string) (*api.Client, error) {
-		return api.NewRemoteClient(cmp.Or(url, server), strings.TrimSpace(token), trust)
+	return func(url string) (*rpc.Client, error) {
+		return rpc.NewRemoteClient(cmp.Or(url, server), strings.TrimSpace(token), trust)
 	}, nil
 }
 
-func readTrust(value string) (t api.Trust, err error) {
+func readTrust(value string) (t rpc.Trust, err error) {
 	path, isFile := strings.CutPrefix(value, "file:")
 	switch {
 	case value == "":
@@ -246,7 +247,7 @@ func readTrust(value string) (t api.Trust, err error) {
 		}
 	default:
 		var ok bool
-		if t.Fingerprint, ok = api.ParseFingerprint(value); !ok {
+		if t.Fingerprint, ok = rpc.ParseFingerprint(value); !ok {
 			return t, usagef("--trust takes a fingerprint of 64 hex digits, or file:PATH")
 		}
 	}

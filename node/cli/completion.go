@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The scripts
@@ -38,10 +39,10 @@ func completions(app *cli.App, path []*cli.Command) string {
 const completionTimeout = 3 * time.Second
 
 // A nameList asks a gateway for the names of some things.
-type nameList func(context.Context, *api.Client) []string
+type nameList func(context.Context, *rpc.Client) []string
 
 func namesOf[In, Item any](op api.Op[In, []Item], name func(Item) string) nameList {
-	return func(ctx context.Context, s *api.Client) (names []string) {
+	return func(ctx context.Context, s *rpc.Client) (names []string) {
 		items, _ := op.Call(ctx, s, "", *new(In)) // after an error nothing is completed
 		for _, item := range items {
 			names = append(names, name(item))
@@ -100,7 +101,7 @@ func nameCompletions(app *cli.App, l commandLine, last string) string {
 		if isRemote(c) && !apiToken.isGiven(c) {
 			return nil
 		}
-		return ask(c, func(s *api.Client) error {
+		return ask(c, func(s *rpc.Client) error {
 			for _, noun := range nouns {
 				for _, name := range nameLists[noun](c.Context, s) {
 					if plainName.MatchString(name) {

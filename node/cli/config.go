@@ -21,6 +21,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep everything that the file omits"}
@@ -236,7 +237,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 	if secretsDir == "" && path != "-" {
 		secretsDir = filepath.Dir(path)
 	}
-	err = ask(c, func(s *api.Client) error {
+	err = ask(c, func(s *rpc.Client) error {
 		settings, err := api.ListSettings.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
@@ -458,7 +459,7 @@ func clusterSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("missing NAME VALUE")
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
 		if err != nil {
 			return err

@@ -16,6 +16,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 )
 
@@ -112,7 +113,7 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		if c.Bool("dry-run") {
 			return checkFile(c, s, rekeyVerb, api.FileCheck{DeviceSelection: sel, File: options, Rekey: true, PublicKey: public})
 		}
@@ -535,7 +536,7 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 }
 
 // warnOfNoNetwork says that a branch's file routes nothing behind the gateways, if the cluster has no network for it to route.
-func warnOfNoNetwork(c *cli.Context, s *api.Client) {
+func warnOfNoNetwork(c *cli.Context, s *rpc.Client) {
 	networks, err := api.ListNetworks.Call(c.Context, s, "", nil)
 	if err == nil && len(networks) == 0 && !c.IsSet("allowed-ips") {
 		fmt.Fprint(c.App.ErrWriter, "note: the cluster has no network, so by default a branch has no route to the gateways' LAN\n"+
@@ -545,7 +546,7 @@ func warnOfNoNetwork(c *cli.Context, s *api.Client) {
 
 // warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
 // has already been made.
-func warnOfOldRoutes(c *cli.Context, s *api.Client) {
+func warnOfOldRoutes(c *cli.Context, s *rpc.Client) {
 	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	var names []string
 	for _, d := range devices {

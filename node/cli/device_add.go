@@ -24,6 +24,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 )
 
@@ -92,7 +93,7 @@ func deviceAdd(c *cli.Context) (err error) {
 	case c.Bool("qr") || c.IsSet("public-key") || networks != nil:
 		return usagef("--networks, --qr and --public-key are for one device, without --file, --csv and --out")
 	default:
-		err = ask(c, func(s *api.Client) error { return addBatch(c, s, b, dir) })
+		err = ask(c, func(s *rpc.Client) error { return addBatch(c, s, b, dir) })
 	}
 	if err == nil {
 		printExpiry(c, b.Details)
@@ -108,7 +109,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	}
 	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
 	if d.DryRun = c.Bool("dry-run"); d.DryRun {
-		return ask(c, func(s *api.Client) error {
+		return ask(c, func(s *rpc.Client) error {
 			if err := api.AddDevice.Do(c.Context, s, "", d); err != nil {
 				return err
 			}
@@ -116,7 +117,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		})
 	}
 	signal.Ignore(syscall.SIGPIPE)
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		e, err := api.AddDevice.Call(c.Context, s, "", d)
 		added := err == nil
 		if added && c.Bool("json") {
@@ -303,7 +304,7 @@ func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
 }
 
 // addBatch generates keys and configuration files for the devices of b, and then adds the devices.
-func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) error {
+func addBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir) error {
 	if _, err := os.Lstat(dir.journal()); err == nil {
 		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
 	}
@@ -364,11 +365,11 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}
-	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, api.Enrolment{}) })
+	return ask(c, func(s *rpc.Client) error { return finishBatch(c, s, b, dir, api.Enrolment{}) })
 }
 
 // finishBatch adds devices whose files have been written. common is what those files share, or zero if unknown.
-func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, common api.Enrolment) error {
+func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, common api.Enrolment) error {
 	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
@@ -400,7 +401,7 @@ func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir,
 
 // abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not added, and
 // returns the refusal error with a hint on how to proceed.
-func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
+func abandonBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
 	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", refusal)

@@ -17,6 +17,7 @@ import (
 	_ "time/tzdata"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 )
 
@@ -63,11 +64,11 @@ type failingGateway struct {
 	added  []api.BatchDevice
 }
 
-func (g *failingGateway) Routes(r *api.Router) {
-	api.Serve(r, api.ShowStatus, g.Status)
-	api.Serve(r, api.PlanDevices, g.PlanDevices)
-	api.Serve(r, api.AddDevices, g.AddDevices)
-	api.Serve(r, api.ListDevices, g.ListDevices)
+func (g *failingGateway) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.ShowStatus, g.Status)
+	rpc.Serve(r, api.PlanDevices, g.PlanDevices)
+	rpc.Serve(r, api.AddDevices, g.AddDevices)
+	rpc.Serve(r, api.ListDevices, g.ListDevices)
 }
 
 func (g *failingGateway) Status(context.Context, string, api.None) (api.Status, error) {
@@ -100,13 +101,13 @@ func (g *failingGateway) ListDevices(context.Context, string, api.DeviceQuery) (
 }
 
 // serveInTempDir has s answer at "socket" in a new working directory.
-func serveInTempDir(t *testing.T, s api.Service) {
+func serveInTempDir(t *testing.T, s rpc.Service) {
 	t.Chdir(t.TempDir())
 	l, err := net.Listen("unix", "socket")
 	if err != nil {
 		t.Fatal(err)
 	}
-	server := &http.Server{Handler: api.Handler(s, slog.New(slog.DiscardHandler))}
+	server := &http.Server{Handler: rpc.Handler(s, slog.New(slog.DiscardHandler))}
 	server.SetKeepAlivesEnabled(false) // or package http repeats the request once more
 	go server.Serve(l)
 	t.Cleanup(func() { server.Close() })

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/clientkind"
 )
@@ -182,7 +183,7 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 		return usagef("--qr needs the private key: give --from FILE, or make a new key with `gatemesh device rekey %s --qr`", ref)
 	}
 	old, options = combine(old, options)
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		if err := checkFileIsOf(c, s, ref, old); err != nil {
 			return err
 		}
@@ -273,7 +274,7 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 
 // checkFileIsOf verifies that an old configuration belongs to the device named by ref. It compares the private key or, if the
 // configuration has no private key, the address.
-func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) error {
+func checkFileIsOf(c *cli.Context, s *rpc.Client, ref string, old wgquick.File) error {
 	if old.Peer == nil {
 		return nil
 	}

@@ -9,12 +9,13 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 )
 
 // checkFiles resolves a selection, and has the gateway check that each device can get a new configuration file. It returns the
 // devices and the paths of their files in dir.
-func checkFiles(c *cli.Context, s *api.Client, check api.FileCheck, dir string) (a api.Affected, paths []string, err error) {
+func checkFiles(c *cli.Context, s *rpc.Client, check api.FileCheck, dir string) (a api.Affected, paths []string, err error) {
 	if a, err = api.CheckFiles.Call(c.Context, s, "", check); err != nil {
 		return a, nil, err
 	}
@@ -40,7 +41,7 @@ func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions
 	if info, err := os.Stat(dir); err != nil || !info.IsDir() || c.IsSet("from") || c.Bool("qr") {
 		return usagef("for several devices give --update with the directory that has their files NAME.conf, and neither --from nor --qr")
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		a, paths, err := checkFiles(c, s, api.FileCheck{DeviceSelection: sel, File: options}, dir)
 		if err != nil {
 			return err
@@ -76,7 +77,7 @@ func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptio
 	if dir == "" || c.IsSet("public-key") || c.Bool("qr") {
 		return usagef("for several devices give --out with a directory for their new files, and neither --public-key nor --qr")
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		a, paths, err := checkFiles(c, s, api.FileCheck{DeviceSelection: sel, File: options, Rekey: true}, dir)
 		if err != nil {
 			return err
@@ -106,7 +107,7 @@ var renewVerb, rekeyVerb = verb{"renew the files of", "Renewed the files of"}, v
 
 // rekeyInto gives a device a new key, and writes its configuration to a new file. It creates the file first, so that the device
 // keeps its key if the directory is not writable.
-func rekeyInto(c *cli.Context, s *api.Client, d api.AffectedDevice, options api.FileOptions, path string) error {
+func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.FileOptions, path string) error {
 	file, public, err := newKey()
 	if err != nil {
 		return err
@@ -126,7 +127,7 @@ func rekeyInto(c *cli.Context, s *api.Client, d api.AffectedDevice, options api.
 }
 
 // checkFile is the dry run of `device file` and `device rekey` for a single device.
-func checkFile(c *cli.Context, s *api.Client, v verb, check api.FileCheck) error {
+func checkFile(c *cli.Context, s *rpc.Client, v verb, check api.FileCheck) error {
 	a, err := api.CheckFiles.Call(c.Context, s, "", check)
 	if err != nil {
 		return err

@@ -11,6 +11,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const selectionHelp = "NAME is a device's name, its public key or a prefix of that key, a pattern such as 'till-*', or tag:TAG.\n" +
@@ -123,7 +124,7 @@ func changeCommand(cmd cli.Command, v verb, change api.DetailChange) *cli.Comman
 func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.DetailChange) error {
 	change.Devices, change.Filter, change.Except = sel.Devices, sel.Filter, sel.Except
 	change.Force, change.DryRun = c.Bool("force"), c.Bool("dry-run")
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		a, err := api.SetDetails.Call(c.Context, s, "", change)
 		if err != nil {
 			return err
@@ -179,7 +180,7 @@ func confirmAffected(c *cli.Context, action string, a api.Affected, consequence 
 
 func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 	r := api.DeviceRemoval{DeviceSelection: sel, DryRun: c.Bool("dry-run"), Force: c.Bool("force")}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		if !r.DryRun && !isSingle(c, sel) && !c.Bool(yesFlag.Name) {
 			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{DeviceSelection: sel, DryRun: true, Force: r.Force})
 			if err != nil {
@@ -214,7 +215,7 @@ func deviceRestore(c *cli.Context) error {
 		return err
 	}
 	r := api.DeviceRestoration{Devices: sel.Devices, Except: sel.Except, Since: since, DryRun: c.Bool("dry-run")}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		a, err := api.RestoreDevices.Call(c.Context, s, "", r)
 		if err != nil {
 			return err

@@ -10,6 +10,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 var (
@@ -151,7 +152,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
@@ -168,7 +169,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 }
 
 // tryDirectory tests the settings and prints the checks. If a check fails, it returns an error with the given hint.
-func tryDirectory(c *cli.Context, s *api.Client, t api.DirectoryTest, hint string) error {
+func tryDirectory(c *cli.Context, s *rpc.Client, t api.DirectoryTest, hint string) error {
 	checks, err := api.TestDirectory.Call(c.Context, s, "", t)
 	if err != nil {
 		return err
@@ -180,7 +181,7 @@ func directoryTest(c *cli.Context) error {
 	if c.NArg() > 1 {
 		return usagef("give at most one name")
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
@@ -198,7 +199,7 @@ func directoryRemove(c *cli.Context, kind string) error {
 			return err
 		}
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err

@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // However a text is cut into writes, no control character passes, and JSON keeps its meaning.
@@ -60,7 +61,7 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 		case "/v1/events":
 			_ = json.NewEncoder(w).Encode(api.Event{Kind: api.EventUp, Gateway: name})
 		default:
-			api.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
+			rpc.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
 		}
 	})}
 	go func() { _ = server.Serve(listener) }()

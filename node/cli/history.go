@@ -15,6 +15,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const (
@@ -53,7 +54,7 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 		q.Top = 5
 	}
 	if text := c.String("step"); text != "" {
-		step, ok := api.ParseSpan(text)
+		step, ok := rpc.ParseSpan(text)
 		if !ok || step == 0 || step%(5*time.Minute) != 0 || step > 365*24*time.Hour {
 			return usagef("--step %q is not a multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
 		}
@@ -80,7 +81,7 @@ func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, er
 	if text == "" {
 		return time.Time{}, nil
 	}
-	if d, ok := api.ParseSpan(text); ok {
+	if d, ok := rpc.ParseSpan(text); ok {
 		return now.Add(-d), nil
 	}
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {

@@ -21,6 +21,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/cli/importer"
 	"gatemesh/node/internal/problem"
@@ -148,13 +149,13 @@ func importRunning(c *cli.Context, path string) error {
 		return err
 	}
 	start := startAndImportCommand(serviceStartCommand(c), path)
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
-		switch stopped := errors.Is(err, api.ErrNotRunning); {
+		switch stopped := errors.Is(err, rpc.ErrNotRunning); {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, start)
 		case stopped:
-			return api.Hintf("`"+start+"` starts a gateway and imports the server", "%w", api.ErrNotRunning)
+			return api.Hintf("`"+start+"` starts a gateway and imports the server", "%w", rpc.ErrNotRunning)
 		case err != nil:
 			return err
 		}
@@ -188,7 +189,7 @@ func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, start strin
 }
 
 // awaitRestart returns when the gateway runs with the server's port and MTU.
-func awaitRestart(ctx context.Context, s *api.Client) error {
+func awaitRestart(ctx context.Context, s *rpc.Client) error {
 	const limit = 30 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -16,6 +16,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 	"gatemesh/node/internal/membership"
 )
@@ -56,7 +57,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 		return err
 	}
 	at := api.GatewayAt{Address: where, Code: code, Force: c.Bool("force")}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		found, err := api.InspectGateway.Call(c.Context, s, "", at)
 		if err != nil {
 			return err
@@ -164,7 +165,7 @@ func gatewayRemoveCommand() *cli.Command {
 			"`gatemesh gateway evict`, now or later.",
 		Flags: []cli.Flag{yesFlag},
 	}, func(c *cli.Context, _ *api.None) error {
-		if err := ask(c, func(s *api.Client) error { return warnOfStranded(c, s) }); err != nil {
+		if err := ask(c, func(s *rpc.Client) error { return warnOfStranded(c, s) }); err != nil {
 			return err
 		}
 		return confirmArg(c, "Remove %s permanently?")
@@ -176,7 +177,7 @@ func gatewayRemoveCommand() *cli.Command {
 }
 
 // warnOfStranded lists the devices whose configuration names no running gateway.
-func warnOfStranded(c *cli.Context, s *api.Client) error {
+func warnOfStranded(c *cli.Context, s *rpc.Client) error {
 	const few = 5
 	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 func networkCommand() *cli.Command {
@@ -222,7 +223,7 @@ func dnsSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("nothing to change: give --inside, --domain, --resolvers or --public-name")
 	}
-	if err := ask(c, func(s *api.Client) error { return api.ChangeSettings.Do(c.Context, s, "", values) }); err != nil {
+	if err := ask(c, func(s *rpc.Client) error { return api.ChangeSettings.Do(c.Context, s, "", values) }); err != nil {
 		return err
 	}
 	return callAndPrint(c, api.ShowDNS, "", nil, printDNS)

@@ -19,6 +19,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // derive completes a command that calls one operation:
@@ -210,7 +211,7 @@ func untypedPrinter[T any](show printer[T]) printer[any] {
 // output is the destination of a printer. Warnings are written to App.ErrWriter instead, so that they appear in every mode.
 type output struct {
 	*cli.Context
-	client *api.Client // for further requests
+	client *rpc.Client // for further requests
 	stdout io.Writer   // standard output; io.Discard with --json
 	notes  io.Writer   // standard error, for text that explains the output; io.Discard with --json or --watch
 	json   any         // what --json prints, initially the operation's output; nil without --json
@@ -267,7 +268,7 @@ func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, i
 
 // callAndPrintUntyped is the body of callAndPrint.
 func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, show printer[any]) error {
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
 			response := reflect.New(op.Out)
 			err := s.Exchange(c.Context, op, ref, in, response.Interface())

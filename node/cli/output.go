@@ -154,7 +154,7 @@ func dash(s string) string { return cmp.Or(s, "-") }
 
 // escapingWriter replaces terminal control characters with \uXXXX, which does not change the meaning of JSON. It wraps the
 // output of all commands, because much of that text comes from other gateways, devices and directories. Line feeds and tabs pass
-// through; api.Client has already removed line feeds from untrusted text. An escapingWriter is safe for concurrent use.
+// through; rpc.Client has already removed line feeds from untrusted text. An escapingWriter is safe for concurrent use.
 type escapingWriter struct {
 	w io.Writer
 

@@ -7,6 +7,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // groupChangeCommand returns a command that puts its GROUP argument into one field of a change.
@@ -50,7 +51,7 @@ func readOwner(c *cli.Context, details *api.Details) error {
 	if c.Bool(noOwnerFlag.Name) || c.String(ownerFlag.Name) == "" {
 		return usagef("give either --owner PERSON or --no-owner")
 	}
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		p, err := api.ShowPerson.Call(c.Context, s, c.String(ownerFlag.Name), nil)
 		details.Owner = new(p.ID + " " + p.Name)
 		return err

@@ -13,6 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 	"gatemesh/node/internal/problem"
 )
@@ -22,7 +23,7 @@ const backupAge = 48 * time.Hour
 
 // doctorProduction prints the problems that doctor finds, followed by the checklist for production. It returns an error unless all
 // lines are ok.
-func doctorProduction(c *cli.Context, s *api.Client) error {
+func doctorProduction(c *cli.Context, s *rpc.Client) error {
 	checks, err := api.Doctor.Call(c.Context, s, "", nil)
 	if err != nil {
 		return err
@@ -69,7 +70,7 @@ type deployment struct {
 }
 
 // readDeployment fills in all fields but those about the boot. It needs the role admin.
-func readDeployment(ctx context.Context, s *api.Client, now time.Time) (deployment, error) {
+func readDeployment(ctx context.Context, s *rpc.Client, now time.Time) (deployment, error) {
 	overview, err1 := api.ShowOverview.Call(ctx, s, "", nil)
 	receivers, err2 := api.ListReceivers.Call(ctx, s, "", nil)
 	rules, err3 := api.ListRules.Call(ctx, s, "", nil)

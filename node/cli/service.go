@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 )
 
@@ -135,7 +136,7 @@ func serviceInstall(c *cli.Context) error {
 		return err
 	}
 	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the other states
-		if _, err := serviceGateway(c.Context, in); !errors.Is(err, api.ErrNotRunning) {
+		if _, err := serviceGateway(c.Context, in); !errors.Is(err, rpc.ErrNotRunning) {
 			return api.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
 		}
 	}
@@ -221,7 +222,7 @@ func startingText(message string) string {
 
 // serviceGateway queries the state of the gateway in the service's data directory.
 func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
-	client := api.NewClient(filepath.Join(in.Data, node.SocketName))
+	client := rpc.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()
 	st, err := api.ShowStatus.Call(ctx, client, "", nil)
 	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.Unavailable {

@@ -17,7 +17,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 	"gatemesh/node/internal/membership"
 )
@@ -165,9 +165,9 @@ func TestEmptyVariableIsNotSet(t *testing.T) {
 
 func TestSudoComesFirst(t *testing.T) {
 	var said strings.Builder
-	err := explainNotRunning(fmt.Errorf("%w: dial unix /home/anna", api.ErrNotRunning), "sudo gatemesh service install", true)
+	err := explainNotRunning(fmt.Errorf("%w: dial unix /home/anna", rpc.ErrNotRunning), "sudo gatemesh service install", true)
 	report(&said, err, nil)
-	if !errors.Is(err, api.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
+	if !errors.Is(err, rpc.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
 		t.Errorf("without sudo:\n%s", &said)
 	}
 	if text := installedText(new(installer.Installer), "active"); !strings.Contains(text, "`"+asAdministrator+"gatemesh status`") {

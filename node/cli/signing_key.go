@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // An offline signing key never leaves the machine on which the command runs. The gateway drafts the proposal of the next epoch, and the
@@ -59,7 +60,7 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, no
 		return nil, "", err
 	}
 	var draft api.EpochDraft
-	err = ask(c, func(s *api.Client) (err error) {
+	err = ask(c, func(s *rpc.Client) (err error) {
 		draft, err = api.DraftEpoch.Call(c.Context, s, "", change)
 		return err
 	})

@@ -20,6 +20,7 @@ import (
 	"gatemesh/internal/atomicfile"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/problem"
 )
 
@@ -60,7 +61,7 @@ func healthcheckCommand() *cli.Command {
 		Action: withoutArgs(func(c *cli.Context) error {
 			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
 			defer cancel()
-			return ask(c, func(s *api.Client) error {
+			return ask(c, func(s *rpc.Client) error {
 				st, err := api.ShowStatus.Call(ctx, s, "", nil)
 				if err != nil {
 					return err
@@ -186,7 +187,7 @@ func stateText(st api.Status) string {
 
 // warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private address that
 // was chosen automatically. It is called by commands that print the address for use on other machines.
-func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
+func warnOfAddress(c *cli.Context, s *rpc.Client, endpoints ...string) {
 	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
@@ -225,14 +226,14 @@ func doctorCommand() *cli.Command {
 
 func doctor(c *cli.Context) error {
 	if c.Bool("production") {
-		return ask(c, func(s *api.Client) error { return doctorProduction(c, s) })
+		return ask(c, func(s *rpc.Client) error { return doctorProduction(c, s) })
 	}
 	var checks []api.Check
-	err := ask(c, func(s *api.Client) (err error) {
+	err := ask(c, func(s *rpc.Client) (err error) {
 		checks, err = api.Doctor.Call(c.Context, s, "", nil)
 		return err
 	})
-	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {
+	if errors.Is(err, rpc.ErrNotRunning) && c.String(socketFlag.Name) == "" {
 		checks, err = checkOffline(c)
 	}
 	if err != nil {
@@ -349,7 +350,7 @@ func diagnostics(c *cli.Context) error {
 		return err
 	}
 	var a api.Archive
-	err = ask(c, func(s *api.Client) (err error) {
+	err = ask(c, func(s *rpc.Client) (err error) {
 		a, err = api.Diagnostics.Call(c.Context, s, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
 		return err
 	})
@@ -410,8 +411,8 @@ func metricsCommand() *cli.Command {
 		Description: "Prometheus can scrape the same metrics at /metrics on the admin port, with an API token.",
 		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that this gateway serves"}},
 		Action: withoutArgs(func(c *cli.Context) error {
-			return ask(c, func(s *api.Client) error {
-				return api.Metrics.Call(c.Context, s, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
+			return ask(c, func(s *rpc.Client) error {
+				return rpc.Download(c.Context, s, api.Metrics, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
 			})
 		}),
 	}
@@ -424,8 +425,8 @@ func monitorCommand() *cli.Command {
 			"drains, conflicts and alerts.",
 		Flags: []cli.Flag{jsonFlag},
 		Action: withoutArgs(func(c *cli.Context) error {
-			return ask(c, func(s *api.Client) error {
-				return api.Monitor.Call(c.Context, s, func(e api.Event) error {
+			return ask(c, func(s *rpc.Client) error {
+				return rpc.Subscribe(c.Context, s, api.Monitor, func(e api.Event) error {
 					if c.Bool("json") {
 						return json.NewEncoder(c.App.Writer).Encode(e)
 					}

@@ -10,6 +10,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 func userCommand() *cli.Command {
@@ -87,7 +88,7 @@ const offboardHelp = "The user's logins end, their invitations and join tokens a
 // confirmOffboarding lists what will be disabled or revoked along with the user. It asks for confirmation unless the list is
 // empty.
 func confirmOffboarding(c *cli.Context, verb string) error {
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		users, err := api.ListUsers.Call(c.Context, s, "", nil)
 		i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == c.Args().First() })
 		if i < 0 { // the operation refuses an unknown name
@@ -124,7 +125,7 @@ func printOffboarding(w io.Writer, u api.User) {
 }
 
 func logOut(c *cli.Context, ref string) error {
-	return ask(c, func(s *api.Client) error {
+	return ask(c, func(s *rpc.Client) error {
 		all, err := api.ListLogins.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err

@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
@@ -92,7 +93,7 @@ func meanUsage(gws []*labtest.Gateway) (cpu time.Duration, heap int) {
 // enrolIdle adds the devices to a cluster, with each gateway as the endpoint in turn, and gives them the peers of their files.
 func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway, noBackups bool) {
 	t.Helper()
-	client := api.NewClient(gws[0].Socket())
+	client := rpc.NewClient(gws[0].Socket())
 	var adding errgroup.Group
 	adding.SetLimit(16)
 	for i := range fleet {

@@ -20,6 +20,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -399,7 +400,7 @@ func (c *balancedCluster) measureGap(fault string, logs []labtest.PingLog, at ti
 // silence ends a host without a word, and compares the outcome with the assessment.
 func (c *balancedCluster) silence() {
 	g, killed := c.busiest(), time.Time{}
-	client := api.NewClient(g.Socket())
+	client := rpc.NewClient(g.Socket())
 	defer client.Close()
 	o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 	if err != nil {

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -169,7 +170,7 @@ func TestLabFlowLog(t *testing.T) {
 		visits := server.take()
 		s.mustExplain(second, "across a drain", visits)
 
-		client, exits := api.NewClient(second.Socket()), map[string]int{}
+		client, exits := rpc.NewClient(second.Socket()), map[string]int{}
 		defer client.Close()
 		for i := 0; i < len(visits); i += size(20, 1) {
 			v := visits[i]

@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
@@ -54,7 +55,7 @@ func (c *contestant) join(g *labtest.Gateway) {
 
 // addDevices adds n devices that never connect.
 func (c *contestant) addDevices(t *testing.T, n int) {
-	client := api.NewClient(c.Socket())
+	client := rpc.NewClient(c.Socket())
 	defer client.Close()
 	for added := 0; added < n; {
 		batch := api.DeviceBatch{NoPresharedKeys: true}

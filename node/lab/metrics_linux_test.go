@@ -26,6 +26,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
@@ -201,7 +202,7 @@ func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
 		keys[i] = private
 		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device", i), PublicKey: cluster.KeyString(public)})
 	}
-	client := api.NewClient(g.Socket())
+	client := rpc.NewClient(g.Socket())
 	defer client.Close()
 	plan, err := api.PlanDevices.Call(t.Context(), client, "", batch)
 	if err == nil {

@@ -19,6 +19,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -148,9 +149,9 @@ func TestLabManyDevices(t *testing.T) {
 }
 
 // apiClients returns a client of each gateway's API.
-func apiClients(t *testing.T, gws []*labtest.Gateway) (all []*api.Client) {
+func apiClients(t *testing.T, gws []*labtest.Gateway) (all []*rpc.Client) {
 	for _, g := range gws {
-		c := api.NewClient(g.Socket())
+		c := rpc.NewClient(g.Socket())
 		t.Cleanup(c.Close)
 		all = append(all, c)
 	}

@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -181,7 +182,7 @@ func (r *routingRun) entryOf(p *routedPhone) int {
 func (r *routingRun) waitVerdict(want bool) (because string) {
 	r.t.Helper()
 	for _, g := range r.gws {
-		client := api.NewClient(g.Socket())
+		client := rpc.NewClient(g.Socket())
 		defer client.Close()
 		var o api.Overview
 		if !r.lab.Within(recoverLimit, func() bool {

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -186,7 +187,7 @@ func (c *randomCluster) overloaded() bool {
 // predict returns the most hopeful answer of all living gateways.
 func (c *randomCluster) predict(victim string) (loss api.Loss) {
 	for _, g := range c.living() {
-		client := api.NewClient(g.Socket())
+		client := rpc.NewClient(g.Socket())
 		o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 		client.Close()
 		i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 var update = flag.Bool("update", false, "write docs/api.md")
@@ -65,7 +66,7 @@ func (g *httpsGateway) request(token, method, path, body string, header ...strin
 		g.t.Fatal(err)
 	}
 	if token != "" {
-		r.AddCookie(&http.Cookie{Name: api.LoginCookie, Value: token})
+		r.AddCookie(&http.Cookie{Name: rpc.LoginCookie, Value: token})
 	}
 	for pair := range slices.Chunk(header, 2) {
 		r.Header.Set(pair[0], pair[1])
@@ -88,14 +89,14 @@ func (g *httpsGateway) request(token, method, path, body string, header ...strin
 // login adds a user who is called like the role, and returns the token of a login.
 func (g *httpsGateway) login(role string) string {
 	g.t.Helper()
-	socket := api.NewClient(g.socket)
+	socket := rpc.NewClient(g.socket)
 	defer socket.Close()
 	if _, err := api.AddUser.Call(g.t.Context(), socket, "", api.NewUser{Name: role, Role: role, Password: testPassword}); err != nil {
 		g.t.Fatal(err)
 	}
 	resp, body := g.request("", http.MethodPost, "/api/v1/login", fmt.Sprintf(`{"name":%q,"password":%q}`, role, testPassword))
 	for _, c := range resp.Cookies() {
-		if c.Name == api.LoginCookie && c.HttpOnly && c.Secure && c.SameSite == http.SameSiteStrictMode {
+		if c.Name == rpc.LoginCookie && c.HttpOnly && c.Secure && c.SameSite == http.SameSiteStrictMode {
 			return c.Value
 		}
 	}
@@ -405,13 +406,13 @@ const atTheEnd = 0
 // goodInputs returns, for one caller, a well-formed request for each operation and the status that it gets if it is
 // allowed. A gateway that is alone, with devices and without a directory, must refuse some of them.
 func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
-	socket, ctx, me := api.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
+	socket, ctx, me := rpc.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
 	defer socket.Close()
 	var backup bytes.Buffer
 	_, err1 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-kept", PublicKey: randomKey()})
 	_, err2 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-gone", PublicKey: randomKey()})
 	token, err3 := api.CreateToken.Call(ctx, socket, "", api.NewToken{})
-	if err := cmp.Or(err1, err2, err3, api.Backup.Call(ctx, socket, nil, &backup)); err != nil {
+	if err := cmp.Or(err1, err2, err3, rpc.Download(ctx, socket, api.Backup, nil, &backup)); err != nil {
 		g.t.Fatal(err)
 	}
 	if err := api.ChangeSettings.Do(ctx, socket, "", map[string]string{"flow-log-roles": "operator,viewer"}); err != nil {
@@ -530,7 +531,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 
 // checkAudit fails unless the changes of the help desk and of a user are recorded with their name and address.
 func checkAudit(g *httpsGateway) {
-	socket := api.NewClient(g.socket)
+	socket := rpc.NewClient(g.socket)
 	defer socket.Close()
 	records, err := api.ListAudit.Call(g.t.Context(), socket, "", api.AuditQuery{})
 	for _, role := range []string{api.RoleUser, api.RoleOperator, api.RoleAdmin} {

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"net/http"
 
-	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // pinEpoch keeps a request that was authenticated before an eviction from reading what the cluster has written since, such as new keys.
@@ -32,7 +32,7 @@ func (w *checkedWriter) allowed() bool {
 	if w.err != nil && w.header != nil {
 		clear(w.Header())
 		maps.Copy(w.Header(), w.header)
-		api.Refuse(w.ResponseWriter, w.err)
+		rpc.Refuse(w.ResponseWriter, w.err)
 	}
 	w.header = nil
 	return w.err == nil

@@ -12,6 +12,7 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // describe returns the OpenAPI 3.1 document of the operations. The schemas are generated from the operations' Go types. Each
@@ -25,7 +26,7 @@ func describe(version string) ([]byte, error) {
 		Servers: []*huma.Server{{URL: "/api"}},
 		Components: &huma.Components{Schemas: schemas, SecuritySchemes: map[string]*huma.SecurityScheme{
 			"token": {Type: "http", Scheme: "bearer", Description: "made by `gatemesh api-token create`"},
-			"login": {Type: "apiKey", In: "cookie", Name: api.LoginCookie},
+			"login": {Type: "apiKey", In: "cookie", Name: rpc.LoginCookie},
 		}},
 	}
 	for _, op := range api.All {
@@ -70,7 +71,7 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 		done.Content = map[string]*huma.MediaType{"text/event-stream": item, "application/x-ndjson": item}
 	}
 	if op.Paged {
-		done.Headers = map[string]*huma.Param{api.TotalHeader: {Description: "total number of matching items on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
+		done.Headers = map[string]*huma.Param{rpc.TotalHeader: {Description: "total number of matching items on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
 	}
 	out.Responses["200"] = done
 	return out
@@ -92,7 +93,7 @@ func parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param) {
 	}
 	if op.Idempotent {
 		all = append(all, &huma.Param{
-			Name: api.IdempotencyHeader, In: "header", Schema: text,
+			Name: rpc.IdempotencyHeader, In: "header", Schema: text,
 			Description: "up to 64 bytes; a retry at the same gateway within a day gets the first response and changes nothing",
 		})
 	}

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 var testProxies = []netip.Prefix{netip.MustParsePrefix("127.0.0.1/32"), netip.MustParsePrefix("10.0.0.0/24")}
@@ -48,12 +49,12 @@ func FuzzProxyClient(f *testing.F) {
 	})
 }
 
-type proxiedService struct{ api.OpenIDLogins }
+type proxiedService struct{ rpc.OpenIDLogins }
 
-func (s proxiedService) Routes(r *api.Router) {
-	api.Serve(r, api.ShowCaller, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
-	api.Watch.Serve(r, s.Watch)
-	api.ServeOpenID(r, s)
+func (s proxiedService) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.ShowCaller, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
+	rpc.ServeStream(r, api.Watch, s.Watch)
+	rpc.ServeOpenID(r, s)
 }
 
 func (proxiedService) Authenticate(context.Context, string) (api.Caller, error) {

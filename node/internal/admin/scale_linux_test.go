@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
@@ -126,7 +127,7 @@ func (s *site) received() (n int) {
 
 // populate adds devices, and connects the first ones until the test ends.
 func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
-	client := api.NewClient(gws[0].Socket())
+	client := rpc.NewClient(gws[0].Socket())
 	defer client.Close()
 	batch := api.DeviceBatch{NoPresharedKeys: true} // the idle devices have none
 	var privates [][32]byte
@@ -172,7 +173,7 @@ func TestLoginFlood(t *testing.T) {
 	g.Run("ip", "route", "add", "10.77.0.0/16", "via", crowd.Addr.String())
 	g.Start()
 	g.WaitReady()
-	client := api.NewClient(g.Socket())
+	client := rpc.NewClient(g.Socket())
 	defer client.Close()
 	_, err := api.AddUser.Call(t.Context(), client, "", api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: password})
 	check(t, err)

@@ -33,13 +33,14 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // Config is what a Server needs. All fields but Proxy and PinEpoch are required.
 type Config struct {
-	Service  api.WebService
+	Service  rpc.WebService
 	TLS      *tls.Config
-	Identify func(context.Context, api.Caller) context.Context // see api.RemoteHandler
+	Identify func(context.Context, api.Caller) context.Context // see rpc.RemoteHandler
 	Version  string                                            // of this program
 	Log      *slog.Logger
 	Open     map[string]http.Handler // handlers that need no login, by pattern
@@ -108,7 +109,7 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 
 // Handler returns the handler that Serve uses.
 func Handler(cfg Config) http.Handler {
-	operations := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
+	operations := rpc.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
 	if cfg.PinEpoch != nil {
 		operations = pinEpoch(operations, cfg.PinEpoch)
 	}
@@ -122,12 +123,12 @@ func Handler(cfg Config) http.Handler {
 	})
 	mux.HandleFunc("GET /api/v1/openapi.json", func(w http.ResponseWriter, r *http.Request) {
 		var b []byte
-		_, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r))
+		_, err := cfg.Service.Authenticate(r.Context(), rpc.TokenOf(r))
 		if err == nil {
 			b, err = document()
 		}
 		if err != nil {
-			api.Refuse(w, err)
+			rpc.Refuse(w, err)
 			return
 		}
 		w.Header().Set("Content-Type", "application/openapi+json")
@@ -138,7 +139,7 @@ func Handler(cfg Config) http.Handler {
 
 	sameOrigin := http.NewCrossOriginProtection()
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		api.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
+		rpc.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
 	}))
 	if u := cfg.Proxy.URL; u != nil { // the proxy may send another Host
 		_ = sameOrigin.AddTrustedOrigin("https://" + u.Host) // fails only without a host
@@ -153,7 +154,7 @@ func Handler(cfg Config) http.Handler {
 		h.Set("Cross-Origin-Resource-Policy", "same-origin")
 		h.Set("Cache-Control", "no-store")
 		if r.ContentLength != 0 {
-			if _, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r)); err != nil {
+			if _, err := cfg.Service.Authenticate(r.Context(), rpc.TokenOf(r)); err != nil {
 				_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(bodyTimeout)) // fails only in tests
 			}
 		}
@@ -292,7 +293,7 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, handler := r.Context(), next
 		if p.URL != nil {
-			ctx = api.WithPageURL(ctx, p.URL.String())
+			ctx = rpc.WithPageURL(ctx, p.URL.String())
 			switch path := p.URL.Path; {
 			case path == "":
 			case r.URL.Path == path: // the page's links are relative

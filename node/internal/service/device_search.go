@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/monitor/sessionstats"
 )
 
@@ -84,8 +85,8 @@ func (s *Service) gatewayFilter(
 
 // seenFilter returns a predicate for the fields Seen and NotSeen of q.
 func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placement.Session) (func(*cluster.DeviceRecord) bool, error) {
-	seen, ok1 := api.ParseSpan(cmp.Or(q.Seen, "0"))
-	notSeen, ok2 := api.ParseSpan(cmp.Or(q.NotSeen, "0"))
+	seen, ok1 := rpc.ParseSpan(cmp.Or(q.Seen, "0"))
+	notSeen, ok2 := rpc.ParseSpan(cmp.Or(q.NotSeen, "0"))
 	if !ok1 || !ok2 {
 		return nil, api.Errorf(api.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
 	}

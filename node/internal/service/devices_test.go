@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/service"
 	"gatemesh/vpn/vpntest"
 )
@@ -94,7 +95,7 @@ func TestKeywordsAreNoNames(t *testing.T) {
 // lossy is a service that never saves the answer to a request, as after a crash between the write and the answer.
 type lossy struct{ *service.Service }
 
-func (lossy) CacheAnswer(context.Context, api.Request, []byte) error { return nil }
+func (lossy) CacheAnswer(context.Context, rpc.Request, []byte) error { return nil }
 
 // A repeated request succeeds, although the first one has already done what it asks for.
 func TestRepeatedRequests(t *testing.T) {
@@ -102,10 +103,10 @@ func TestRepeatedRequests(t *testing.T) {
 		for _, name := range []string{"one", "two", "three"} {
 			s.add(name)
 		}
-		h := api.Handler(lossy{s.Service}, slog.New(slog.DiscardHandler))
+		h := rpc.Handler(lossy{s.Service}, slog.New(slog.DiscardHandler))
 		ask := func(key, method, path, body string) (int, string) {
 			r := httptest.NewRequest(method, path, strings.NewReader(body))
-			r.Header.Set(api.IdempotencyHeader, key)
+			r.Header.Set(rpc.IdempotencyHeader, key)
 			answer := httptest.NewRecorder()
 			h.ServeHTTP(answer, r)
 			return answer.Code, answer.Body.String()
@@ -134,7 +135,7 @@ type spying struct {
 	saved *strings.Builder
 }
 
-func (s spying) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
+func (s spying) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte) error {
 	s.saved.Write(answer)
 	return s.Service.CacheAnswer(ctx, r, answer)
 }
@@ -142,7 +143,7 @@ func (s spying) CacheAnswer(ctx context.Context, r api.Request, answer []byte) e
 func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		var saved strings.Builder
-		h := api.Handler(spying{s.Service, &saved}, slog.New(slog.DiscardHandler))
+		h := rpc.Handler(spying{s.Service, &saved}, slog.New(slog.DiscardHandler))
 		for _, path := range []string{"/v1/devices", "/v1/devices/one/rekey"} {
 			_, public := vpntest.NewKey()
 			body := `{"public_key":"` + cluster.KeyString(public) + `"}`
@@ -152,7 +153,7 @@ func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 			var answers [2]api.Enrolment
 			for i := range answers {
 				r, answer := httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)), httptest.NewRecorder()
-				r.Header.Set(api.IdempotencyHeader, "k")
+				r.Header.Set(rpc.IdempotencyHeader, "k")
 				h.ServeHTTP(answer, r)
 				if err := json.Unmarshal(answer.Body.Bytes(), &answers[i]); err != nil || answer.Code != http.StatusOK {
 					t.Fatalf("%s: %d %s", path, answer.Code, answer.Body)

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
-	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // The store spells the codes as strings, because it cannot import the API.
@@ -30,7 +30,7 @@ func TestStoreErrorCodes(t *testing.T) {
 		errors.New("broken"):                             500,
 	} {
 		w := httptest.NewRecorder()
-		if api.Refuse(w, deviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
+		if rpc.Refuse(w, deviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
 			t.Errorf("%T %[1]v: status %d, want %d", cause, w.Code, want)
 		}
 	}

@@ -10,10 +10,11 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/admin/directory"
 )
 
-// Authenticate implements [api.Authenticator].
+// Authenticate implements [rpc.Authenticator].
 func (s *Service) Authenticate(ctx context.Context, token string) (api.Caller, error) {
 	return s.cfg.Access.Authenticate(ctx, token)
 }
@@ -23,12 +24,12 @@ func (s *Service) LoginMethods(ctx context.Context) (api.LoginMethods, error) {
 	return s.cfg.Access.LoginMethods(ctx)
 }
 
-// Login implements [api.Logins].
+// Login implements [rpc.Logins].
 func (s *Service) Login(ctx context.Context, c api.Credentials) (api.NewLogin, error) {
 	return s.logins.count(s.cfg.Access.Login(ctx, c))
 }
 
-// LoginWithCode implements [api.Logins].
+// LoginWithCode implements [rpc.Logins].
 func (s *Service) LoginWithCode(ctx context.Context, c api.LinkCode) (api.NewLogin, error) {
 	return s.logins.count(s.cfg.Access.LoginWithCode(ctx, c))
 }
@@ -62,7 +63,7 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 // doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same request
 // already made that write.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
-	if r, ok := api.RequestOf(ctx); ok {
+	if r, ok := rpc.RequestOf(ctx); ok {
 		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
 			return err
 		}
@@ -136,7 +137,7 @@ func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	return s.cfg.Access.SetTOTP(ctx, c)
 }
 
-// ConfirmLogin implements [api.OpenIDLogins].
+// ConfirmLogin implements [rpc.OpenIDLogins].
 func (s *Service) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	return s.cfg.Access.ConfirmLogin(ctx, code)
 }
@@ -272,12 +273,12 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	return slices.Concat(ldap, oidc), nil
 }
 
-// BeginOpenID implements [api.OpenIDLogins].
+// BeginOpenID implements [rpc.OpenIDLogins].
 func (s *Service) BeginOpenID(ctx context.Context) (api.OpenIDStart, error) {
 	return s.cfg.Access.BeginOpenID(ctx)
 }
 
-// FinishOpenID implements [api.OpenIDLogins].
+// FinishOpenID implements [rpc.OpenIDLogins].
 func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }

@@ -22,6 +22,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -76,7 +77,7 @@ type rightsWorld struct {
 
 func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	w := &rightsWorld{t: s.t, s: s, random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
-	w.handler = api.RemoteHandler(w.s.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+	w.handler = rpc.RemoteHandler(w.s.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
 		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
 			continue

@@ -24,7 +24,7 @@ func (s *Service) watch() {
 // Problems returns the table of problems.
 func (s *Service) Problems() *problem.Table { return s.cfg.Problems }
 
-// FlagAdvice implements [api.Adviser].
+// FlagAdvice implements [rpc.Adviser].
 func (s *Service) FlagAdvice() api.FlagAdvice { return s.cfg.FlagAdvice }
 
 // FailedLogins counts the logins that this gateway has refused since its start.

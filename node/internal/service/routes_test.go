@@ -9,11 +9,12 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // The handler of the HTTPS port has all operations; it answers any other path under the pattern "/".
 func TestEveryOperationIsServed(t *testing.T) {
-	mux := api.RemoteHandler(new(Service), nil, nil).(*http.ServeMux)
+	mux := rpc.RemoteHandler(new(Service), nil, nil).(*http.ServeMux)
 	for _, op := range api.All {
 		if _, pattern := mux.Handler(httptest.NewRequest(op.Method, op.Path, nil)); pattern != op.String() {
 			t.Errorf("nothing serves %s: add it to routes.go", op)
@@ -32,10 +33,10 @@ func TestControlSocketBeforeStart(t *testing.T) {
 	s := new(Service)
 	s.waiting.Store(&api.Error{Code: api.Unavailable, Message: "not started"})
 	routerOnly := struct { // hides the methods that need a store
-		api.Service
-		api.Starter
+		rpc.Service
+		rpc.Starter
 	}{s, s}
-	mux := api.Handler(routerOnly, slog.New(slog.DiscardHandler)).(*http.ServeMux)
+	mux := rpc.Handler(routerOnly, slog.New(slog.DiscardHandler)).(*http.ServeMux)
 	for _, op := range api.All {
 		r, answer := httptest.NewRequest(op.Method, op.Path, nil), httptest.NewRecorder()
 		_, pattern := mux.Handler(r)

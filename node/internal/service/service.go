@@ -1,4 +1,4 @@
-// Package service implements [api.Service], the administration API. A request reads or writes the store, or calls another
+// Package service implements [rpc.Service], the administration API. A request reads or writes the store, or calls another
 // component of the gateway. Nothing here decides how devices are served.
 package service
 
@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/admin/access"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
@@ -114,7 +115,7 @@ type Running struct {
 	Probe func(context.Context) []api.Check // sends the probes of Doctor
 }
 
-// Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
+// Service implements [rpc.Service]. Until Start is called it refuses most requests with [api.Unavailable].
 type Service struct {
 	cfg        Config
 	self       gateway.ID
@@ -160,7 +161,7 @@ type Service struct {
 	links             sync.Map // gateway.ID to *polled[linkReport]
 }
 
-var _ api.Starter = (*Service)(nil)
+var _ rpc.Starter = (*Service)(nil)
 
 // New returns a Service, which can accept requests immediately.
 func New(cfg Config) *Service {
@@ -211,7 +212,7 @@ func (s *Service) Run(ctx context.Context) error {
 // it.
 func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
 
-// Started implements [api.Starter]. It returns an error until Start has been called, which keeps most operation handlers from running
+// Started implements [rpc.Starter]. It returns an error until Start has been called, which keeps most operation handlers from running
 // too early.
 func (s *Service) Started() error {
 	_, err := s.started()
@@ -333,16 +334,16 @@ func (p *polled[T]) last() T {
 	return p.value
 }
 
-var _ api.AnswerCache = (*Service)(nil)
+var _ rpc.AnswerCache = (*Service)(nil)
 
-// CachedAnswer implements [api.AnswerCache].
-func (s *Service) CachedAnswer(_ context.Context, r api.Request) ([]byte, error) {
+// CachedAnswer implements [rpc.AnswerCache].
+func (s *Service) CachedAnswer(_ context.Context, r rpc.Request) ([]byte, error) {
 	return s.store.Answer(cluster.IdempotencyKey(r))
 }
 
-// CacheAnswer implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
+// CacheAnswer implements [rpc.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
 // executes only once.
-func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
+func (s *Service) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte) error {
 	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
 	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrTooLarge) {
 		return nil // the store logs ErrReadOnly itself
@@ -353,7 +354,7 @@ func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte)
 // once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if the
 // request is repeated.
 func once(ctx context.Context) context.Context {
-	if r, ok := api.RequestOf(ctx); ok {
+	if r, ok := rpc.RequestOf(ctx); ok {
 		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
 	}
 	return ctx
@@ -363,7 +364,7 @@ func once(ctx context.Context) context.Context {
 // the device. If the device is not found and the request has already been executed, findOnce returns cluster.ErrRepeated.
 func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(ref)
-	if r, ok := api.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {
+	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {
 		if done, e := s.store.Done(cluster.IdempotencyKey(r)); e != nil || done {
 			return d, errors.Join(e, cluster.ErrRepeated)
 		}

@@ -9,6 +9,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/peers"
@@ -173,21 +174,21 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 	return done, nil
 }
 
-// Position implements [api.Writes].
+// Position implements [rpc.Writes].
 func (s *Service) Position() any { return s.store.Mark() }
 
-// Stored implements [api.Writes].
-func (s *Service) Stored(ctx context.Context, before any) (api.Stored, bool) {
+// Stored implements [rpc.Writes].
+func (s *Service) Stored(ctx context.Context, before any) (rpc.Stored, bool) {
 	r, mark := s.running.Load(), s.store.Mark()
 	if r == nil || before == any(mark) {
-		return api.Stored{}, false
+		return rpc.Stored{}, false
 	}
 	admissions := s.store.Admissions()
 	of := max(len(admissions), 1)
 	for end := time.Now().Add(storedWait); ; {
 		on := 1 + r.Replication.Copies(mark)
 		if on > 1 || of == 1 || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
-			return api.Stored{On: min(on, of), Of: of}, true
+			return rpc.Stored{On: min(on, of), Of: of}, true
 		}
 	}
 }

@@ -22,6 +22,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/nodetest"
 )
 
@@ -61,7 +62,7 @@ type side struct {
 
 func sideOf(t *testing.T, g *nodetest.Gateway, name string) side {
 	store := g.Store()
-	return side{g, t, name, store, api.Handler(g.Service, slog.New(slog.DiscardHandler))}
+	return side{g, t, name, store, rpc.Handler(g.Service, slog.New(slog.DiscardHandler))}
 }
 
 // try sends an edit, and returns the answer if the edit was refused.

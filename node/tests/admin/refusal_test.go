@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/nodetest"
 )
 
@@ -115,7 +116,7 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		store := a.Store()
-		h := api.RemoteHandler(a.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+		h := rpc.RemoteHandler(a.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 		covered := map[string]bool{}
 		send := func(c twoParts, parts ...string) (answer *httptest.ResponseRecorder, changed bool) {
 			fields := map[string]json.RawMessage{}

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/nodetest"
 )
 
@@ -105,7 +106,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			}
 			before := a.Position()
 			f.OK(c.revoke())
-			if stored, _ := a.Stored(ctx, before); stored != (api.Stored{On: 1, Of: 2}) { // waits 300 ms
+			if stored, _ := a.Stored(ctx, before); stored != (rpc.Stored{On: 1, Of: 2}) { // waits 300 ms
 				f.T.Errorf("%s: said to be stored on %+v", c.what, stored)
 			}
 			if c.allowed() {

@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/nodetest"
 )
 
@@ -115,13 +116,13 @@ func TestStoredAlone(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		begin, before := time.Now(), a.Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.Stored(context.Background(), before); !ok || s != (api.Stored{On: 1, Of: 2}) {
+		if s, ok := a.Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2}) {
 			t.Errorf("stored on %+v, %v", s, ok)
 		}
 		if took := time.Since(begin); took < 300*time.Millisecond || took > 400*time.Millisecond {
 			t.Errorf("answered after %v", took)
 		}
-		h := api.Handler(a.Service, nil)
+		h := rpc.Handler(a.Service, nil)
 		out := httptest.NewRecorder()
 		h.ServeHTTP(out, httptest.NewRequest("DELETE", "/v1/devices/laptop", nil))
 		if got := out.Header().Get("Gatemesh-Stored"); out.Code != 200 || got != "1/2" {

@@ -196,7 +196,7 @@ var (
 	errEnded   = api.Errorf(api.Unauthenticated, logInAgain, "your login has ended")
 )
 
-// Authenticate implements [api.Authenticator].
+// Authenticate implements [rpc.Authenticator].
 func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
 	if m.store.Outdated() {
 		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free disk space on this one",

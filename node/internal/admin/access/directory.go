@@ -324,7 +324,7 @@ func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) er
 	return d, err
 }
 
-// BeginOpenID implements [api.OpenIDLogins].
+// BeginOpenID implements [rpc.OpenIDLogins].
 func (m *Manager) BeginOpenID(ctx context.Context) (start api.OpenIDStart, err error) {
 	_, err = m.askProvider(ctx, func(o directory.OpenID) error {
 		o.MaxAge = m.maxProviderAge()
@@ -336,7 +336,7 @@ func (m *Manager) BeginOpenID(ctx context.Context) (start api.OpenIDStart, err e
 	return start, err
 }
 
-// FinishOpenID implements [api.OpenIDLogins]. If the provider fails, the failure is logged but not recorded with noteFault, because
+// FinishOpenID implements [rpc.OpenIDLogins]. If the provider fails, the failure is logged but not recorded with noteFault, because
 // anybody can cause such a failure with a forged callback.
 func (m *Manager) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
 	var p directory.Person

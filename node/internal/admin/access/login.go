@@ -88,7 +88,7 @@ func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err e
 	return methods, err
 }
 
-// LoginWithCode implements [api.Logins]. The codes cannot be guessed, so attempts are not rate-limited.
+// LoginWithCode implements [rpc.Logins]. The codes cannot be guessed, so attempts are not rate-limited.
 func (m *Manager) LoginWithCode(ctx context.Context, c api.LinkCode) (l api.NewLogin, err error) {
 	switch {
 	case strings.HasPrefix(c.Code, invitationPrefix):
@@ -167,7 +167,7 @@ const maxTyped = 256
 var errWrongPassword = api.Errorf(api.Unauthenticated,
 	"an administrator can set a user's password: `gatemesh user password NAME`", "wrong name or password")
 
-// Login implements [api.Logins]. The name of a local user is never looked up in the directory.
+// Login implements [rpc.Logins]. The name of a local user is never looked up in the directory.
 func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin, err error) {
 	if c.Name == "" || c.Password == "" || max(len(c.Name), len(c.Password)) > maxTyped {
 		return l, errWrongPassword

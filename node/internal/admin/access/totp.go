@@ -159,7 +159,7 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 	return nil
 }
 
-// ConfirmLogin implements [api.OpenIDLogins]. A browser becomes known only here, because the provider's login alone proves too little.
+// ConfirmLogin implements [rpc.OpenIDLogins]. A browser becomes known only here, because the provider's login alone proves too little.
 func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	c := api.CallerOf(ctx)
 	if !c.TOTP || !c.TOTPMissing {

@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"context"
@@ -13,6 +13,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/node/api"
 )
 
 func TestDeadline(t *testing.T) {
@@ -82,8 +84,8 @@ func TestClientGivesUp(t *testing.T) {
 			conn, _ := net.Pipe()
 			return conn, nil
 		}}
-		var e *Error
-		if err := RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
+		var e *api.Error
+		if err := api.RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
 			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "check whether the change was made") {
 			t.Errorf("%#v", err)
 		}

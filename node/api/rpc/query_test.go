@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"context"
@@ -13,32 +13,34 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/node/api"
 )
 
 // threeUsers is a Service with only a list of users, whose roles can be changed.
 type threeUsers struct {
-	all []User
+	all []api.User
 }
 
 func newThreeUsers() *threeUsers {
-	return &threeUsers{all: []User{
-		{Name: "anna", Role: RoleViewer, Created: time.Unix(3, 0)},
-		{Name: "Bernd", Role: RoleAdmin, Created: time.Unix(1, 0)},
-		{Name: "carla", Role: RoleAdmin, Created: time.Unix(2, 0)},
+	return &threeUsers{all: []api.User{
+		{Name: "anna", Role: api.RoleViewer, Created: time.Unix(3, 0)},
+		{Name: "Bernd", Role: api.RoleAdmin, Created: time.Unix(1, 0)},
+		{Name: "carla", Role: api.RoleAdmin, Created: time.Unix(2, 0)},
 	}}
 }
 
 func (s *threeUsers) Routes(r *Router) {
-	Serve(r, ListUsers, s.ListUsers)
-	ServeEdit(r, ChangeUser, s.ChangeUser, func(context.Context, string) (User, error) { return s.all[0], nil })
-	Serve(r, AddDevice, nil) // gets only malformed requests
+	Serve(r, api.ListUsers, s.ListUsers)
+	ServeEdit(r, api.ChangeUser, s.ChangeUser, func(context.Context, string) (api.User, error) { return s.all[0], nil })
+	Serve(r, api.AddDevice, nil) // gets only malformed requests
 }
 
-func (s *threeUsers) ListUsers(context.Context, string, None) ([]User, error) {
-	return append([]User{}, s.all...), nil
+func (s *threeUsers) ListUsers(context.Context, string, api.None) ([]api.User, error) {
+	return append([]api.User{}, s.all...), nil
 }
 
-func (s *threeUsers) ChangeUser(_ context.Context, _ string, c UserChange) (User, error) {
+func (s *threeUsers) ChangeUser(_ context.Context, _ string, c api.UserChange) (api.User, error) {
 	s.all[0].Role = *c.Role
 	return s.all[0], nil
 }
@@ -65,7 +67,7 @@ func TestListsArePaged(t *testing.T) {
 	} {
 		w := serve(newThreeUsers(), http.MethodGet, "/v1/users?"+query, "")
 		got := w.Result().Status[:3]
-		var page []User
+		var page []api.User
 		if json.Unmarshal(w.Body.Bytes(), &page) == nil {
 			got = w.Header().Get(TotalHeader) + ":"
 			for _, u := range page {
@@ -85,11 +87,11 @@ func TestSecondEditorSeesBothValues(t *testing.T) {
 		t.Fatalf("first edit: %s", w.Body)
 	}
 	_, err := NewClient("").accept(serve(s, http.MethodPatch, target, `{"role":"admin"}`).Result(), nil)
-	e, ok := errors.AsType[*Error](err)
-	if !ok || e.Code != Stale || len(e.Fields) != 1 || e.Fields[0] != (StaleField{"role", RoleViewer, RoleOperator}) {
+	e, ok := errors.AsType[*api.Error](err)
+	if !ok || e.Code != api.Stale || len(e.Fields) != 1 || e.Fields[0] != (api.StaleField{Field: "role", Expected: api.RoleViewer, Current: api.RoleOperator}) {
 		t.Errorf("second edit: %+v", e)
 	}
-	if s.all[0].Role != RoleOperator {
+	if s.all[0].Role != api.RoleOperator {
 		t.Errorf("the second edit has made the role %s", s.all[0].Role)
 	}
 }
@@ -109,9 +111,9 @@ func TestMalformedBodyIsNotQuoted(t *testing.T) {
 func FuzzQuery(f *testing.F) {
 	f.Add("q=a+b&sort=-name&offset=1&limit=2&state=offline", `{"name":"anna"}`)
 	f.Fuzz(func(t *testing.T, query, expect string) {
-		_ = compareFields(expect, User{})
+		_ = compareFields(expect, api.User{})
 		values, _ := url.ParseQuery(query)
-		var q, again DeviceQuery
+		var q, again api.DeviceQuery
 		if decodeQuery(values, &q) != nil {
 			return
 		}
@@ -119,7 +121,7 @@ func FuzzQuery(f *testing.F) {
 		if err := decodeQuery(values, &again); err != nil || again != q {
 			t.Errorf("%+v came back as %+v, %v", q, again, err)
 		}
-		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page.([]User)) > total || total > 3) {
+		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page.([]api.User)) > total || total > 3) {
 			t.Errorf("%v of %d", page, total)
 		}
 	})

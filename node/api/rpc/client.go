@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"bytes"
@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"gatemesh/internal/private"
+	"gatemesh/node/api"
 )
 
 // maxAnswer is the maximum size of a response that a client reads, in bytes.
@@ -32,7 +33,7 @@ var ErrNotRunning = errors.New("no gateway is running here")
 // ErrNotAllowed is returned by a [Client] whose user may not use the socket.
 var ErrNotAllowed = errors.New("the gateway's socket belongs to another user")
 
-// Client is a connection to a gateway over a unix socket or HTTPS. See [Op.Call].
+// Client is a connection to a gateway over a unix socket or HTTPS. See [api.Op.Call].
 type Client struct {
 	where string // the socket's path or the server's URL, for errors
 	base  string // URL prefix before /v1/
@@ -54,17 +55,17 @@ func NewClient(path string) *Client {
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
 // withTimeout limits ctx to the time that a client waits for the operation.
-func withTimeout(ctx context.Context, op *Operation) (context.Context, context.CancelFunc) {
-	if op.timeout == 0 {
+func withTimeout(ctx context.Context, op *api.Operation) (context.Context, context.CancelFunc) {
+	if op.Timeout == 0 {
 		return ctx, func() {}
 	}
-	return context.WithTimeoutCause(ctx, op.timeout, fmt.Errorf("gave up after %v", op.timeout))
+	return context.WithTimeoutCause(ctx, op.Timeout, fmt.Errorf("gave up after %v", op.Timeout))
 }
 
 // encodeRequest returns the path, with its query, and the JSON body of a request.
-func encodeRequest(op *Operation, ref string, in any) (path string, body []byte, err error) {
+func encodeRequest(op *api.Operation, ref string, in any) (path string, body []byte, err error) {
 	path = strings.Replace(op.Path, "{ref}", url.PathEscape(ref), 1)
-	if _, none := in.(None); none {
+	if _, none := in.(api.None); none {
 		return path, nil, nil
 	}
 	if op.In == nil {
@@ -78,7 +79,7 @@ func encodeRequest(op *Operation, ref string, in any) (path string, body []byte,
 
 // call sends an operation's request and returns the response if it is successful. The caller must close the body. If the
 // connection breaks, call retries once, unless the input is a file.
-func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*http.Response, error) {
+func (c *Client) call(ctx context.Context, op *api.Operation, ref string, in any) (*http.Response, error) {
 	if file, ok := in.(io.Reader); ok {
 		return c.send(ctx, op.Method, op.Path, file)
 	}
@@ -87,7 +88,7 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 		return nil, err
 	}
 	key := rand.Text()
-	if len(body) > maxBody { // too large for the response cache, so send no idempotency key; a repeat is harmless
+	if len(body) > api.DefaultMaxBody { // too large for the response cache, so send no idempotency key; a repeat is harmless
 		key = ""
 	}
 	resp, err := c.roundTrip(ctx, op.Method, path, key, bytes.NewReader(body))
@@ -138,13 +139,13 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 		return resp, nil
 	}
 	defer resp.Body.Close()
-	var p Problem
+	var p api.Problem
 	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&p)
 	joinLines(&p)
-	e := &Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
+	e := &api.Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
 	if err != nil || e.Message == "" {
 		if resp.StatusCode == http.StatusNotFound {
-			return nil, Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
+			return nil, api.Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
 		}
 		return nil, fmt.Errorf("the gateway at %s answered %s", c.where, resp.Status)
 	}
@@ -154,8 +155,8 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// Exchange is [Op.Call] without types: it sends the input in, and stores the response in the value that out points to.
-func (c *Client) Exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
+// Exchange is [api.Op.Call] without types: it sends the input in, and stores the response in the value that out points to.
+func (c *Client) Exchange(ctx context.Context, op *api.Operation, ref string, in, out any) error {
 	ctx, cancel := withTimeout(ctx, op)
 	defer cancel()
 	resp, err := c.call(ctx, op, ref, in)
@@ -224,7 +225,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	}
 	u, err := url.Parse(server)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" || u.RawQuery != "" {
-		return nil, Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
+		return nil, api.Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
 	}
 	config := &tls.Config{RootCAs: trust.Authorities}
 	if trust.Fingerprint != nil {
@@ -271,7 +272,7 @@ func (c *Client) explainRemote(err error) error {
 	}
 	const fingerprint = "`gatemesh status` at the gateway shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
-		return Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
+		return api.Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
@@ -281,24 +282,12 @@ func (c *Client) explainRemote(err error) error {
 		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
 			hint = "the cluster's names or addresses have changed: at a gateway, " + export
 		}
-		return Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
+		return api.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
-		return Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
+		return api.Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
 	}
 	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
-}
-
-// OneLine replaces each line feed by a space.
-func OneLine(text string) string { return strings.ReplaceAll(text, "\n", " ") }
-
-// NameFew joins up to five names with commas, for a message.
-func NameFew(names []string) string {
-	const few = 5
-	if len(names) > few {
-		return strings.Join(names[:few], ", ") + ", …"
-	}
-	return strings.Join(names, ", ")
 }
 
 // joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged `multiline:"true"`.
@@ -309,7 +298,7 @@ func joinLines(p any) { joinLinesIn(reflect.ValueOf(p)) }
 func joinLinesIn(v reflect.Value) {
 	switch v.Kind() {
 	case reflect.String:
-		v.SetString(OneLine(v.String()))
+		v.SetString(api.OneLine(v.String()))
 	case reflect.Pointer:
 		joinLinesIn(v.Elem())
 	case reflect.Interface:
@@ -342,27 +331,4 @@ func withJoinedLines(v reflect.Value) reflect.Value {
 	out.Set(v)
 	joinLinesIn(out)
 	return out
-}
-
-// CountDevices returns "1 device" or "2 devices".
-func CountDevices(n int) string { return fmt.Sprint(n, ByNumber(n, " device", " devices")) }
-
-// ByNumber returns one if n is 1, and many otherwise.
-func ByNumber(n int, one, many string) string {
-	if n == 1 {
-		return one
-	}
-	return many
-}
-
-// Listed returns "a", "a and b", "a, b and c", "a, b and 2 more".
-func Listed(names []string) string {
-	switch n := len(names); {
-	case n < 2:
-		return strings.Join(names, "")
-	case n > 3:
-		return fmt.Sprintf("%s, %s and %d more", names[0], names[1], n-2)
-	default:
-		return strings.Join(names[:n-1], ", ") + " and " + names[n-1]
-	}
 }

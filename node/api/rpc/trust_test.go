@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"crypto/tls"
@@ -6,6 +6,8 @@ import (
 	"errors"
 	"strings"
 	"testing"
+
+	"gatemesh/node/api"
 )
 
 func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
@@ -17,7 +19,7 @@ func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
 		"`gatemesh status` at the gateway shows":        x509.UnknownAuthorityError{},
 	} {
 		err := new(Client).explainRemote(&tls.CertificateVerificationError{Err: cause})
-		if e, ok := errors.AsType[*Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
+		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
 			t.Errorf("%v: got %+v, want a hint that begins with %q", cause, e, want)
 		}
 	}

@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"bytes"
@@ -18,10 +18,13 @@ import (
 	"time"
 
 	"gatemesh/internal/memory"
+	"gatemesh/node/api"
 )
 
-// maxBody bounds a request's body, in bytes.
-const maxBody = 64 << 10
+// Adviser is implemented by a [Service] whose errors get a FlagAdvice.
+type Adviser interface {
+	FlagAdvice() api.FlagAdvice
+}
 
 // decodingOverhead estimates the memory that decoding takes, as a multiple of the body's size. The decoder's buffer grows by
 // doubling, and the decoded value comes on top.
@@ -52,18 +55,18 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 type Router struct {
 	service any
 	log     *slog.Logger
-	guard   func(*Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
+	guard   func(*api.Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
 	mux     http.ServeMux
 }
 
 // add registers serve as the handler of op. serve may return an error only if it has written nothing.
-func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Request) error) {
-	if op.httpsOnly && m.guard == nil {
+func (m *Router) add(op *api.Operation, serve func(http.ResponseWriter, *http.Request) error) {
+	if op.HTTPSOnly && m.guard == nil {
 		return
 	}
 	var h http.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var err error
-		if s, ok := m.service.(Starter); ok && !op.beforeStart {
+		if s, ok := m.service.(Starter); ok && !op.BeforeStart {
 			err = s.Started()
 		}
 		if err == nil {
@@ -72,10 +75,10 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 		if err == nil {
 			return
 		}
-		if asError(err).Code == Internal && r.Context().Err() == nil {
-			m.log.Error("request", "route", op.String(), "err", HideSecrets(err.Error()))
-			if op.Audience == Anybody {
-				err = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
+		if asError(err).Code == api.Internal && r.Context().Err() == nil {
+			m.log.Error("request", "route", op.String(), "err", api.HideSecrets(err.Error()))
+			if op.Audience == api.Anybody {
+				err = api.Errorf(api.Internal, "see the gateway's log", "the gateway could not answer")
 			}
 		}
 		refusal := *asError(err)
@@ -84,14 +87,14 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 		}
 		Refuse(w, &refusal)
 	})
-	if w, ok := m.service.(Writes); ok && op.Out != rawBytes && !op.readOnly {
+	if w, ok := m.service.(Writes); ok && op.Out != api.RawBytes && !op.ReadOnly {
 		h = withStoredHeader(w, h)
 	}
 	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent {
 		h = idempotent(h, cache, m.log)
 	}
 	dropped := m.log
-	if op.Audience == Anybody { // anybody could flood the log by disconnecting
+	if op.Audience == api.Anybody { // anybody could flood the log by disconnecting
 		dropped = slog.New(slog.DiscardHandler)
 	}
 	h = dropAbandoned(h, dropped)
@@ -101,20 +104,20 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 	m.mux.Handle(op.String(), h)
 }
 
-// readInput returns a pointer to the input of a request: see [Op].
-func readInput(op *Operation, w http.ResponseWriter, r *http.Request) (in any, err error) {
-	in = reflect.New(op.input).Interface()
+// readInput returns a pointer to the input of a request: see [api.Op].
+func readInput(op *api.Operation, w http.ResponseWriter, r *http.Request) (in any, err error) {
+	in = reflect.New(op.Input).Interface()
 	if file, ok := in.(*io.Reader); ok {
 		*file = r.Body
 		return in, nil
 	}
-	if _, none := in.(*None); none || op.In != nil {
-		return in, readBody(w, r, op.maxBody, in)
+	if _, none := in.(*api.None); none || op.In != nil {
+		return in, readBody(w, r, op.MaxBody, in)
 	}
 	if err := decodeQuery(r.URL.Query(), in); err != nil {
 		return nil, err
 	}
-	return in, readBody(w, r, maxBody, new(None))
+	return in, readBody(w, r, api.DefaultMaxBody, new(api.None))
 }
 
 // readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any may be a
@@ -124,12 +127,12 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 		return fmt.Errorf("request of %d bytes: %w", r.ContentLength, err)
 	}
 	body := http.MaxBytesReader(w, r.Body, limit)
-	if _, none := in.(*None); !none {
+	if _, none := in.(*api.None); !none {
 		err = decode(body, in)
 	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the response
 		_, err = io.Copy(io.Discard, body)
 	}
-	var refusal *Error
+	var refusal *api.Error
 	var large *http.MaxBytesError
 	var syntax *json.SyntaxError
 	var mismatch *json.UnmarshalTypeError
@@ -139,17 +142,17 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 	case errors.As(err, &refusal): // from a recheckedBody
 		return refusal
 	case errors.As(err, &large):
-		return Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
+		return api.Errorf(api.Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
-		return Errorf(Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
+		return api.Errorf(api.Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
 	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)): // malformed base64 comes as a type error
-		return Errorf(Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
+		return api.Errorf(api.Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
-		return Errorf(Invalid, "", "request: its JSON is missing or incomplete")
+		return api.Errorf(api.Invalid, "", "request: its JSON is missing or incomplete")
 	case errors.Is(err, errSecondValue) || strings.HasPrefix(err.Error(), "json: unknown field"):
-		return Errorf(Invalid, "", "request: %.100s", err)
+		return api.Errorf(api.Invalid, "", "request: %.100s", err)
 	}
-	return Errorf(Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
+	return api.Errorf(api.Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
 }
 
 var errSecondValue = errors.New("more than one JSON value")
@@ -162,7 +165,7 @@ func decode(r io.Reader, v any) error {
 		return err
 	}
 	_, err := d.Token()
-	if refusal, ok := errors.AsType[*Error](err); ok {
+	if refusal, ok := errors.AsType[*api.Error](err); ok {
 		return refusal
 	} else if !errors.Is(err, io.EOF) {
 		return errSecondValue
@@ -175,7 +178,7 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	if err != nil {
 		return err
 	}
-	if _, none := v.(None); none {
+	if _, none := v.(api.None); none {
 		v = struct{}{}
 	}
 	w.Header().Set("Content-Type", "application/json")
@@ -223,18 +226,18 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			Refuse(w, Errorf(Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, api.Errorf(api.Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
-		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
-		if refusal, ok := errors.AsType[*Error](err); ok { // from a recheckedBody
+		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, api.DefaultMaxBody))
+		if refusal, ok := errors.AsType[*api.Error](err); ok { // from a recheckedBody
 			Refuse(w, refusal)
 			return
 		} else if err != nil {
-			Refuse(w, Errorf(Invalid, "", "request: %v", err))
+			Refuse(w, api.Errorf(api.Invalid, "", "request: %v", err))
 			return
 		}
-		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
+		id := requestID(api.CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
 		if answer, err := m.CachedAnswer(r.Context(), id); err != nil {
 			log.Error("cannot read the cached response to a request", "err", err)
 		} else if answer != nil {
@@ -337,17 +340,13 @@ func parseStored(h http.Header) (s Stored, ok bool) {
 // other changes at other gateways. If the request ran later, it would count as the newest change and overwrite the client's
 // other changes. Therefore a change is not started after the client has disconnected or the deadline has passed.
 
-// answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work grows with
-// the number of devices.
-const answerTimeout = 30 * time.Second
-
 // deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the wall clock,
 // the boot clock cannot be set, and unlike the monotonic clock it runs while the host sleeps.
 const deadlineHeader = "Gatemesh-Deadline"
 
 var (
-	errCallerGone = Errorf(Unavailable, "repeat it", "the request was dropped: the client has disconnected")
-	errTooLate    = Errorf(Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
+	errCallerGone = api.Errorf(api.Unavailable, "repeat it", "the request was dropped: the client has disconnected")
+	errTooLate    = api.Errorf(api.Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
 )
 
 // setDeadline sets deadlineHeader from the deadline of the request's context.
@@ -414,5 +413,33 @@ func (c *Client) unanswered(ctx context.Context, method string) error {
 	if method != http.MethodGet {
 		hint = "check whether the change was made before you repeat the request; if the gateway has not started the change yet, it will not start it later"
 	}
-	return Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
+	return api.Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
+}
+
+// Serve registers f as the handler of an operation. f gets the path's {ref}, or "" if the path has none.
+func Serve[In, Out any](mux *Router, o api.Op[In, Out], f func(ctx context.Context, ref string, in In) (Out, error)) {
+	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
+}
+
+// untypedHandler implements an operation. The parameter in points to the input.
+type untypedHandler func(ctx context.Context, ref string, in any) (out any, err error)
+
+// serve is the body of [Serve].
+func (m *Router) serve(op *api.Operation, f untypedHandler) {
+	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput(op, w, r)
+		if err != nil {
+			return err
+		}
+		out, err := f(r.Context(), r.PathValue("ref"), in)
+		if err != nil || !op.Paged {
+			return replyWith(w, out, err)
+		}
+		var p api.Page
+		if err := decodeQuery(r.URL.Query(), &p); err != nil {
+			return err
+		}
+		page, total, err := selectPage(out, p)
+		return replyPage(w, page, total, err)
+	})
 }

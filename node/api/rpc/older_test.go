@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"errors"
@@ -7,6 +7,8 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"gatemesh/node/api"
 )
 
 func TestOlderGatewayGetsAHint(t *testing.T) {
@@ -14,7 +16,7 @@ func TestOlderGatewayGetsAHint(t *testing.T) {
 		answer := httptest.NewRecorder()
 		Handler(newThreeUsers(), slog.New(slog.DiscardHandler)).ServeHTTP(answer, httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)))
 		_, err := NewClient("socket").accept(answer.Result(), nil)
-		if e, ok := errors.AsType[*Error](err); !ok || e.Hint != olderGateway {
+		if e, ok := errors.AsType[*api.Error](err); !ok || e.Hint != olderGateway {
 			t.Errorf("%s: %#v", path, err)
 		}
 	}

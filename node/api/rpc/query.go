@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"cmp"
@@ -14,30 +14,15 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"gatemesh/node/api"
 )
 
 // TotalHeader holds the total number of matching items, across all pages.
 const TotalHeader = "Gatemesh-Total"
 
-// Page selects a part of a list. Its zero value selects all, in the list's own order.
-type Page struct {
-	Search string `query:"q" json:"q,omitempty"` // case-insensitive words; an item must contain all of them
-	Sort   string `query:"sort" json:"-"`        // name of a field, with "-" before it for descending order
-	Offset int    `query:"offset" json:"-"`      // items to skip
-	Limit  int    `query:"limit" json:"-"`       // items to return at most; 0: all
-}
-
-// Bounds returns the part of a list of n items that Offset and Limit select.
-func (p Page) Bounds(n int) (from, to int) {
-	from = min(p.Offset, n)
-	if p.Limit == 0 {
-		return from, n
-	}
-	return from, from + min(p.Limit, n-from)
-}
-
-// ServePage is like [Serve], for a function that applies the [Page] itself and also returns the total number of matches.
-func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
+// ServePage is like [Serve], for a function that applies the [api.Page] itself and also returns the total number of matches.
+func ServePage[Q, T any](mux *Router, o api.Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		q, err := readInput(o.Operation, w, r)
 		if err != nil {
@@ -62,7 +47,7 @@ func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 
 // selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and returns one
 // page. The items and the page are slices of the same type.
-func selectPage(items any, p Page) (page any, total int, err error) {
+func selectPage(items any, p api.Page) (page any, total int, err error) {
 	all := reflect.ValueOf(items)
 	fields, words := reflect.VisibleFields(all.Type().Elem()), strings.Fields(strings.ToLower(p.Search))
 	var matches []reflect.Value
@@ -80,7 +65,7 @@ func selectPage(items any, p Page) (page any, total int, err error) {
 		}
 		i := slices.Index(names, name)
 		if i < 0 {
-			return nil, 0, Errorf(Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
+			return nil, 0, api.Errorf(api.Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
 		}
 		at, compare := sortable[i].Index, comparer(sortable[i].Type)
 		slices.SortStableFunc(matches, func(a, b reflect.Value) int { return compare(a.FieldByIndex(at), b.FieldByIndex(at)) })
@@ -122,11 +107,6 @@ func comparer(t reflect.Type) func(a, b reflect.Value) int {
 // maxParameter bounds a value in a query, in bytes.
 const maxParameter = 8 << 10
 
-// queryFields returns the fields of a struct that have the tag "query".
-func queryFields(t reflect.Type) []reflect.StructField {
-	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
-}
-
 // decodeQuery fills the fields with the tag "query" in the struct that q points to: strings, booleans, times and counts.
 func decodeQuery(values url.Values, q any) (err error) {
 	v := reflect.ValueOf(q).Elem()
@@ -156,7 +136,7 @@ func decodeQuery(values url.Values, q any) (err error) {
 			}
 		}
 		if want != "" {
-			return Errorf(Invalid, "give "+want, "the parameter %s is malformed", name)
+			return api.Errorf(api.Invalid, "give "+want, "the parameter %s is malformed", name)
 		}
 	}
 	return nil
@@ -178,22 +158,9 @@ func encodeQuery(q any) string {
 	return values.Encode()
 }
 
-// expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.
-type expectQuery struct {
-	// Expect is a JSON object that holds the fields to be changed, with the values that the caller last read.
-	Expect string `query:"expect"`
-}
-
-// StaleField is a field that somebody else has changed. Its values are as in JSON.
-type StaleField struct {
-	Field    string `json:"field"`
-	Expected any    `json:"expected"`
-	Current  any    `json:"current"`
-}
-
 // ServeEdit is like [Serve], for a change that may have an expectQuery. The read function returns the object's current state.
-// Concurrent edits at different gateways are not detected here, and become a [Conflict].
-func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
+// Concurrent edits at different gateways are not detected here, and become a [api.Conflict].
+func ServeEdit[In, Out, Thing any](mux *Router, o api.Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
 	mux.serveEdit(o.Operation,
@@ -202,7 +169,7 @@ func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context
 }
 
 // serveEdit is the body of [ServeEdit].
-func (m *Router) serveEdit(op *Operation, edit untypedHandler, read func(context.Context, string) (any, error)) {
+func (m *Router) serveEdit(op *api.Operation, edit untypedHandler, read func(context.Context, string) (any, error)) {
 	var conditional sync.Mutex // held from the comparison to the end of the edit
 	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
 		in, err := readInput(op, w, r)
@@ -237,7 +204,7 @@ func mayOmit(t reflect.Type, field string) bool {
 func compareFields(expect string, thing any) error {
 	var want, have map[string]any
 	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {
-		return Errorf(Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
+		return api.Errorf(api.Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
 	}
 	b, err := json.Marshal(thing)
 	if err != nil {
@@ -246,14 +213,14 @@ func compareFields(expect string, thing any) error {
 	if err := json.Unmarshal(b, &have); err != nil {
 		return err
 	}
-	stale := Errorf(Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
+	stale := api.Errorf(api.Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
 	for _, field := range slices.Sorted(maps.Keys(want)) {
 		current, known := have[field]
 		if !known && !mayOmit(reflect.TypeOf(thing), field) {
-			return Errorf(Invalid, "", "the parameter expect has an unknown field")
+			return api.Errorf(api.Invalid, "", "the parameter expect has an unknown field")
 		}
 		if !reflect.DeepEqual(want[field], current) {
-			stale.Fields = append(stale.Fields, StaleField{field, want[field], current})
+			stale.Fields = append(stale.Fields, api.StaleField{Field: field, Expected: want[field], Current: current})
 		}
 	}
 	if len(stale.Fields) > 0 {

@@ -1,16 +1,18 @@
-package api
+package rpc
 
 import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"gatemesh/node/api"
 )
 
 // HTTP/2 resets a stream whose body is unread, and curl then drops the answer to a request that was carried out.
 func TestNeedlessBodyIsRead(t *testing.T) {
 	body := strings.NewReader("{}")
-	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), maxBody, new(None))
+	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), api.DefaultMaxBody, new(api.None))
 	if err != nil || body.Len() > 0 {
 		t.Errorf("%d bytes are unread; error: %v", body.Len(), err)
 	}
@@ -19,14 +21,14 @@ func TestNeedlessBodyIsRead(t *testing.T) {
 // The path of a value in a decoding error includes the keys of maps, which the caller chooses.
 func TestMapKeyInErrorIsBounded(t *testing.T) {
 	body := strings.NewReader(`{"` + strings.Repeat("k", 1000) + `":1}`)
-	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), maxBody, new(map[string]string))
+	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), api.DefaultMaxBody, new(map[string]string))
 	if err == nil || len(err.Error()) > 200 {
 		t.Errorf("got %v, want a short error", err)
 	}
 }
 
 func TestMalformedBase64IsNamed(t *testing.T) {
-	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`"!"`)), maxBody, new([]byte))
+	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`"!"`)), api.DefaultMaxBody, new([]byte))
 	if err == nil || !strings.Contains(err.Error(), "base64") {
 		t.Errorf("got %v, want an error about base64", err)
 	}

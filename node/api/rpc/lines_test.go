@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"io"
@@ -6,27 +6,29 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"gatemesh/node/api"
 )
 
 func TestJoinLines(t *testing.T) {
 	type embedded struct{ Inner string }
 	type all struct {
 		embedded
-		Enrolment
+		api.Enrolment
 		Name   *string
 		Groups map[string][]string
 		Any    any
-		LDAP   *LDAP
-		Root   Authority
+		LDAP   *api.LDAP
+		Root   api.Authority
 		Zip    []byte
 	}
 	build := func(text string) all {
 		const lines = "a\nb"
 		return all{
 			embedded:  embedded{text},
-			Enrolment: Enrolment{Endpoint: text, DNS: []string{text}, Text: lines},
+			Enrolment: api.Enrolment{Endpoint: text, DNS: []string{text}, Text: lines},
 			Name:      &text, Groups: map[string][]string{text: {text}}, Any: []any{text, nil},
-			LDAP: &LDAP{URL: text, CA: lines}, Root: Authority{Certificate: lines}, Zip: []byte(lines),
+			LDAP: &api.LDAP{URL: text, CA: lines}, Root: api.Authority{Certificate: lines}, Zip: []byte(lines),
 		}
 	}
 	got := build("a\nb")

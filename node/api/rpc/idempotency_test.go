@@ -1,4 +1,4 @@
-package api_test
+package rpc_test
 
 import (
 	"context"
@@ -12,19 +12,20 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 // counting is a gateway that adds devices and remembers answers.
 type counting struct {
 	mu      sync.Mutex // guards the fields below
 	added   int
-	known   map[api.Request][]byte
+	known   map[rpc.Request][]byte
 	refuses error
 }
 
-func (c *counting) Routes(r *api.Router) {
-	api.Serve(r, api.AddDevice, c.AddDevice)
-	api.Serve(r, api.ApplyConfig, c.ApplyConfig)
+func (c *counting) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.AddDevice, c.AddDevice)
+	rpc.Serve(r, api.ApplyConfig, c.ApplyConfig)
 }
 
 func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {
@@ -37,13 +38,13 @@ func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.
 	return api.Enrolment{Device: api.Device{Name: d.Name}, Keepalive: c.added}, nil
 }
 
-func (c *counting) CachedAnswer(_ context.Context, r api.Request) ([]byte, error) {
+func (c *counting) CachedAnswer(_ context.Context, r rpc.Request) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.known[r], nil
 }
 
-func (c *counting) CacheAnswer(_ context.Context, r api.Request, answer []byte) error {
+func (c *counting) CacheAnswer(_ context.Context, r rpc.Request, answer []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.known[r] = answer
@@ -61,11 +62,11 @@ func (full) Error() string { return "no room" }
 func (full) Hint() string  { return "make some" }
 
 func TestRepeatedRequest(t *testing.T) {
-	s := &counting{known: map[api.Request][]byte{}}
-	h := api.Handler(s, slog.New(slog.DiscardHandler))
+	s := &counting{known: map[rpc.Request][]byte{}}
+	h := rpc.Handler(s, slog.New(slog.DiscardHandler))
 	post := func(key, body string) (int, string) {
 		r := httptest.NewRequest(http.MethodPost, "/v1/devices", strings.NewReader(body))
-		r.Header.Set(api.IdempotencyHeader, key)
+		r.Header.Set(rpc.IdempotencyHeader, key)
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, r)
 		return w.Code, w.Body.String()
@@ -126,24 +127,24 @@ func (m mute) Write([]byte) (int, error) {
 }
 
 // answering returns a client of a gateway that breaks its first connections.
-func answering(t *testing.T, s api.Service, broken int) *api.Client {
+func answering(t *testing.T, s rpc.Service, broken int) *rpc.Client {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv := &http.Server{Handler: api.Handler(s, slog.New(slog.DiscardHandler))}
+	srv := &http.Server{Handler: rpc.Handler(s, slog.New(slog.DiscardHandler))}
 	go func() { _ = srv.Serve(&cutting{l, broken}) }()
 	t.Cleanup(func() { _ = srv.Close() })
-	c := api.NewClient(path)
+	c := rpc.NewClient(path)
 	t.Cleanup(c.Close)
 	return c
 }
 
 // A client whose connection breaks before the answer asks again, and what it asked is done once.
 func TestBrokenConnection(t *testing.T) {
-	s := &counting{known: map[api.Request][]byte{}}
+	s := &counting{known: map[rpc.Request][]byte{}}
 	e, err := api.AddDevice.Call(context.Background(), answering(t, s, 1), "", api.NewDevice{Name: "a"})
 	if err != nil || e.Keepalive != 1 || s.added != 1 {
 		t.Errorf("%+v, %v, carried out %d times", e, err, s.added)
@@ -152,7 +153,7 @@ func TestBrokenConnection(t *testing.T) {
 
 // A configuration may be larger than what is remembered of a request.
 func TestLargeConfig(t *testing.T) {
-	c := answering(t, &counting{known: map[api.Request][]byte{}}, 0)
+	c := answering(t, &counting{known: map[rpc.Request][]byte{}}, 0)
 	devices := make([]api.ConfigDevice, 10_000)
 	out, err := api.ApplyConfig.Call(context.Background(), c, "", api.ConfigApply{Config: api.Config{Devices: devices}})
 	if err != nil || len(out.Changes) != len(devices) {

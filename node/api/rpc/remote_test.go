@@ -1,4 +1,4 @@
-package api
+package rpc
 
 import (
 	"bytes"
@@ -9,6 +9,8 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"gatemesh/node/api"
 )
 
 // oneLogin is a WebService with one administrator's login, who can add users.
@@ -18,33 +20,33 @@ type oneLogin struct {
 	ended, added bool
 }
 
-func (s *oneLogin) Authenticate(context.Context, string) (Caller, error) {
+func (s *oneLogin) Authenticate(context.Context, string) (api.Caller, error) {
 	if s.ended {
-		return Caller{}, Errorf(Unauthenticated, "", "your login has ended")
+		return api.Caller{}, api.Errorf(api.Unauthenticated, "", "your login has ended")
 	}
-	return Caller{Role: RoleAdmin}, nil
+	return api.Caller{Role: api.RoleAdmin}, nil
 }
 
 func (s *oneLogin) Routes(r *Router) {
-	Serve(r, AddUser, s.AddUser)
+	Serve(r, api.AddUser, s.AddUser)
 	ServeLogins(r, s)
 	ServeOpenID(r, s)
 }
 
-func (s *oneLogin) AddUser(context.Context, string, NewUser) (User, error) {
+func (s *oneLogin) AddUser(context.Context, string, api.NewUser) (api.User, error) {
 	s.added = true
-	return User{}, nil
+	return api.User{}, nil
 }
 
-func (s *oneLogin) BeginOpenID(ctx context.Context) (OpenIDStart, error) {
-	return OpenIDStart{}, ctx.Err()
+func (s *oneLogin) BeginOpenID(ctx context.Context) (api.OpenIDStart, error) {
+	return api.OpenIDStart{}, ctx.Err()
 }
 func (s *oneLogin) CachedAnswer(context.Context, Request) ([]byte, error) { return nil, nil }
 func (s *oneLogin) CacheAnswer(context.Context, Request, []byte) error    { return nil }
 
 func (s *oneLogin) serve(r *http.Request) (status int, logged string) {
 	var log bytes.Buffer
-	h := RemoteHandler(s, func(ctx context.Context, _ Caller) context.Context { return ctx }, slog.New(slog.NewTextHandler(&log, nil)))
+	h := RemoteHandler(s, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.NewTextHandler(&log, nil)))
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, r)
 	return w.Code, log.String()
