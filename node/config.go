@@ -21,7 +21,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/outbound"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn/kernel"
 )
 

@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/kernel"

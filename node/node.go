@@ -42,7 +42,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
@@ -63,7 +63,7 @@ import (
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/session/follow"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
 )

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api/agefile"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 )
 
 // Main is the TestMain of a package that starts whole gateways. It makes the derivation of keys from passwords cheap. The tests

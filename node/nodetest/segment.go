@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"gatemesh/node"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -29,7 +29,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/cli"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 )
 
 // inside is set in the environment of the tests' own network namespace.

@@ -1,7 +1,7 @@
 //go:build lab && !race
 
 // The browser tests have Chromium use the page of the real program, with stock WireGuard clients, in a lab. They need
-// root, what node/lab/labtest and node/internal/admin/directory/directorytest need, and Debian's chromium and zbar-tools:
+// root, what node/lab/labtest and node/internal/directory/directorytest need, and Debian's chromium and zbar-tools:
 //
 //	go test -tags lab ./node/internal/admin                     # one browser test
 //	GATEMESH_TEST=long go test -tags lab ./node/internal/admin  # all browser tests

@@ -14,7 +14,7 @@ import (
 	"github.com/pquerna/otp"
 	"github.com/pquerna/otp/totp"
 
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 )
 
 func TestBrowserLoginLink(t *testing.T) {

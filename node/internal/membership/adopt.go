@@ -23,7 +23,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/membership/datadir"
 )
 

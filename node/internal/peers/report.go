@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 // Report is what a gateway says about itself: the payload of its heartbeats.

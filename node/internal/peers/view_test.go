@@ -14,7 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 )
 
 // configUsers returns the users for a configuration document, or nil if there are none.

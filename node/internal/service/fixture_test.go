@@ -19,7 +19,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
@@ -37,7 +37,7 @@ import (
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )

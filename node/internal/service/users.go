@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/network"
 )
 

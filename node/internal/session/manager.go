@@ -32,7 +32,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
 

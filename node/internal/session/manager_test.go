@@ -23,7 +23,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/core"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 // Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is cleared

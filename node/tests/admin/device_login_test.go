@@ -15,7 +15,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 

@@ -30,7 +30,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/nodetest"
 )

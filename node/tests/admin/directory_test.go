@@ -20,7 +20,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 

@@ -28,7 +28,7 @@ func TestPageRewordsHints(t *testing.T) {
 	code := regexp.MustCompile("`[^`]*`")
 	command, flag := regexp.MustCompile("`gatemesh ([a-z-]+)"), regexp.MustCompile(`--[a-z][a-z0-9-]*`)
 	for _, dir := range []string{
-		"../../../../cluster", "../../service", "../../session", "../access", "../directory", "../../monitor/alert", "../../monitor/alert/notify",
+		"../../../../cluster", "../../service", "../../session", "../../access", "../../directory", "../../monitor/alert", "../../monitor/alert/notify",
 		"../../monitor/doctor", "../../monitor/verdict", "../../problem",
 	} {
 		for _, text := range messagesIn(t, dir) {

@@ -24,7 +24,7 @@ import (
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )

@@ -9,7 +9,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 // connectionCase is the gateways a and b on two hosts of one LAN, which share two virtual addresses and offer one network.

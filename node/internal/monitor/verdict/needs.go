@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/peers"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 // Infrastructure describes what devices depend on besides the gateway that serves them. Its methods are pure.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 func TestDialSchedule(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/peers"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
 

@@ -9,7 +9,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
-	"gatemesh/node/internal/session/vip"
+	"gatemesh/node/internal/vip"
 )
 
 // This file is a model of the mesh: ordered links, heartbeats, the failure detector with its witnesses, and relays. It feeds a real

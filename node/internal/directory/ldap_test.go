@@ -18,7 +18,7 @@ import (
 	"github.com/go-ldap/ldap/v3"
 
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 )
 
 const password = directorytest.Password

@@ -14,7 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 	"gatemesh/node/internal/problem"
 )
 

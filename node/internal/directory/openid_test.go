@@ -18,7 +18,7 @@ import (
 	"github.com/coreos/go-oidc/v3/oidc/oidctest"
 
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/directory/directorytest"
 )
 
 const origin = "https://vpn.lab.test:7443"

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 )
 
 // API tokens, invitations, enrol keys and join tokens each name their [cluster.Parent]. Such a grant works only while the whole

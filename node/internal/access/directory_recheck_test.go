@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 )
 
 // Answers of a provider besides those of package directory.

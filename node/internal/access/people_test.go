@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 )
 
 // wantInOps checks whose owner record has the group ops.

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 )
 
 // A device login unlocks one device that needs a login of its owner. It is a grant of its own, because its lifetime is

@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/directory"
 )
 
 // People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are logged in.
