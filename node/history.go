@@ -18,8 +18,8 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -164,8 +164,8 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	}
 }
 
-// onArrival implements [sessionstats.Config.Migrated].
-func (c *eventRecorder) onArrival(a sessionstats.Migration) {
+// onArrival implements [devices.CollectorConfig.Migrated].
+func (c *eventRecorder) onArrival(a devices.Migration) {
 	c.Record(history.Event{
 		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: int(a.Devices), Gap: a.Gap, Version: a.Version,
 	})

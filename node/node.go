@@ -47,15 +47,13 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
-	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/alert/notify"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/health"
-	"gatemesh/node/internal/monitor/sessionstats"
-	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -84,10 +82,10 @@ type Node struct {
 	membership *membership.Manager
 	sessions   *session.Manager
 	expiry     *expiry.Tracker
-	alarms     *alarm.Monitor
-	stats      *sessionstats.Collector
-	silence    *silence.Monitor
-	assessor   *assessment.Assessor
+	alarms     *devices.AlarmMonitor
+	stats      *devices.Collector
+	silence    *devices.SilenceMonitor
+	assessor   *verdict.Assessor
 	access     *access.Manager
 	service    *service.Service
 	pool       *poolRouter
@@ -614,18 +612,18 @@ func (n *Node) newSessions() {
 		Report:         func(r core.Report) { n.stats.Record(r); n.alarms.Record(r) },
 		TookOver:       func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
-	n.alarms = alarm.New(alarm.Config{
+	n.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{
 		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired, Log: n.log,
 	})
-	n.stats = sessionstats.New(sessionstats.Config{
+	n.stats = devices.NewCollector(devices.CollectorConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Sessions: n.sessions, Alarms: n.alarms.Alarms, Migrated: n.history.onArrival,
 		Now: cfg.Now, Log: n.log,
 	})
-	n.silence = silence.New(silence.Config{
+	n.silence = devices.NewSilenceMonitor(devices.SilenceConfig{
 		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired,
 		Least: func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
 	})
-	n.assessor = assessment.New(n.self, n.store, n.sessions, n.stats)
+	n.assessor = verdict.NewAssessor(n.self, n.store, n.sessions, n.stats)
 }
 
 // openProblems creates the table of problems, with the checks that work from the start.

@@ -21,7 +21,7 @@ import (
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/problem"
 )
 
@@ -180,7 +180,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways := s.store.Gateways()
-	e.Device, e.Backups = s.device(d, nil, sessionstats.Stats{}), backupsOf(f, gateways)
+	e.Device, e.Backups = s.device(d, nil, devices.Stats{}), backupsOf(f, gateways)
 	e.Device.Login = s.loginWithURL(d.Key)
 	e.Text = wgquick.Template(e)
 	return e, nil

@@ -13,7 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
-	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/devices"
 )
 
 const (
@@ -38,7 +38,7 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if err := checkQuery(q, words, order); err != nil {
 		return nil, v, err
 	}
-	stats := s.stats.start(ctx, func(ctx context.Context) sessionstats.Stats { return s.cfg.SessionStats.Stats(ctx) })
+	stats := s.stats.start(ctx, func(ctx context.Context) devices.Stats { return s.cfg.SessionStats.Stats(ctx) })
 	if order == "rate" || order == "loss" || order == "round_trip" { // an old or missing reply would give a wrong order
 		s.stats.await(ctx)
 	}

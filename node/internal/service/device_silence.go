@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/problem"
 )
 
@@ -40,12 +40,12 @@ func (s *Service) checkSilence() (all []api.Check) {
 
 func timeText(at time.Time) string { return at.UTC().Format(time.DateTime + " MST") }
 
-func outageProblem(o silence.Outage, names map[gateway.ID]string) api.Check {
+func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 	subject, scope, hint := "", "", "check the firewall, router and internet connection in front of "
 	switch g := o.Group; {
 	case g.Network.IsValid():
 		subject, scope = g.Network.String(), " from "+g.Network.String()
-		o.Shared.Network, hint = silence.Group{}.Network, "check the power, firewall and internet connection at that location"
+		o.Shared.Network, hint = devices.OutageGroup{}.Network, "check the power, firewall and internet connection at that location"
 	case !g.Gateway.IsZero():
 		subject = gatewayName(g.Gateway, names)
 		scope, o.Shared.Gateway, hint = " at gateway "+subject, gateway.ID{}, hint+subject
@@ -74,14 +74,14 @@ func outageProblem(o silence.Outage, names map[gateway.ID]string) api.Check {
 }
 
 // silentSince returns [api.Device.SilentSince] and the problem that goes with it, or the zero time.
-func silentSince(k cluster.Key, r silence.Report) (since time.Time, mark string) {
+func silentSince(k cluster.Key, r devices.SilenceReport) (since time.Time, mark string) {
 	if since = r.Offline[k]; !since.IsZero() {
 		return since, api.DeviceOffline
 	}
 	return r.OutageOf(k), api.FellSilent
 }
 
-func isSilent(k cluster.Key, r silence.Report) bool {
+func isSilent(k cluster.Key, r devices.SilenceReport) bool {
 	return !cmp.Or(r.Offline[k], r.OutageOf(k)).IsZero()
 }
 

@@ -6,28 +6,28 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/sessionstats"
 )
 
 // totalsPeriod is the period of api.Device.RxBytes and TxBytes.
 const totalsPeriod = 24 * time.Hour
 
 // addTotals sets the RxBytes and TxBytes of devices.
-func (s *Service) addTotals(ctx context.Context, devices []api.Device, stats sessionstats.Stats) {
-	keys := make([]cluster.Key, len(devices))
-	for i, d := range devices {
+func (s *Service) addTotals(ctx context.Context, list []api.Device, stats devices.Stats) {
+	keys := make([]cluster.Key, len(list))
+	for i, d := range list {
 		keys[i], _ = cluster.ParseKey(d.ID) // the ID was made from a key
 	}
 	for i, t := range s.totals(ctx, keys, stats) {
-		devices[i].RxBytes, devices[i].TxBytes = t.Rx, t.Tx
+		list[i].RxBytes, list[i].TxBytes = t.Rx, t.Tx
 	}
 }
 
 // totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes, so they are
 // taken from stats. It gets larger amounts within seconds, and may have them already.
-func (s *Service) totals(ctx context.Context, devices []cluster.Key, stats sessionstats.Stats) []history.Total {
-	all := s.cfg.History.Totals(ctx, devices, s.cfg.Now().Add(-totalsPeriod))
+func (s *Service) totals(ctx context.Context, list []cluster.Key, stats devices.Stats) []history.Total {
+	all := s.cfg.History.Totals(ctx, list, s.cfg.Now().Add(-totalsPeriod))
 	for i, t := range all {
 		rx, tx := stats.Unrecorded(t.Device)
 		all[i].Rx, all[i].Tx = t.Rx+min(rx, history.MaxUnrecorded), t.Tx+min(tx, history.MaxUnrecorded)
@@ -37,7 +37,7 @@ func (s *Service) totals(ctx context.Context, devices []cluster.Key, stats sessi
 
 // trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds old. The map
 // is shared.
-func (s *Service) trafficOfAll(ctx context.Context, stats sessionstats.Stats) (map[cluster.Key]uint64, error) {
+func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[cluster.Key]uint64, error) {
 	return s.traffic.get(ctx, nil, 0, func() (map[cluster.Key]uint64, error) {
 		all := map[cluster.Key]uint64{}
 		for _, t := range s.totals(ctx, s.deviceKeys(), stats) {

@@ -11,8 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/sessionstats"
-	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/vpn"
 )
 
@@ -55,13 +54,13 @@ type deviceView struct {
 	fileSettings
 	names     map[gateway.ID]string
 	keys      cluster.WireGuardKeys
-	stats     sessionstats.Stats
-	silent    silence.Report
+	stats     devices.Stats
+	silent    devices.SilenceReport
 	conflicts map[cluster.Key][]string
 	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
 }
 
-func (s *Service) deviceView(stats sessionstats.Stats, conflicts conflictIndex) (deviceView, error) {
+func (s *Service) deviceView(stats devices.Stats, conflicts conflictIndex) (deviceView, error) {
 	names := s.store.GatewayNames()
 	settings, err := s.fileSettings()
 	keys := s.store.WireGuardKeys()
@@ -225,7 +224,7 @@ func (own ownKeys) check(key cluster.Key) error {
 }
 
 // device returns the API form of a stored device, including its session, but without its totals; see addTotals.
-func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats sessionstats.Stats) api.Device {
+func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
 	out.Watched = d.IsAlwaysOn()

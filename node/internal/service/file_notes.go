@@ -7,7 +7,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/clientkind"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/verdict"
 )
 
 // fileNotes returns [api.Enrolment.Notes] for a device with the file f and the networks own. name is the device's name, or "NAME"
@@ -18,7 +18,7 @@ func (s *Service) fileNotes(settings fileSettings, f cluster.DeviceFile, own []c
 	if g := settings.gateways.byEndpoint(f.Endpoint); !g.Node.IsZero() {
 		entry.Balancer = s.sessions.BalancerOf(g.Node)
 	}
-	if c, atRisk := assessment.OfNewFile(f, entry); atRisk {
+	if c, atRisk := verdict.OfNewFile(f, entry); atRisk {
 		c.Hint = strings.ReplaceAll(c.Hint, "NAME", name)
 		notes = append(notes, c)
 	}
@@ -51,7 +51,7 @@ func (s fileSettings) dnsNotes(f cluster.DeviceFile, own []cluster.BranchNetwork
 }
 
 // entryOf describes what is at a file's endpoint. It leaves Balancer zero.
-func (all fileGateways) entryOf(f cluster.DeviceFile) assessment.Entry {
+func (all fileGateways) entryOf(f cluster.DeviceFile) verdict.Entry {
 	ip, _ := parseEndpoint(f.Endpoint)
 	holders := 0
 	for _, g := range all {
@@ -60,5 +60,5 @@ func (all fileGateways) entryOf(f cluster.DeviceFile) assessment.Entry {
 		}
 	}
 	foreign := all.byEndpoint(f.Endpoint).Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
-	return assessment.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
+	return verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
 }

@@ -24,12 +24,10 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
-	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/sessionstats"
-	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
@@ -99,7 +97,7 @@ type wiring struct {
 	t      *testing.T
 	key    ed25519.PrivateKey
 	net    mesh.Network
-	alarms *alarm.Monitor
+	alarms *devices.AlarmMonitor
 }
 
 func newTestService(t *testing.T, h host) *testService {
@@ -158,15 +156,15 @@ func (w *wiring) newComponents() {
 		Offer: func() (int, bool) { return w.Capacity, false }, Silenced: w.Membership.Silenced, Expired: w.Expiry.HasExpired,
 	})
 	table := w.Sessions.Table()
-	w.alarms = alarm.New(alarm.Config{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
-	w.SessionStats = sessionstats.New(sessionstats.Config{
+	w.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
+	w.SessionStats = devices.NewCollector(devices.CollectorConfig{
 		Self: self, Store: store, Peers: w.Peers, Sessions: w.Sessions, Alarms: w.alarms.Alarms, Now: time.Now, Log: log,
 	})
-	w.Silence = silence.New(silence.Config{
+	w.Silence = devices.NewSilenceMonitor(devices.SilenceConfig{
 		Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired,
 		Least: func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
 	})
-	w.Assessor = assessment.New(self, store, w.Sessions, w.SessionStats)
+	w.Assessor = verdict.NewAssessor(self, store, w.Sessions, w.SessionStats)
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
 	w.Access = access.New(access.Config{
 		Self: self, Store: store, Keys: w.Membership.GossipKeys, Spread: func(context.Context) {}, Dialer: w.Outbound,

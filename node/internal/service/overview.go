@@ -11,7 +11,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/peers"
@@ -131,7 +130,7 @@ func (s *Service) nameOfDevice(k cluster.Key) string {
 
 // deviceNeeds describes the device connections that depend on a single host.
 type deviceNeeds struct {
-	groups    []assessment.Dependency
+	groups    []verdict.Dependency
 	dependent map[cluster.Key]bool
 }
 

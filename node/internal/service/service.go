@@ -25,12 +25,11 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/sessionstats"
-	"gatemesh/node/internal/monitor/silence"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
@@ -49,9 +48,9 @@ type Config struct {
 	Membership   *membership.Manager
 	Peers        *peers.Tracker
 	Sessions     *session.Manager
-	SessionStats *sessionstats.Collector
-	Silence      *silence.Monitor
-	Assessor     *assessment.Assessor
+	SessionStats *devices.Collector
+	Silence      *devices.SilenceMonitor
+	Assessor     *verdict.Assessor
 	Expiry       *expiry.Tracker
 	Events       *Events
 	Virtual      *vip.Keeper
@@ -156,7 +155,7 @@ type Service struct {
 	reportedConflicts cached[conflictIndex]
 	traffic           cached[map[cluster.Key]uint64]
 	busiest           cached[[]api.DeviceTraffic]
-	stats             polled[sessionstats.Stats]
+	stats             polled[devices.Stats]
 	progress          sync.Map // api.Caller.Login to *progress
 	links             sync.Map // gateway.ID to *polled[linkReport]
 }

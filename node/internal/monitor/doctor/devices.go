@@ -7,8 +7,8 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/alarm"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
@@ -36,7 +36,7 @@ func (d *Doctor) checkDevices() []api.Check {
 	return all
 }
 
-func (d *Doctor) usedTwice(a alarm.Alarm) api.Check {
+func (d *Doctor) usedTwice(a devices.Alarm) api.Check {
 	second := vpn.AddrText(a.Addresses[1])
 	if a.Addresses[1].Port() == 0 {
 		second = a.Addresses[1].Addr().String()
@@ -124,7 +124,7 @@ func (d *Doctor) checkDependents() []api.Check {
 	}
 	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
 	if b := d.cfg.Sessions.BalancerOf(d.cfg.Self); b.Address != "" && !b.Checked {
-		hint = assessment.HealthCheckHint
+		hint = verdict.HealthCheckHint
 	}
 	return []api.Check{problem.DevicesDependent.New(count.String(), hint)}
 }

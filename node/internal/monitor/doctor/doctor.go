@@ -18,8 +18,8 @@ import (
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/replication"
-	"gatemesh/node/internal/monitor/alarm"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -37,8 +37,8 @@ type Config struct {
 	Store      *cluster.Store
 	Membership *membership.Manager
 	Sessions   *session.Manager
-	Alarms     *alarm.Monitor
-	Assessor   *assessment.Assessor
+	Alarms     *devices.AlarmMonitor
+	Assessor   *verdict.Assessor
 	Expiry     *expiry.Tracker
 	Virtual    *vip.Keeper
 	Data       string // the data directory

@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/assessment"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
@@ -194,7 +194,7 @@ func (d *Doctor) checkBalancer() []api.Check {
 		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers", b.Address, cluster.SettingLoadBalancer)
 	} else if !b.Checked {
 		c = problem.BalancerUnchecked.New(fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
-			assessment.HealthCheckHint)
+			verdict.HealthCheckHint)
 	}
 	return []api.Check{c}
 }

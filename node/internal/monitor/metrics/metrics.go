@@ -17,8 +17,8 @@ import (
 	"github.com/prometheus/common/expfmt"
 
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/health"
-	"gatemesh/node/internal/monitor/sessionstats"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
@@ -135,7 +135,7 @@ type Snapshot struct {
 	Virtual     map[string]bool   // by virtual address: whether this gateway holds it
 
 	Engine   vpn.Stats
-	Sessions sessionstats.Counters
+	Sessions devices.Counters
 	DNS      dns.Counters
 	Store    Store
 	Alerts   Alerts
@@ -324,7 +324,7 @@ func (out sink) handshakes(s vpn.Stats) {
 	out.counter("under_load_seconds_total", "Time during which handshake load was so high that unknown addresses needed a cookie.")(s.UnderLoad.Seconds())
 }
 
-func (out sink) sessions(c sessionstats.Counters) {
+func (out sink) sessions(c devices.Counters) {
 	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
 		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
 	})
@@ -337,7 +337,7 @@ func (out sink) sessions(c sessionstats.Counters) {
 	out.count("abandoned_takeovers_total", "Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
 
 	buckets := map[float64]uint64{}
-	for i, bound := range sessionstats.GapBounds {
+	for i, bound := range devices.GapBounds {
 		buckets[bound.Seconds()] = c.Gaps[i]
 	}
 	gap := describe("failover_gap_seconds", "Time from a failed gateway's last heartbeat until this gateway served the device, per device.")

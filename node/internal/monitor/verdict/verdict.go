@@ -1,4 +1,7 @@
-// Package verdict answers whether the cluster can lose any one gateway. It does no I/O.
+// Package verdict tells an administrator what the failure of a gateway would do.
+//
+// An [Assessor] answers that for each device, and explains why a drain has left devices behind. [Assess] answers, without I/O,
+// whether the cluster can lose any one gateway.
 package verdict
 
 import (
@@ -11,7 +14,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/assessment"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
@@ -22,7 +24,7 @@ type Cluster struct {
 	Self    string            // name of the evaluating gateway
 	Living  []session.Gateway // including the evaluating gateway
 	Absent  []peers.Gateway   // the other members, with their names
-	Devices []assessment.Dependency
+	Devices []Dependency
 	Infrastructure
 
 	GatewayName func(gateway.ID) string

@@ -1,4 +1,4 @@
-package assessment
+package verdict
 
 import (
 	"cmp"
@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 )
@@ -60,7 +60,7 @@ const (
 )
 
 // applies reports whether device k is at risk. stats must come from its owner.
-func (r risk) applies(k cluster.Key, stats sessionstats.Stats) bool {
+func (r risk) applies(k cluster.Key, stats devices.Stats) bool {
 	silent, _ := stats.Silent(k)
 	return r == atRisk || (r == riskIfActive && !silent)
 }
@@ -150,7 +150,7 @@ func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gatewa
 // queries of other gateways.
 func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 	now := a.store.Now()
-	for _, d := range a.dependencies(ctx, a.gatewayOutage(), func(row placement.Session) bool { return sessionstats.HasKeys(row, now) }) {
+	for _, d := range a.dependencies(ctx, a.gatewayOutage(), func(row placement.Session) bool { return devices.HasKeys(row, now) }) {
 		if d.Uncertain {
 			uncertain += len(d.Devices)
 		} else {
@@ -164,7 +164,7 @@ func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 func (a *Assessor) CertainDependents() (n int) {
 	o, now := a.gatewayOutage(), a.store.Now()
 	for row := range a.sessions.Table().Owned() {
-		if p, r := a.riskOf(row, a.sessions.Outlook(row), o); r == atRisk && p.outcome == api.CutOff && sessionstats.HasKeys(row, now) {
+		if p, r := a.riskOf(row, a.sessions.Outlook(row), o); r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {
 			n++
 		}
 	}

@@ -1,6 +1,4 @@
-// Package assessment tells an administrator what the failure of a gateway would do to each device, and why a drain has left
-// devices behind.
-package assessment
+package verdict
 
 import (
 	"cmp"
@@ -13,7 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/clientkind"
-	"gatemesh/node/internal/monitor/sessionstats"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/vpn"
@@ -24,11 +22,11 @@ type Assessor struct {
 	self     gateway.ID
 	store    *cluster.Store
 	sessions *session.Manager
-	stats    *sessionstats.Collector
+	stats    *devices.Collector
 }
 
-// New returns the Assessor of gateway self.
-func New(self gateway.ID, store *cluster.Store, sessions *session.Manager, stats *sessionstats.Collector) *Assessor {
+// NewAssessor returns the Assessor of gateway self.
+func NewAssessor(self gateway.ID, store *cluster.Store, sessions *session.Manager, stats *devices.Collector) *Assessor {
 	return &Assessor{self, store, sessions, stats}
 }
 
@@ -169,7 +167,7 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 
 // UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but lacks a
 // NAT mapping for a live backup gateway in f. A firewall that blocks the backup peer has the same effect.
-func (a *Assessor) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats sessionstats.Stats) bool {
+func (a *Assessor) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats devices.Stats) bool {
 	if !f.Renewed || f.Client != nil {
 		return false
 	}
@@ -184,7 +182,7 @@ func (a *Assessor) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats ses
 
 // Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. The
 // name function maps a gateway's ID to its name.
-func (a *Assessor) Reach(k cluster.Key, stats sessionstats.Stats, name func(gateway.ID) string) *api.Reach {
+func (a *Assessor) Reach(k cluster.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
 	row, owned := a.sessions.Table().Owner(k)
 	if !owned {
 		return nil

@@ -1,4 +1,4 @@
-package alarm
+package devices
 
 import (
 	"net/netip"

@@ -1,4 +1,4 @@
-package silence
+package devices
 
 import (
 	"fmt"
@@ -17,8 +17,8 @@ const least = 5
 
 var monday = time.Date(2030, 1, 7, 0, 0, 0, 0, time.UTC)
 
-func place(gw, network int) Group {
-	return Group{
+func place(gw, network int) OutageGroup {
+	return OutageGroup{
 		Site: fmt.Sprint("s", (gw+1)/2), Gateway: gateway.ID{byte(gw)},
 		Network: sourceNetwork(netip.AddrFrom4([4]byte{10, byte(network >> 8), byte(network), 1})),
 	}
@@ -33,9 +33,9 @@ type crowd struct {
 func sightingsOf(crowds ...crowd) (all []sighting) {
 	for _, c := range crowds {
 		for i := range c.n {
-			s := sighting{device: cluster.Key{byte(len(all)), byte(len(all) >> 8)}, Group: place(c.gateway, c.network)}
+			s := sighting{device: cluster.Key{byte(len(all)), byte(len(all) >> 8)}, OutageGroup: place(c.gateway, c.network)}
 			if c.network == 0 {
-				s.Group = place(c.gateway, 1000+len(all))
+				s.OutageGroup = place(c.gateway, 1000+len(all))
 			}
 			if c.ago != 0 {
 				s.silent = monday.Add(-c.ago - c.spread*time.Duration(i)/time.Duration(c.n))
@@ -50,26 +50,26 @@ func TestFind(t *testing.T) {
 	const s, m = time.Second, time.Minute
 	for name, tt := range map[string]struct {
 		crowds []crowd
-		want   []Group
+		want   []OutageGroup
 	}{
-		"all":                    {[]crowd{{3, 1, 0, m, 25 * s}, {3, 3, 0, m, 25 * s}}, []Group{{}}},
-		"all, reported once":     {[]crowd{{30, 1, 1, m, 25 * s}, {30, 3, 2, m, 25 * s}}, []Group{{}}},
+		"all":                    {[]crowd{{3, 1, 0, m, 25 * s}, {3, 3, 0, m, 25 * s}}, []OutageGroup{{}}},
+		"all, reported once":     {[]crowd{{30, 1, 1, m, 25 * s}, {30, 3, 2, m, 25 * s}}, []OutageGroup{{}}},
 		"too few":                {[]crowd{{4, 1, 0, m, 25 * s}}, nil},
 		"one lost keepalive":     {[]crowd{{30, 1, 0, 45 * s, 5 * s}}, nil},
-		"a site":                 {[]crowd{{9, 1, 0, m, 25 * s}, {9, 2, 0, m, 25 * s}, {50, 3, 0, 0, 0}}, []Group{{Site: "s1"}}},
-		"a gateway":              {[]crowd{{9, 1, 0, m, 25 * s}, {50, 2, 0, 0, 0}}, []Group{{Gateway: gateway.ID{1}}}},
-		"a network":              {[]crowd{{10, 1, 7, m, 25 * s}, {50, 1, 0, 0, 0}}, []Group{{Network: place(1, 7).Network}}},
+		"a site":                 {[]crowd{{9, 1, 0, m, 25 * s}, {9, 2, 0, m, 25 * s}, {50, 3, 0, 0, 0}}, []OutageGroup{{Site: "s1"}}},
+		"a gateway":              {[]crowd{{9, 1, 0, m, 25 * s}, {50, 2, 0, 0, 0}}, []OutageGroup{{Gateway: gateway.ID{1}}}},
+		"a network":              {[]crowd{{10, 1, 7, m, 25 * s}, {50, 1, 0, 0, 0}}, []OutageGroup{{Network: place(1, 7).Network}}},
 		"a small shop closes":    {[]crowd{{9, 1, 7, m, 25 * s}, {50, 1, 0, 0, 0}}, nil},
 		"a meeting ends":         {[]crowd{{20, 1, 1, m, 25 * s}, {20, 1, 1, 0, 0}}, nil},
 		"the last people leave":  {[]crowd{{6, 1, 1, m, 25 * s}, {10, 1, 1, 3 * m, 8 * m}}, nil},
-		"the late shift":         {[]crowd{{6, 1, 1, m, 25 * s}, {200, 1, 1, 60 * m, 60 * m}}, []Group{{}}},
-		"the sessions have gone": {[]crowd{{30, 1, 0, 600 * m, 25 * s}}, []Group{{}}},
+		"the late shift":         {[]crowd{{6, 1, 1, m, 25 * s}, {200, 1, 1, 60 * m, 60 * m}}, []OutageGroup{{}}},
+		"the sessions have gone": {[]crowd{{30, 1, 0, 600 * m, 25 * s}}, []OutageGroup{{}}},
 		"half are back":          {[]crowd{{15, 1, 0, 5 * m, 25 * s}, {15, 1, 0, 0, 0}}, nil},
 		"gone for good":          {[]crowd{{30, 1, 0, outageLife + m, 25 * s}}, nil},
 	} {
 		var f finder
 		f.find(sightingsOf(tt.crowds...), least, monday)
-		var got []Group
+		var got []OutageGroup
 		for _, o := range f.outages {
 			got = append(got, o.Group)
 		}
@@ -99,11 +99,11 @@ type worker struct {
 func newOffice(r *rand.Rand) (all []worker) {
 	minutes := func(m float64) time.Duration { return time.Duration(m * float64(time.Minute)) }
 	for i := range 420 {
-		w := worker{sighting: sighting{device: cluster.Key{byte(i), byte(i >> 8)}, Group: place(1+r.IntN(3), 1+i/200)}}
+		w := worker{sighting: sighting{device: cluster.Key{byte(i), byte(i >> 8)}, OutageGroup: place(1+r.IntN(3), 1+i/200)}}
 		days, begin, end := 5, func() float64 { return 510 + 30*r.NormFloat64() }, func() float64 { return 1020 + 30*r.NormFloat64() }
 		switch {
 		case i >= 300:
-			w.Group, days, end = place(1+r.IntN(3), 10+i%20), 6, func() float64 { return 1200 + 3*r.ExpFloat64() }
+			w.OutageGroup, days, end = place(1+r.IntN(3), 10+i%20), 6, func() float64 { return 1200 + 3*r.ExpFloat64() }
 		case i >= 200:
 			end = func() float64 { return 960 + 2*r.ExpFloat64() }
 		}

@@ -1,9 +1,4 @@
-// Package silence finds the devices that should be heard and are not: a device that is always on, and many devices that fall silent
-// together.
-//
-// The owner of a device records in the session table when the device has fallen silent. So every gateway draws the same conclusions
-// without asking the other gateways.
-package silence
+package devices
 
 import (
 	"cmp"
@@ -30,8 +25,8 @@ const (
 	reviewInterval = time.Minute
 )
 
-// Config is what a Monitor needs. All fields are required.
-type Config struct {
+// SilenceConfig is what a SilenceMonitor needs. All fields are required.
+type SilenceConfig struct {
 	Self    gateway.ID
 	Store   *cluster.Store
 	Table   *placement.Table
@@ -41,16 +36,16 @@ type Config struct {
 	Least func() (int, bool)
 }
 
-// Engine tells when devices were heard, as [vpn.Engine] does.
-type Engine interface {
+// SilenceEngine tells when devices were heard, as [vpn.Engine] does.
+type SilenceEngine interface {
 	Silences(least time.Duration) map[vpn.Key]time.Duration
 	Activity(vpn.Key) vpn.Activity
 	Renew(vpn.Key)
 }
 
-// Monitor watches the devices of the whole cluster. It is safe for concurrent use.
-type Monitor struct {
-	cfg     Config
+// SilenceMonitor watches the devices of the whole cluster. It is safe for concurrent use.
+type SilenceMonitor struct {
+	cfg     SilenceConfig
 	changed chan struct{} // capacity 1: devices have changed
 
 	mu      sync.Mutex                // guards the fields below, whose values are replaced but never modified
@@ -62,16 +57,16 @@ type Monitor struct {
 	expires   time.Time // of finder.outages
 }
 
-// New returns a Monitor, which reports nothing before Run.
-func New(cfg Config) *Monitor {
-	m := &Monitor{cfg: cfg, changed: make(chan struct{}, 1)}
+// NewSilenceMonitor returns a SilenceMonitor, which reports nothing before Run.
+func NewSilenceMonitor(cfg SilenceConfig) *SilenceMonitor {
+	m := &SilenceMonitor{cfg: cfg, changed: make(chan struct{}, 1)}
 	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("device"), m.changed)
 	loop.Wake(m.changed)
 	return m
 }
 
 // Run watches until ctx ends, then returns nil.
-func (m *Monitor) Run(ctx context.Context, engine Engine) error {
+func (m *SilenceMonitor) Run(ctx context.Context, engine SilenceEngine) error {
 	var silent map[vpn.Key]time.Duration
 	for reviewed := time.Now(); loop.Wait(ctx, nil, loop.After(loop.Period)); {
 		silent = m.record(engine, silent)
@@ -86,7 +81,7 @@ func (m *Monitor) Run(ctx context.Context, engine Engine) error {
 
 // record writes the silences of this gateway's devices to the session table, and returns them for the next call. It starts a handshake
 // with each silent device that is always on, because that device may merely send no keepalives.
-func (m *Monitor) record(engine Engine, before map[vpn.Key]time.Duration) map[vpn.Key]time.Duration {
+func (m *SilenceMonitor) record(engine SilenceEngine, before map[vpn.Key]time.Duration) map[vpn.Key]time.Duration {
 	silent, now := engine.Silences(recordAfter), m.cfg.Store.Now()
 	for k := range before {
 		if _, still := silent[k]; !still && engine.Activity(k).Silence < recordAfter { // otherwise the session has ended
@@ -106,7 +101,7 @@ func (m *Monitor) record(engine Engine, before map[vpn.Key]time.Duration) map[vp
 }
 
 // noteAbsences finds the devices that are always on and that no live gateway serves. No gateway records the silence of such a device.
-func (m *Monitor) noteAbsences() {
+func (m *SilenceMonitor) noteAbsences() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	select {
@@ -128,30 +123,32 @@ func (m *Monitor) noteAbsences() {
 	m.absent = absent
 }
 
-func (m *Monitor) admits(d *cluster.DeviceRecord) bool { return d.Enabled && !m.cfg.Expired(d.Device) }
+func (m *SilenceMonitor) admits(d *cluster.DeviceRecord) bool {
+	return d.Enabled && !m.cfg.Expired(d.Device)
+}
 
 // serves reports whether the owner of a row is alive and has the session.
-func (m *Monitor) serves(row placement.Session) bool {
+func (m *SilenceMonitor) serves(row placement.Session) bool {
 	return !row.Released && (row.Owner == m.cfg.Self || m.cfg.Peers.Of(row.Owner).Alive())
 }
 
 // Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or expired. They
 // are sorted by name. The caller owns the slice.
-func (m *Monitor) Watched() []*cluster.DeviceRecord {
+func (m *SilenceMonitor) Watched() []*cluster.DeviceRecord {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(m.watched), func(d *cluster.DeviceRecord) bool { return !m.admits(d) })
 }
 
-// Report says which devices are missing. Its contents are shared, and must not be modified.
-type Report struct {
+// SilenceReport says which devices are missing. Its contents are shared, and must not be modified.
+type SilenceReport struct {
 	Outages []Outage
 	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never connected.
 	Offline map[cluster.Key]time.Time
 }
 
 // OutageOf returns the time at which a device fell silent in an outage, or the zero time.
-func (r Report) OutageOf(k cluster.Key) time.Time {
+func (r SilenceReport) OutageOf(k cluster.Key) time.Time {
 	for _, o := range r.Outages {
 		if at, is := o.Devices[k]; is {
 			return at
@@ -161,8 +158,8 @@ func (r Report) OutageOf(k cluster.Key) time.Time {
 }
 
 // Report returns the present state.
-func (m *Monitor) Report() Report {
-	r, now := Report{Outages: m.Outages(), Offline: map[cluster.Key]time.Time{}}, m.cfg.Store.Now()
+func (m *SilenceMonitor) Report() SilenceReport {
+	r, now := SilenceReport{Outages: m.Outages(), Offline: map[cluster.Key]time.Time{}}, m.cfg.Store.Now()
 	m.mu.Lock()
 	absent := m.absent
 	m.mu.Unlock()
@@ -185,7 +182,7 @@ func (m *Monitor) Report() Report {
 }
 
 // Outages returns the present outages, which must not be modified. The search reads every device, so its result is cached.
-func (m *Monitor) Outages() []Outage {
+func (m *SilenceMonitor) Outages() []Outage {
 	m.searching.Lock()
 	defer m.searching.Unlock()
 	if begin := time.Now(); !begin.Before(m.expires) {
@@ -200,7 +197,7 @@ func (m *Monitor) Outages() []Outage {
 }
 
 // sightings returns the devices that are connected or have fallen silent.
-func (m *Monitor) sightings() (all []sighting) {
+func (m *SilenceMonitor) sightings() (all []sighting) {
 	for _, d := range m.cfg.Store.Devices() {
 		row, known := m.cfg.Table.LastHeard(d.Key)
 		if !known || (row.Silent.IsZero() && !m.serves(row)) || !m.admits(d) {
@@ -209,7 +206,7 @@ func (m *Monitor) sightings() (all []sighting) {
 		if d.Keepalive != 0 && !d.IsAlwaysOn() { // the gateway's keepalives may keep the device from sending its own
 			continue
 		}
-		all = append(all, sighting{d.Key, row.Silent, Group{Gateway: row.Entry(), Network: sourceNetwork(row.Endpoint.Addr())}})
+		all = append(all, sighting{d.Key, row.Silent, OutageGroup{Gateway: row.Entry(), Network: sourceNetwork(row.Endpoint.Addr())}})
 	}
 	if !slices.ContainsFunc(all, func(s sighting) bool { return !s.silent.IsZero() }) {
 		return nil

@@ -1,4 +1,4 @@
-package sessionstats
+package devices
 
 import (
 	"cmp"
@@ -46,7 +46,7 @@ type Migration struct {
 	Version uint64        `cbor:"7,keyasint"` // grows with each change
 
 	heard    time.Time // the source gateway's last heartbeat, by the monotonic clock; zero if unknown
-	reported uint64    // the Version last passed to Config.Migrated
+	reported uint64    // the Version last passed to CollectorConfig.Migrated
 	tallied  bool      // Counters includes at least one device of this migration
 }
 
@@ -251,7 +251,7 @@ func (c *Collector) Run(ctx context.Context) error {
 	return nil
 }
 
-// reportMigrations calls Config.Migrated for each changed migration to this gateway.
+// reportMigrations calls CollectorConfig.Migrated for each changed migration to this gateway.
 func (c *Collector) reportMigrations() {
 	c.moves.mu.Lock()
 	defer c.moves.mu.Unlock()

@@ -1,4 +1,4 @@
-package silence
+package devices
 
 import (
 	"cmp"
@@ -27,20 +27,20 @@ const (
 	outageLife = 24 * time.Hour
 )
 
-// Group is what devices have in common. A field is zero if the devices differ in it.
-type Group struct {
+// OutageGroup is what devices have in common. A field is zero if the devices differ in it.
+type OutageGroup struct {
 	Site    string       // of Gateway
 	Gateway gateway.ID   // the entry gateway
 	Network netip.Prefix // that the devices connect from
 }
 
-func (g Group) compare(o Group) int {
+func (g OutageGroup) compare(o OutageGroup) int {
 	return cmp.Or(g.Network.Addr().Compare(o.Network.Addr()), g.Gateway.Compare(o.Gateway), cmp.Compare(g.Site, o.Site))
 }
 
 // common returns the fields in which two groups agree.
-func (g Group) common(o Group) Group {
-	return Group{ifEqual(g.Site, o.Site), ifEqual(g.Gateway, o.Gateway), ifEqual(g.Network, o.Network)}
+func (g OutageGroup) common(o OutageGroup) OutageGroup {
+	return OutageGroup{ifEqual(g.Site, o.Site), ifEqual(g.Gateway, o.Gateway), ifEqual(g.Network, o.Network)}
 }
 
 func ifEqual[T comparable](a, b T) (both T) {
@@ -62,8 +62,8 @@ func sourceNetwork(a netip.Addr) netip.Prefix {
 
 // Outage is many devices that have fallen silent together.
 type Outage struct {
-	Group   Group                     // has at most one field set; the zero Group is the whole cluster
-	Shared  Group                     // all that Devices have in common
+	Group   OutageGroup               // has at most one field set; the zero value is the whole cluster
+	Shared  OutageGroup               // all that Devices have in common
 	At      time.Time                 // when the last of Devices was last heard
 	Devices map[cluster.Key]time.Time // when each device was last heard
 	Of      int                       // the devices of Group that were connected then, or have connected since
@@ -73,7 +73,7 @@ type Outage struct {
 type sighting struct {
 	device cluster.Key
 	silent time.Time // zero: the device is still heard
-	Group
+	OutageGroup
 }
 
 // finder finds outages. The zero value has not searched yet.
@@ -85,22 +85,22 @@ type finder struct {
 // find replaces f.outages. It reorders the sightings. An outage has at least the given number of devices.
 func (f *finder) find(all []sighting, least int, now time.Time) {
 	slices.SortFunc(all, func(a, b sighting) int { return a.silent.Compare(b.silent) })
-	groups := map[Group][]*sighting{}
+	groups := map[OutageGroup][]*sighting{}
 	for i := range all {
 		s := &all[i]
 		if !s.silent.IsZero() && now.Sub(s.silent) > outageLife+leadTime+burstTime {
 			continue
 		}
-		groups[Group{}] = append(groups[Group{}], s)
-		for _, g := range [...]Group{{Site: s.Site}, {Gateway: s.Gateway}, {Network: s.Network}} {
-			if g != (Group{}) {
+		groups[OutageGroup{}] = append(groups[OutageGroup{}], s)
+		for _, g := range [...]OutageGroup{{Site: s.Site}, {Gateway: s.Gateway}, {Network: s.Network}} {
+			if g != (OutageGroup{}) {
 				groups[g] = append(groups[g], s)
 			}
 		}
 	}
-	maps.DeleteFunc(groups, func(_ Group, members []*sighting) bool { return len(members) < least })
+	maps.DeleteFunc(groups, func(_ OutageGroup, members []*sighting) bool { return len(members) < least })
 	var found []Outage
-	for _, g := range slices.SortedFunc(maps.Keys(groups), Group.compare) { // the cluster, sites, gateways, networks
+	for _, g := range slices.SortedFunc(maps.Keys(groups), OutageGroup.compare) { // the cluster, sites, gateways, networks
 		need := least
 		if g.Network.IsValid() {
 			need *= networkFactor
@@ -115,9 +115,9 @@ func (f *finder) find(all []sighting, least int, now time.Time) {
 
 // isCurrent reports whether a burst is new, or was an outage at the last search. An old burst must not become an outage merely because
 // the other devices of its group have moved to another gateway or network.
-func (f *finder) isCurrent(g Group, at time.Time) bool {
+func (f *finder) isCurrent(g OutageGroup, at time.Time) bool {
 	return at.After(f.searched.Add(-2*reportAfter)) || slices.ContainsFunc(f.outages, func(o Outage) bool {
-		return o.At.Sub(at).Abs() <= burstTime && (o.Group == g || o.Group == Group{})
+		return o.At.Sub(at).Abs() <= burstTime && (o.Group == g || o.Group == OutageGroup{})
 	})
 }
 
@@ -158,9 +158,9 @@ func burst(members []*sighting, least int, now time.Time) (Outage, bool) {
 	if best == nil {
 		return Outage{}, false
 	}
-	o := Outage{Shared: best[0].Group, Devices: make(map[cluster.Key]time.Time, len(best)), Of: of}
+	o := Outage{Shared: best[0].OutageGroup, Devices: make(map[cluster.Key]time.Time, len(best)), Of: of}
 	for _, s := range best {
-		o.Shared, o.At, o.Devices[s.device] = o.Shared.common(s.Group), s.silent, s.silent
+		o.Shared, o.At, o.Devices[s.device] = o.Shared.common(s.OutageGroup), s.silent, s.silent
 	}
 	return o, true
 }

@@ -1,4 +1,4 @@
-package sessionstats
+package devices
 
 import (
 	"encoding/json"
@@ -53,7 +53,7 @@ func FuzzTransitions(f *testing.F) {
 }
 
 func TestDescribeTransition(t *testing.T) {
-	c, b := &Collector{cfg: Config{Self: gateway.ID{'a'}}}, gateway.ID{'b'}
+	c, b := &Collector{cfg: CollectorConfig{Self: gateway.ID{'a'}}}, gateway.ID{'b'}
 	for _, test := range []struct {
 		core.Transition
 		reason, proxy string

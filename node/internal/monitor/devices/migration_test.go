@@ -1,4 +1,4 @@
-package sessionstats
+package devices
 
 import (
 	"encoding/json"

@@ -1,6 +1,4 @@
-// Package alarm detects the problems of devices that only an administrator can solve: a clock that went back, a key that two
-// machines use, a misread configuration file, and a load balancer that forgets flows.
-package alarm
+package devices
 
 import (
 	"cmp"
@@ -85,8 +83,8 @@ func shrunk[K comparable, V any](m map[K]V) map[K]V {
 	return maps.Collect(maps.All(m))
 }
 
-// Config is what a Monitor needs. All fields are required.
-type Config struct {
+// AlarmConfig is what an AlarmMonitor needs. All fields are required.
+type AlarmConfig struct {
 	Self    gateway.ID
 	Store   *cluster.Store
 	Table   *placement.Table
@@ -95,24 +93,24 @@ type Config struct {
 	Log     *slog.Logger
 }
 
-// Monitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call Attach and Run.
-type Monitor struct {
-	cfg      Config
+// AlarmMonitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call Attach and Run.
+type AlarmMonitor struct {
+	cfg      AlarmConfig
 	engine   *vpn.Engine
 	mesh     *mesh.Mesh
 	symptoms symptoms
 	alarms   alarms
 }
 
-// New returns a Monitor without alarms.
-func New(cfg Config) *Monitor {
-	return &Monitor{cfg: cfg, symptoms: symptoms{
+// NewAlarmMonitor returns an AlarmMonitor without alarms.
+func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
+	return &AlarmMonitor{cfg: cfg, symptoms: symptoms{
 		refusals: map[cluster.Key]refusals{}, alternation: map[cluster.Key]alternation{}, portChanges: map[cluster.Key]portChange{},
 	}}
 }
 
-// Attach connects the Monitor to the engine and the mesh, before either runs.
-func (m *Monitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
+// Attach connects the AlarmMonitor to the engine and the mesh, before either runs.
+func (m *AlarmMonitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
 	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
@@ -124,7 +122,7 @@ func (m *Monitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 }
 
 // Run ends alarms and forgets old symptoms until ctx ends, then returns nil.
-func (m *Monitor) Run(ctx context.Context) error {
+func (m *AlarmMonitor) Run(ctx context.Context) error {
 	for expire := loop.After(time.Minute); ; {
 		select {
 		case <-ctx.Done():
@@ -139,7 +137,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 }
 
 // Record looks for symptoms in a report of the session core.
-func (m *Monitor) Record(r core.Report) {
+func (m *AlarmMonitor) Record(r core.Report) {
 	switch r := r.(type) {
 	case core.Confirmed:
 		m.watchAlternation(placement.Session(r))
@@ -158,7 +156,7 @@ type alarms struct {
 }
 
 // OnStale is the engine's [vpn.StaleFunc].
-func (m *Monitor) OnStale(d vpn.Device, clock time.Time) {
+func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 	if clock.Equal(vpn.TimeOf(d.Received)) { // a duplicate: `gatemesh connect` sends each initiation to several gateways
 		return
 	}
@@ -180,7 +178,7 @@ func (m *Monitor) OnStale(d vpn.Device, clock time.Time) {
 
 // announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from raising an
 // alarm for a connected device.
-func (m *Monitor) announceIfSilent(a Alarm) {
+func (m *AlarmMonitor) announceIfSilent(a Alarm) {
 	if m.engine.Activity(a.Device).Silence > lockoutSilence {
 		m.announceAlarm(a)
 	}
@@ -188,7 +186,7 @@ func (m *Monitor) announceIfSilent(a Alarm) {
 
 // watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The third address
 // change raises the alarm. Only the owner in that row announces it, because the other gateways may have missed a row.
-func (m *Monitor) watchAlternation(row placement.Session) {
+func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Lock()
 	t := m.symptoms.alternation[row.Device]
 	twice := t.observe(row, time.Now())
@@ -202,21 +200,21 @@ func (m *Monitor) watchAlternation(row placement.Session) {
 }
 
 // ReportTwin announces that a second machine has the identity of a connected device. The argument from is that machine's IP:PORT.
-func (m *Monitor) ReportTwin(device cluster.Key, from string) {
+func (m *AlarmMonitor) ReportTwin(device cluster.Key, from string) {
 	row, _ := m.cfg.Table.Owner(device)
 	other, _ := netip.ParseAddrPort(from)               // a TCP address
 	other = netip.AddrPortFrom(other.Addr().Unmap(), 0) // each request has another port
 	m.announceAlarm(Alarm{Device: device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{row.Endpoint, other}})
 }
 
-func (m *Monitor) announceAlarm(a Alarm) {
+func (m *AlarmMonitor) announceAlarm(a Alarm) {
 	m.raiseAlarm(a)
 	for _, member := range m.cfg.Peers.View().Linked() {
 		m.sendAlarm(member.ID, kindAlarm, a)
 	}
 }
 
-func (m *Monitor) sendAlarm(to gateway.ID, kind mesh.Message[Alarm], a Alarm) {
+func (m *AlarmMonitor) sendAlarm(to gateway.ID, kind mesh.Message[Alarm], a Alarm) {
 	if err := kind.Send(m.mesh, to, a); err != nil {
 		m.cfg.Log.Debug("device alarm not sent", "to", to, "err", err)
 	}
@@ -227,7 +225,7 @@ func alarmHandler(f func(Alarm)) func(gateway.ID, Alarm) error {
 }
 
 // raiseAlarm starts or prolongs an alarm at this gateway.
-func (m *Monitor) raiseAlarm(a Alarm) {
+func (m *AlarmMonitor) raiseAlarm(a Alarm) {
 	a.until = time.Now().Add(alarmLife[a.Problem])
 	if !m.refreshAlarm(&a) {
 		return
@@ -249,7 +247,7 @@ func (m *Monitor) raiseAlarm(a Alarm) {
 }
 
 // refreshAlarm sets the device's name in a and reports whether the alarm still applies.
-func (m *Monitor) refreshAlarm(a *Alarm) bool {
+func (m *AlarmMonitor) refreshAlarm(a *Alarm) bool {
 	d, err := m.cfg.Store.Device(a.Device)
 	if err != nil || !d.Enabled || m.cfg.Expired(d) || time.Now().After(a.until) {
 		return false
@@ -261,7 +259,7 @@ func (m *Monitor) refreshAlarm(a *Alarm) bool {
 }
 
 // endAlarms removes the alarms whose cause is gone.
-func (m *Monitor) endAlarms() {
+func (m *AlarmMonitor) endAlarms() {
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
 	rest := m.alarms.raised[:0]
@@ -276,7 +274,7 @@ func (m *Monitor) endAlarms() {
 }
 
 // Alarms returns up to 1,024 alarms of the whole cluster, sorted by device name. The caller owns the slice.
-func (m *Monitor) Alarms() []Alarm {
+func (m *AlarmMonitor) Alarms() []Alarm {
 	m.endAlarms()
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
@@ -378,7 +376,7 @@ func (s *symptoms) forgetPort(k cluster.Key) {
 
 // ForgottenFlows counts this gateway's devices whose keepalives each come from a new source port. It also returns the source
 // addresses, sorted.
-func (m *Monitor) ForgottenFlows() (devices int, sources []netip.Addr) {
+func (m *AlarmMonitor) ForgottenFlows() (devices int, sources []netip.Addr) {
 	s := &m.symptoms
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,6 +1,4 @@
-// Package sessionstats answers questions about the sessions of the whole cluster: which devices are connected, their traffic, their
-// last transitions, and which devices have moved between gateways. Nothing in the protocol depends on it.
-package sessionstats
+package devices
 
 import (
 	"bytes"
@@ -19,20 +17,19 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/alarm"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/vpn"
 )
 
-// Config is what a Collector needs. All fields are required.
-type Config struct {
+// CollectorConfig is what a Collector needs. All fields are required.
+type CollectorConfig struct {
 	Self     gateway.ID
 	Store    *cluster.Store
 	Peers    *peers.Tracker
 	Sessions *session.Manager
-	Alarms   func() []alarm.Alarm
+	Alarms   func() []Alarm
 	Migrated func(Migration)  // called when a migration to this gateway changes; must not block
 	Now      func() time.Time // the wall clock
 	Log      *slog.Logger
@@ -40,15 +37,15 @@ type Config struct {
 
 // Collector gathers the statistics. Create it with New, pass it the core's reports and the mesh's events, and call Attach and Run.
 type Collector struct {
-	cfg    Config
+	cfg    CollectorConfig
 	table  *placement.Table
 	engine *vpn.Engine
 	mesh   *mesh.Mesh
 	moves  *migrationLog
 }
 
-// New returns a Collector that has counted nothing.
-func New(cfg Config) *Collector {
+// NewCollector returns a Collector that has counted nothing.
+func NewCollector(cfg CollectorConfig) *Collector {
 	return &Collector{cfg: cfg, table: cfg.Sessions.Table(), moves: newMigrationLog(cfg.Self, cfg.Now)}
 }
 
@@ -186,8 +183,8 @@ func (c *Collector) routeLives(row placement.Session) bool {
 	return c.Lives(row.Owner) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
 }
 
-// Device is the session of one device.
-type Device struct {
+// Session is the session of one device.
+type Session struct {
 	Connected      bool
 	CutOff         bool           // a gateway has the device's keys, but the device's entry gateway is dead
 	Silent         bool           // Connected, but not heard for core.SilentAfter
@@ -201,10 +198,10 @@ type Device struct {
 }
 
 // Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
-func (c *Collector) Device(k cluster.Key, stats Stats) Device {
+func (c *Collector) Device(k cluster.Key, stats Stats) Session {
 	owner, owned := c.table.Owner(k)
 	s, connected := stats.sessions[k]
-	d := Device{Handshake: owner.Handshake, Problems: stats.problems[k]}
+	d := Session{Handshake: owner.Handshake, Problems: stats.problems[k]}
 	if s.Handshake.After(d.Handshake) {
 		d.Handshake = s.Handshake
 	}
