@@ -141,6 +141,7 @@ func check(t testing.TB, err error) {
 	}
 }
 
+// add plans to add rules and expectations.
 func add(t testing.TB, s *Store, name string, key Key) Device {
 	t.Helper()
 	d, err := s.AddDevice(context.Background(), name, key)

@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
@@ -89,9 +90,9 @@ func (n *Node) reportProbes(fenced bool) peers.Probes {
 }
 
 // newRules installs the packet filter in the engine, which must not be running yet.
-func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) (*network.Rules, error) {
+func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) (*rules.Enforcer, error) {
 	addresses := n.hostAddresses()
-	host := func() (network.OwnHost, error) {
+	host := func() (rules.OwnHost, error) {
 		h, err := addresses()
 		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
 		if host, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
@@ -105,7 +106,7 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		}
 		return h, err
 	}
-	return network.NewRules(network.RulesConfig{
+	return rules.NewEnforcer(rules.Config{
 		Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log,
 		Now: n.cfg.Now, DeviceLogins: n.access.DeviceLogins, LoginsChanged: n.clients.LoginsChanged,
 	})
@@ -113,14 +114,14 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 
 // hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent
 // use.
-func (n *Node) hostAddresses() func() (network.OwnHost, error) {
+func (n *Node) hostAddresses() func() (rules.OwnHost, error) {
 	if n.cfg.Bind != nil { // simulated network in tests
 		return n.readAddresses
 	}
 	host := netmon.Poll()
 	n.onClose("host", func() error { host.Close(); return nil })
-	var known network.OwnHost
-	return func() (_ network.OwnHost, err error) {
+	var known rules.OwnHost
+	return func() (_ rules.OwnHost, err error) {
 		if host.Changed() || known.Addresses == nil {
 			known, err = n.readAddresses()
 		}
@@ -129,17 +130,17 @@ func (n *Node) hostAddresses() func() (network.OwnHost, error) {
 }
 
 // readAddresses returns the addresses and on-link prefixes of all interfaces, including loopback and container bridges.
-func (n *Node) readAddresses() (network.OwnHost, error) {
+func (n *Node) readAddresses() (rules.OwnHost, error) {
 	if n.cfg.Bind != nil && n.cfg.Network != nil { // simulated network in tests
-		return network.HostWith(n.cfg.Network.Addrs(), nil), nil
+		return rules.HostWith(n.cfg.Network.Addrs(), nil), nil
 	}
 	addresses, err := net.InterfaceAddrs()
 	if err != nil {
-		return network.OwnHost{}, fmt.Errorf("list the host's addresses: %w", err)
+		return rules.OwnHost{}, fmt.Errorf("list the host's addresses: %w", err)
 	}
 	routes, err := kernel.OnLinkRoutes()
 	if err != nil {
-		return network.OwnHost{}, err
+		return rules.OwnHost{}, err
 	}
 	var all []netip.Prefix
 	for _, a := range addresses {
@@ -147,7 +148,7 @@ func (n *Node) readAddresses() (network.OwnHost, error) {
 			all = append(all, p)
 		}
 	}
-	return network.HostWith(all, routes), nil
+	return rules.HostWith(all, routes), nil
 }
 
 // outside returns the parts of the pool that are excluded from the tunnel because the host uses them.

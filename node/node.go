@@ -57,6 +57,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
@@ -95,7 +96,7 @@ type Node struct {
 	natSync    *network.NATSync
 	plane      *dataplane
 	trunks     *network.Trunks
-	rules      *network.Rules
+	rules      *rules.Enforcer
 	prober     *network.Prober
 	sources    *network.SourceProber
 	poolProber *network.PoolProber

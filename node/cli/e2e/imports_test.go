@@ -37,9 +37,10 @@ var mayImport = map[string][]string{
 		"node/internal/monitor/doctor", "node/internal/monitor/flowlog", "node/internal/monitor/health",
 		"node/internal/monitor/history", "node/internal/monitor/verdict", "node/internal/network",
 		"node/internal/network/dns", "node/internal/network/outbound", "node/internal/peers",
-		"node/internal/problem", "node/internal/service", "node/internal/session", "node/internal/session/core",
-		"node/internal/session/deviceport", "node/internal/session/follow", "node/internal/vip", "vpn",
-		"vpn/agent/control", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/offload", "vpn/tun",
+		"node/internal/problem", "node/internal/rules", "node/internal/service", "node/internal/session",
+		"node/internal/session/core", "node/internal/session/deviceport", "node/internal/session/follow",
+		"node/internal/vip", "vpn", "vpn/agent/control", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack",
+		"vpn/offload", "vpn/tun",
 	},
 	"node/internal/service": {
 		"cluster", "cluster/placement", "mesh", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick",
@@ -48,12 +49,16 @@ var mayImport = map[string][]string{
 		"node/internal/monitor/alert", "node/internal/monitor/devices", "node/internal/monitor/diagnostics",
 		"node/internal/monitor/flowlog", "node/internal/monitor/history", "node/internal/monitor/metrics",
 		"node/internal/monitor/verdict", "node/internal/network", "node/internal/network/dns",
-		"node/internal/network/outbound", "node/internal/peers", "node/internal/problem", "node/internal/session",
-		"node/internal/session/core", "node/internal/session/deviceport", "node/internal/vip", "vpn",
-		"vpn/agent/control", "vpn/filter", "vpn/kernel", "+mesh/meshtest", "+vpn/packet", "+vpn/vpntest",
+		"node/internal/network/outbound", "node/internal/peers", "node/internal/problem", "node/internal/rules",
+		"node/internal/session", "node/internal/session/core", "node/internal/session/deviceport",
+		"node/internal/vip", "vpn", "vpn/agent/control", "vpn/filter", "vpn/kernel", "+mesh/meshtest", "+vpn/packet",
+		"+vpn/vpntest",
 	},
-	"node/internal/session":                {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
-	"node/internal/network":                {"node/internal/problem", "node/internal/peers", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/packet"},
+	"node/internal/session": {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
+	"node/internal/network": {
+		"cluster", "cluster/placement", "mesh", "node/api", "node/internal/peers", "node/internal/problem", "vpn",
+		"vpn/conntrack", "vpn/kernel", "vpn/packet",
+	},
 	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/kernel", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
@@ -188,6 +193,7 @@ var mayImport = map[string][]string{
 		"cluster", "cluster/placement", "mesh", "node/api", "node/internal/peers", "node/internal/session",
 		"node/internal/session/core", "vpn",
 	},
+	"node/internal/rules": {"cluster", "node/api", "node/internal/directory", "vpn/filter"},
 }
 
 // layers says which top-level folders the packages of a folder may import besides their own, also in tests. No arrow of mayImport

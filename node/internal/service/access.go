@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/filter"
 )
 
@@ -40,14 +40,14 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 		}
 	}
 	all, err := c.Access(ctx, subject, q.To != "", devices)
-	if errors.Is(err, network.ErrTooMuchAccess) {
+	if errors.Is(err, rules.ErrTooMuchAccess) {
 		return nil, api.Errorf(api.Invalid, "ask about one address", "%v", err)
 	}
 	return describeAccess(c, all, inactive), err
 }
 
 // accessSubject parses the source or destination that a query asks about.
-func (s *Service) accessSubject(c *network.CompiledRules, q api.AccessQuery) (cluster.Selector, error) {
+func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (cluster.Selector, error) {
 	if (q.From == "") == (q.To == "") {
 		return cluster.Selector{}, api.Errorf(api.Invalid, "", "give either a source or a destination")
 	}
@@ -55,19 +55,19 @@ func (s *Service) accessSubject(c *network.CompiledRules, q api.AccessQuery) (cl
 	if q.To != "" {
 		which, text = "to", q.To
 	}
-	subject, err := ends.parse(which, text)
+	subject, err := ends.Parse(which, text)
 	if err != nil {
 		return subject, err
 	}
-	if err := network.CheckSubject(subject); err != nil {
+	if err := rules.CheckSubject(subject); err != nil {
 		return subject, api.Errorf(api.Invalid, "", "%s %.80q: %v", which, text, err)
 	}
-	return subject, ends.checkExists(subject, "")
+	return subject, ends.CheckExists(subject, "")
 }
 
 // describeAccess returns one entry for all ranges of the same two owners that have the same ports and reasons. Devices come
 // last, sorted by name.
-func describeAccess(c *network.CompiledRules, all []network.Access, inactive map[cluster.Key]bool) []api.Access {
+func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[cluster.Key]bool) []api.Access {
 	type identity struct{ from, to, ports, why string }
 	type entry struct {
 		api.Access
@@ -108,7 +108,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 	return out
 }
 
-func rangeName(r *network.Range) string {
+func rangeName(r *rules.Range) string {
 	if r.Local {
 		return "other local addresses"
 	}
@@ -154,7 +154,7 @@ func openPortsText(open []cluster.Ports) string {
 	return cluster.FormatPorts(open)
 }
 
-func grantText(c *network.CompiledRules, g network.Grant) string {
+func grantText(c *rules.Compiled, g rules.Grant) string {
 	switch {
 	case g.Reason == filter.ByRule:
 		r := c.Rules[g.Rule]

@@ -12,7 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // RestoreObjects implements [api.RestoreObjects].
@@ -49,7 +49,7 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects) error {
 	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: cluster.RuleChange{Put: m.Rules}}
 	gateways := s.store.Gateways()
-	rules, err := s.rules()
+	list, err := s.rules()
 	if err != nil {
 		return err
 	}
@@ -58,12 +58,12 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects) erro
 			return err
 		}
 	}
-	plan := &rulePlan{ruleEnds: s.ruleEnds(rules), change: c.Rules}
-	if err := plan.checkLimits(); err != nil {
+	plan := &rules.Plan{Ends: s.ruleEnds(list), Change: c.Rules}
+	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
-	simulate := func(state network.RuleState) network.RuleState {
-		return plan.simulate(withDevices(state.WithNetworks(c.Networks), afterRestore(m.Devices)))
+	simulate := func(state rules.State) rules.State {
+		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), afterRestore(m.Devices)))
 	}
 	return s.keepingExpectations(ctx, true, simulate, func() error { return s.store.Apply(ctx, c) })
 }
@@ -92,7 +92,7 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 		if r.Expect != "" {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)
 		}
-		all = append(all, api.BackupObject{Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:shortRuleID], Details: details, Disabled: r.Disabled})
+		all = append(all, api.BackupObject{Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:rules.ShortID], Details: details, Disabled: r.Disabled})
 	}
 	return all
 }
@@ -146,7 +146,7 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 		return !c.has(api.ObjectDevice, cluster.KeyString(d.Key), d.Name, d.Tags)
 	})
 	m.Networks = slices.DeleteFunc(m.Networks, func(n cluster.Network) bool { return !c.has(api.ObjectNetwork, n.Name, n.Name, "") })
-	m.Rules = slices.DeleteFunc(m.Rules, func(r cluster.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:shortRuleID], "") })
+	m.Rules = slices.DeleteFunc(m.Rules, func(r cluster.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "") })
 	if i := slices.IndexFunc(entries, func(entry string) bool { return !c.used[entry] }); i >= 0 {
 		return m, api.Errorf(api.NotFound, "nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
 			"%.70q matches nothing that the backup has and the cluster lacks", entries[i])

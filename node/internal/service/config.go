@@ -22,7 +22,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // Config implements [api.ExportConfig].
@@ -149,7 +149,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	}
 	for _, e := range p.change.Devices {
 		if e.New != nil {
-			p.owners = append(p.owners, ownerAfter(cluster.Device{}, e.New.Details))
+			p.owners = append(p.owners, rules.OwnerAfter(cluster.Device{}, e.New.Details))
 		}
 	}
 	return p, configError(s.store.Apply(ctx, p.change))
@@ -195,20 +195,20 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 
 // addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold s.changingRules.
 func (s *Service) addRules(ctx context.Context, p *configPlan, a api.ConfigApply, users *userPlan, people peopleFunc) error {
-	rules, err := s.planConfigRules(a, p.change.Devices, people)
+	list, err := s.planConfigRules(a, p.change.Devices, people)
 	if err != nil {
 		return err
 	}
-	changes, removed := rules.describe()
-	p.change.Rules, p.Changes = rules.change, append(p.Changes, changes...)
+	changes, removed := list.Describe()
+	p.change.Rules, p.Changes = list.Change, append(p.Changes, changes...)
 	if err := checkRemovals(a, "rules", removed); err != nil {
 		return err
 	}
-	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, p.change.Networks.Remove...); err != nil && !a.Force && !a.DryRun {
+	if err := rules.CheckUnnamed(list.Compiled, list.Compiled.With(list.Change).Rules, p.change.Networks.Remove...); err != nil && !a.Force && !a.DryRun {
 		return err
 	}
-	simulate := simulateConfig(p.change.Networks, p.change.Devices, rules)
-	return s.checkExpectations(ctx, a.Force || a.DryRun, func(state network.RuleState) network.RuleState {
+	simulate := simulateConfig(p.change.Networks, p.change.Devices, list)
+	return s.checkExpectations(ctx, a.Force || a.DryRun, func(state rules.State) rules.State {
 		state.People = users.people(state.People)
 		return simulate(state)
 	})
@@ -282,7 +282,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	}
 	want := a.Config.Devices
 	if a.Merge {
-		if want, err = withOmittedKeys(want, have, trustOfDocument(c, a.Config)); err != nil {
+		if want, err = withOmittedKeys(want, have, rules.TrustOfDocument(c, a.Config)); err != nil {
 			return nil, err
 		}
 	}

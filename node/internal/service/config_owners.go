@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
 )
 
 // A peopleFunc returns the people that exist after a document is applied.
@@ -35,7 +36,7 @@ func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
 	if err != nil {
 		return err
 	}
-	person, err := findPerson(all, *w.Owner)
+	person, err := rules.FindPerson(all, *w.Owner)
 	w.Owner = new(person.ID + " " + person.Name)
 	return api.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
 }
@@ -136,7 +137,7 @@ func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
 		disconnects := p.disabled[d.OwnerID]
 		if i := slices.IndexFunc(p.edits, func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }); i >= 0 {
 			is := p.edits[i].New
-			disconnects = is == nil || is.ChangesEnabled(&d.Device) || p.disabled[ownerAfter(d.Device, is.Details)] ||
+			disconnects = is == nil || is.ChangesEnabled(&d.Device) || p.disabled[rules.OwnerAfter(d.Device, is.Details)] ||
 				is.Key != d.Key || (is.PresharedKey != nil && *is.PresharedKey != d.PresharedKey)
 		}
 		if disconnects {

@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its present keys.
@@ -33,7 +33,7 @@ func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 }
 
 // withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the same names.
-func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust nameTrust) ([]api.ConfigDevice, error) {
+func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
 	byName := map[string][]cluster.Device{}
 	for _, d := range have {
 		byName[d.Name] = append(byName[d.Name], d)
@@ -48,7 +48,7 @@ func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust nameT
 			return nil, api.Errorf(api.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
 				"device %q has no key in the file, and %d devices have that name", w.Name, len(same))
 		}
-		if err := trust.check(same[0]); err != nil {
+		if err := trust.Check(same[0]); err != nil {
 			return nil, err
 		}
 		want[i].Key = cluster.KeyString(same[0].Key)
@@ -181,9 +181,9 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	if err != nil || (c.Unset() && len(c.Rules)+len(c.Expectations) == 0) {
 		return nil, err
 	}
-	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
+	out := &api.ConfigRules{Defaults: rules.DescribeDefaults(c.Defaults), Rules: []api.NewRule{}}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		out.Rules = append(out.Rules, exportedRule(c, r))
+		out.Rules = append(out.Rules, rules.Exported(c, r))
 	}
 	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
 		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))
@@ -194,12 +194,12 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 // planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
 // may name tags and networks that do not exist, because exported rules can do so too. The plan always includes the document's
 // defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
-func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc) (*rulePlan, error) {
+func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc) (*rules.Plan, error) {
 	c, err := s.rules()
 	if err != nil {
 		return nil, err
 	}
-	p := &rulePlan{ruleEnds: s.ruleEnds(c), anyTag: true, anyNetwork: true, trust: trustOfDocument(c, a.Config)}
+	p := &rules.Plan{Ends: s.ruleEnds(c), AnyTag: true, AnyNetwork: true, Trust: rules.TrustOfDocument(c, a.Config)}
 	want := a.Config.Rules
 	if want == nil {
 		return p, nil
@@ -207,30 +207,30 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 	if n := cluster.MaxRules + cluster.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
 		return nil, api.Errorf(api.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
 	}
-	p.find, p.people = findAfter(edits, s.deviceCalled), people
-	if err := cmp.Or(p.setDefaults(want.Defaults), p.add(want.Rules)); err != nil {
+	p.Find, p.People = findAfter(edits, s.deviceCalled), people
+	if err := cmp.Or(p.SetDefaults(want.Defaults), p.Add(want.Rules)); err != nil {
 		return nil, err
 	}
 	have, wanted := map[string]cluster.Rule{}, map[string]bool{}
-	for _, r := range p.change.Put {
+	for _, r := range p.Change.Put {
 		wanted[r.ID] = true
 	}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		have[r.ID] = r
 		if !wanted[r.ID] && !a.Merge {
-			p.change.Remove = append(p.change.Remove, r.ID)
+			p.Change.Remove = append(p.Change.Remove, r.ID)
 		}
 	}
 	for i, w := range want.Rules { // p.add has put one rule for each
-		if r := &p.change.Put[i]; w.Disabled == nil {
+		if r := &p.Change.Put[i]; w.Disabled == nil {
 			r.Disabled = have[r.ID].Disabled
 		}
 	}
-	p.change.Put = slices.DeleteFunc(p.change.Put, func(r cluster.Rule) bool {
+	p.Change.Put = slices.DeleteFunc(p.Change.Put, func(r cluster.Rule) bool {
 		old, ok := have[r.ID]
 		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
 	})
-	return p, p.checkLimits()
+	return p, p.CheckLimits()
 }
 
 // findAfter returns a function that finds devices by the names that they have after edits.
@@ -272,12 +272,12 @@ func edited(e cluster.DeviceEdit) (d cluster.Device) {
 	if text, ok := e.New.Details[cluster.DetailTags]; ok {
 		d.Tags = cluster.Tags(text)
 	}
-	d.OwnerID = ownerAfter(d, e.New.Details)
+	d.OwnerID = rules.OwnerAfter(d, e.New.Details)
 	return d
 }
 
 // simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
-func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rulePlan) func(network.RuleState) network.RuleState {
+func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rules.Plan) func(rules.State) rules.State {
 	var devices []cluster.Device
 	for _, e := range edits {
 		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
@@ -287,42 +287,7 @@ func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p
 			devices = append(devices, edited(e))
 		}
 	}
-	return func(s network.RuleState) network.RuleState {
-		return p.simulate(withDevices(s.WithNetworks(networks), devices))
+	return func(s rules.State) rules.State {
+		return p.Simulate(rules.WithWrittenDevices(s.WithNetworks(networks), devices))
 	}
-}
-
-// describe returns the changes of a plan, and separately the rules that it removes.
-func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
-	c := p.rules
-	if is := c.With(p.change).Defaults; is != c.Defaults {
-		changes = append(changes, api.ConfigChange{What: api.Changed, Object: "defaults of rules", Fields: []string{
-			fmt.Sprintf("devices: %s → %s", cmp.Or(c.Devices, "none"), is.Devices),
-			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
-		}})
-	}
-	have := map[string]cluster.Rule{}
-	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		have[r.ID] = r
-	}
-	for _, r := range p.change.Put {
-		r.From.Device, r.To.Device = "", "" // print the device names used in the file
-		r.From.Person, r.To.Person = "", ""
-		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
-		if r.Expect != "" {
-			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
-		}
-		if _, ok := have[r.ID]; ok {
-			change.What = api.Changed
-		}
-		if was := have[r.ID].Disabled; was != r.Disabled {
-			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
-		}
-		changes = append(changes, change)
-	}
-	for _, id := range p.change.Remove {
-		removed = append(removed, ruleText(c, have[id]))
-		changes = append(changes, api.ConfigChange{What: api.Removed, Object: ruleText(c, have[id])})
-	}
-	return changes, removed
 }

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -129,21 +130,21 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 	return settings, nil
 }
 
-// findLoginGroup is like findGroup, but refuses a name without a source if it would mean a local group without members.
+// findLoginGroup is like FindGroup, but refuses a name without a source if it would mean a local group without members.
 // ifEmpty is the hint for a caller who does mean that group.
 func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
-	id, err = findGroup(groups, text)
+	id, err = rules.FindGroup(groups, text)
 	written, _ := cluster.SplitSource(text)
 	found, _ := cluster.SplitSource(id)
 	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
 	if err == nil && written == "" && found == "" && !hasMembers {
-		return "", unknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
+		return "", rules.UnknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
 	}
 	return id, err
 }
 
 // exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their source, as
-// in exportedRule.
+// in Exported.
 func exportedLoginRequirements(stored string) string {
 	all, err := cluster.ParseLoginRequirements(stored)
 	if err != nil {

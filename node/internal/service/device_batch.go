@@ -15,7 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // PlanDevices implements [api.PlanDevices].
@@ -115,7 +115,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		if err == nil && len(w.Networks) > 0 {
 			w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
 		}
-		if err := cmp.Or(err, own.check(w.Key), p.mayHaveMade("add", plannedDevice(w))); err != nil { // before the caller writes files
+		if err := cmp.Or(err, own.check(w.Key), p.MayHaveMade("add", rules.PlannedDevice(w))); err != nil { // before the caller writes files
 			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
 		w.File.Backups = gateways.backups(w.Key, w.File)
@@ -278,10 +278,10 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
 			return err
 		}
-		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, ownerAfter(d, c.Details)
+		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, rules.OwnerAfter(d, c.Details)
 	}
 	if affectsRules {
-		simulate := func(state network.RuleState) network.RuleState { return withDevices(state, after) }
+		simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, after) }
 		if err := s.checkExpectations(ctx, force || !retags, simulate); err != nil {
 			return err
 		}
@@ -290,7 +290,7 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
 	if err == nil && setsOwner && !cluster.IsDryRun(ctx) {
-		s.cfg.Access.RegisterAssignedOwners(ctx, ownerAfter(cluster.Device{}, c.Details))
+		s.cfg.Access.RegisterAssignedOwners(ctx, rules.OwnerAfter(cluster.Device{}, c.Details))
 	}
 	return err
 }

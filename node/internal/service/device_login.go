@@ -13,8 +13,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -35,8 +35,8 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 	return out, nil
 }
 
-func describeRequirement(c *network.CompiledRules, r cluster.LoginRequirement) api.LoginRequirement {
-	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: missingEnd(c, r.Devices)}
+func describeRequirement(c *rules.Compiled, r cluster.LoginRequirement) api.LoginRequirement {
+	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: rules.MissingEnd(c, r.Devices)}
 	var ownerless []string
 	for _, key := range c.NeedingLogin(r) {
 		out.Selected++
@@ -61,7 +61,7 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 		if err != nil {
 			return err
 		}
-		simulate := func(state network.RuleState) network.RuleState {
+		simulate := func(state rules.State) rules.State {
 			state.LoginPolicy.Requirements = state.LoginPolicy.Requirements.With(r)
 			return state
 		}
@@ -86,7 +86,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	}
 	written := devices.Name
 	if existing.Index(devices) < 0 { // resolve the short name of a directory group
-		if devices, err = ends.parse("devices", want.Devices); err != nil {
+		if devices, err = ends.Parse("devices", want.Devices); err != nil {
 			return r, err
 		}
 	}
@@ -104,7 +104,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 		return r, nil
 	}
 	if devices.Kind == cluster.SelectGroup {
-		if _, err := findLoginGroup(ends.groups(), written, "add --force"); err != nil {
+		if _, err := findLoginGroup(ends.Groups(), written, "add --force"); err != nil {
 			return r, err
 		}
 	}
@@ -115,14 +115,14 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	if page == "" {
 		err = api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
 	}
-	return r, cmp.Or(ends.checkExists(devices, ", or add --force"), err)
+	return r, cmp.Or(ends.CheckExists(devices, ", or add --force"), err)
 }
 
 const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"
 
 // loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
 // address that devices can reach.
-func (s *Service) loginURL(c *network.CompiledRules) string {
+func (s *Service) loginURL(c *rules.Compiled) string {
 	gateways := s.store.Members()
 	inner := c.InnerPage
 	if r := s.running.Load(); r != nil && r.Admin != nil {
@@ -138,7 +138,7 @@ func (s *Service) loginURL(c *network.CompiledRules) string {
 func chooseLoginURL(gateways []cluster.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
 	for _, g := range gateways {
 		page := cmp.Or(g.AdminURL, g.Admin)
-		if !network.IsRemoteURL(page) {
+		if !rules.IsRemoteURL(page) {
 			continue
 		}
 		if g.Node != self {
@@ -178,7 +178,7 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 }
 
 // deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be nil.
-func deviceLogin(c *network.CompiledRules, key cluster.Key) *api.DeviceLogin {
+func deviceLogin(c *rules.Compiled, key cluster.Key) *api.DeviceLogin {
 	if c == nil {
 		return nil
 	}
@@ -234,7 +234,7 @@ func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList
 
 // comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because outside the
 // tunnel another host may have the same address as the device.
-func comesFrom(c *network.CompiledRules, caller api.Caller, d cluster.Device) bool {
+func comesFrom(c *rules.Compiled, caller api.Caller, d cluster.Device) bool {
 	return slices.Contains(d.Addresses, caller.Address) && slices.Contains(c.Inner, caller.Local.Addr().Unmap())
 }
 
@@ -291,8 +291,8 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 
 // clientLogins provides the login state for the configurations of clients.
 type clientLogins struct {
-	rules   *network.CompiledRules // nil until the rules have been read
-	changed []cluster.Key          // see ClientConfigs.ChangedLogins
+	rules   *rules.Compiled // nil until the rules have been read
+	changed []cluster.Key   // see ClientConfigs.ChangedLogins
 }
 
 // refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay as they are.

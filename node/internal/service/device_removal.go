@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // RemoveDevice implements [api.RemoveDevice].
@@ -56,20 +56,20 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 	for i, d := range devices {
 		gone[i] = cluster.Device{Key: d.Key, Networks: []cluster.BranchNetwork{}}
 	}
-	state := withDevices(before.RuleState, gone)
+	state := rules.WithWrittenDevices(before.State, gone)
 	if len(state.Expectations) > 0 {
 		after := state.Compile()
-		if breach, ok := errors.AsType[*api.Error](newBreach(before, after)); ok {
+		if breach, ok := errors.AsType[*api.Error](rules.CheckBreaches(before, after)); ok {
 			return api.Errorf(api.Invalid, hint, "%s", breach.Message)
 		}
 		for _, e := range before.Expectations { // without flows an expectation is not broken, but no longer tests anything
 			if e.Expect == cluster.Allow && len(after.Test(e.From, e.To)) == 0 && len(before.Test(e.From, e.To)) > 0 {
-				return api.Errorf(api.Invalid, hint, "%s would break: its source or destination would no longer exist", ruleText(before, e))
+				return api.Errorf(api.Invalid, hint, "%s would break: its source or destination would no longer exist", rules.Text(before, e))
 			}
 		}
 	}
 	state.Expectations = nil // only the check for a lock-out remains
-	return s.checkExpectations(ctx, false, func(network.RuleState) network.RuleState { return state })
+	return s.checkExpectations(ctx, false, func(rules.State) rules.State { return state })
 }
 
 // maxLogged is the number of devices up to which a removal logs each name.

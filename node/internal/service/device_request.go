@@ -10,12 +10,13 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
-
-	"golang.org/x/time/rate"
 )
 
 // AnswerDevice returns a device's state. A device with unknown keys is first recognized by its identity, or else enrolled. A
@@ -149,7 +150,7 @@ func (s *Service) checkStatelessKey(id cluster.GrantID, d cluster.KnownDevice) e
 	role, err := s.cfg.Access.CheckEnrolKey(g)
 	if err != nil && !errors.Is(err, cluster.ErrSpent) {
 		return err
-	} else if !isUnlimited(role) {
+	} else if !rules.IsUnlimited(role) {
 		return cluster.ErrRevoked
 	}
 	return nil
@@ -196,7 +197,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	applicant.File = f
 	applicant.Client = cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	ctx = withRights(ctx, rights{role: role})
+	ctx = withRights(ctx, rules.Rights{Role: role})
 	var d cluster.Device
 	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
 	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {

@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
@@ -25,7 +26,7 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	if err := s.checkAhead(ctx, "add", cluster.Device{Name: "devices with this key", Details: cluster.Details{Tags: tags}}); err != nil {
 		return out, err
 	}
-	if role := api.CallerOf(ctx).Role; want.Stateless && !isUnlimited(role) { // the key's holder can pose as existing devices
+	if role := api.CallerOf(ctx).Role; want.Stateless && !rules.IsUnlimited(role) { // the key's holder can pose as existing devices
 		return out, api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not create a stateless enrol key", role)
 	}
 	key, err := s.enrolKeyFor(want.Addresses)

@@ -28,11 +28,11 @@ import (
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/verdict"
-	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/vip"
@@ -204,9 +204,9 @@ func (w *wiring) createCluster(h host) {
 		PresumedDead: w.Membership.PresumedDead,
 		Self:         w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
 	})
-	w.Rules = must(network.NewRules(network.RulesConfig{
+	w.Rules = must(rules.NewEnforcer(rules.Config{
 		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: time.Now, Log: w.Log,
-		Host:         func() (network.OwnHost, error) { return network.HostWith(w.net.Addrs(), nil), nil },
+		Host:         func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
 		DeviceLogins: w.Access.DeviceLogins, LoginsChanged: func() {},
 	}))
 }

@@ -11,11 +11,12 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
 )
 
 // CreateInvitation implements [api.CreateInvitation].
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
-	d := plannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
+	d := rules.PlannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
 	origin, err := s.pageOrigin(ctx)
 	if err == nil {
 		err = cmp.Or(deviceError(i.Device, cluster.CheckDeviceName(i.Device)), s.checkAhead(ctx, "add", d))

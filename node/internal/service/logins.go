@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/directory"
+	"gatemesh/node/internal/rules"
 )
 
 // Authenticate implements [rpc.Authenticator].
@@ -175,9 +176,9 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		as := rights{role: api.RoleUser, owner: api.CallerOf(ctx).ID}
+		as := rules.Rights{Role: api.RoleUser, Owner: api.CallerOf(ctx).ID}
 		if own.Invited != "" {
-			as = rights{role: own.InviterRole}
+			as = rules.Rights{Role: own.InviterRole}
 		}
 		if err == nil {
 			d.File.For = want.For

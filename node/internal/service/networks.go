@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
 )
 
@@ -75,7 +76,7 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 		return err
 	}
 	if _, exists := c.Networks[name]; exists && !force {
-		err = checkUnnamed(c, c.Rules, name)
+		err = rules.CheckUnnamed(c, c.Rules, name)
 	}
 	if err == nil {
 		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name, force) })

@@ -164,7 +164,7 @@ func (s *Service) checkTagged(tag string) error {
 	if err != nil {
 		return err
 	}
-	return s.ruleEnds(c).checkExists(cluster.Selector{Kind: cluster.SelectTag, Name: tag}, ", or add --force")
+	return s.ruleEnds(c).CheckExists(cluster.Selector{Kind: cluster.SelectTag, Name: tag}, ", or add --force")
 }
 
 // RemovePreference implements [api.RemovePreference].

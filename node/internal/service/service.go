@@ -35,6 +35,7 @@ import (
 	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
@@ -94,7 +95,7 @@ type Running struct {
 	Engine      *vpn.Engine
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
-	Rules       *network.Rules
+	Rules       *rules.Enforcer
 	Uplink      *network.Uplink
 	DNS         *dns.Server
 	Alerts      *alert.Manager

@@ -15,8 +15,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
 )
@@ -25,7 +25,7 @@ import (
 type tracer struct {
 	*Service
 	files  fileSettings
-	rules  *network.CompiledRules
+	rules  *rules.Compiled
 	names  map[gateway.ID]string
 	source tracedDevice
 	owner  gateway.ID // serves the source; zero: no probe can be sent
@@ -195,7 +195,7 @@ func deviceStep(d tracedDevice) api.Check {
 	return traceStep(api.OK, "", "%s is connected to %s from %s", d.Name, d.Gateway, d.Endpoint)
 }
 
-func (t *tracer) loginStep(o network.Outcome) api.Check {
+func (t *tracer) loginStep(o rules.Outcome) api.Check {
 	switch d := t.source; {
 	case d.Login == nil:
 		return traceStep(api.Skipped, "", "%s needs no login", d.Name)
@@ -382,31 +382,31 @@ func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 }
 
 // decide returns what the rules say about a flow. The result is zero if there is no such flow.
-func (t *tracer) decide(from, to netip.Addr, port cluster.Ports) network.Outcome {
+func (t *tracer) decide(from, to netip.Addr, port cluster.Ports) rules.Outcome {
 	end := func(a netip.Addr, ports ...cluster.Ports) cluster.Selector {
 		return cluster.Selector{Kind: cluster.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports}
 	}
 	if outcomes := t.rules.Test(end(from), end(to, port)); len(outcomes) > 0 {
 		return outcomes[0]
 	}
-	return network.Outcome{}
+	return rules.Outcome{}
 }
 
-func (t *tracer) ruleStep() (api.Check, network.Outcome) {
+func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 	if !t.to.IsValid() {
-		return notResolved, network.Outcome{}
+		return notResolved, rules.Outcome{}
 	}
 	o := t.decide(t.from, t.to, t.port)
 	switch {
 	case t.from == t.to:
 		return traceStep(api.Fail, "choose another destination", "%s is the source itself", t.to), o
 	case !o.Allowed && t.to.IsLoopback():
-		return traceStep(api.Fail, "choose another destination", "denied %s", outcomeText(t.rules, o)), o
+		return traceStep(api.Fail, "choose another destination", "denied %s", rules.OutcomeText(t.rules, o)), o
 	case !o.Allowed:
-		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`", t.source.Name, destinationText(o))
-		return traceStep(api.Fail, hint, "denied %s", outcomeText(t.rules, o)), o
+		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`", t.source.Name, rules.DestinationText(o))
+		return traceStep(api.Fail, hint, "denied %s", rules.OutcomeText(t.rules, o)), o
 	}
-	return traceStep(api.OK, "", "allowed %s", outcomeText(t.rules, o)), o
+	return traceStep(api.OK, "", "allowed %s", rules.OutcomeText(t.rules, o)), o
 }
 
 // exitStep says where the flow leaves the cluster: at a device, at the exit of a network, or at any gateway.
@@ -491,7 +491,7 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 	if err != nil {
 		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v", gatewayName(t.owner, t.names), err)
 	}
-	what := destinationText(network.Outcome{To: t.to, Port: t.port})
+	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
 	via := gatewayName(cmp.Or(r.Next, t.owner), t.names)
 	switch r.Outcome {
 	case vpn.TraceAnswered:
@@ -530,7 +530,7 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 					port.Last = math.MaxUint16 // as a rule's icmp
 				}
 				o := t.decide(d.From, d.To.Addr(), port)
-				out.To, out.Why = destinationText(network.Outcome{To: d.To.Addr(), Port: port}), reasonText(t.rules, o)
+				out.To, out.Why = rules.DestinationText(rules.Outcome{To: d.To.Addr(), Port: port}), rules.ReasonText(t.rules, o)
 				if o.Allowed && !o.Locked {
 					out.Why = "a new flow would be allowed now"
 				}

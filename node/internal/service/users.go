@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/rules"
 )
 
 // Limits on the length of a password, in bytes.
@@ -142,7 +142,7 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}
-	simulate := func(state network.RuleState) network.RuleState { return state.WithPerson(after) }
+	simulate := func(state rules.State) rules.State { return state.WithPerson(after) }
 	return s.keepingExpectations(ctx, force, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
 }
 

@@ -67,6 +67,7 @@ func (l *Log) Tee(next *slog.Logger) *slog.Logger {
 	return slog.New(slog.NewMultiHandler(next.Handler(), handler{log: l}))
 }
 
+// add plans to add rules and expectations.
 func (l *Log) add(x line) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

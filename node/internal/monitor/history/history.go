@@ -439,6 +439,7 @@ func (r *recorder) position() (d day, interval int) {
 	return d, max(0, int(r.interval.Sub(d.start())/FineInterval))
 }
 
+// add plans to add rules and expectations.
 func (r *recorder) add(s series, more total) record {
 	t := r.totals[s].plus(more)
 	r.totals[s] = t

@@ -185,6 +185,7 @@ type scriptWriter struct {
 	survivors  []string // the busy devices that do not depend on one gateway
 }
 
+// add plans to add rules and expectations.
 func (w *scriptWriter) add(format string, args ...any) {
 	w.lines = append(w.lines, strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " "))
 }

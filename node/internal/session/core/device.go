@@ -165,6 +165,7 @@ type deviceQueue struct {
 	devices []*device
 }
 
+// add plans to add rules and expectations.
 func (q *deviceQueue) add(d *device) {
 	if d.queues&q.bit == 0 {
 		d.queues |= q.bit

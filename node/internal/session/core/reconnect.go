@@ -251,6 +251,7 @@ func newCandidatePorts(routes map[cluster.Key]cluster.LastRoute) candidatePorts 
 	return s
 }
 
+// add plans to add rules and expectations.
 func (s *candidatePorts) add(from netip.AddrPort) {
 	ports, wanted := s.byIP[from.Addr()]
 	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {

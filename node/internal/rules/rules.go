@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"context"
@@ -26,8 +26,8 @@ const (
 	rulesHostInterval = loop.Period           // between reads of the host's addresses, and between retries after an error
 )
 
-// RulesConfig configures Rules. All fields are required.
-type RulesConfig struct {
+// Config configures an Enforcer. All fields are required.
+type Config struct {
 	Store     *cluster.Store
 	Self      gateway.ID
 	SetFilter func(f *filter.Filter, hairpin bool) // the engine's SetFilter
@@ -39,16 +39,16 @@ type RulesConfig struct {
 	LoginsChanged func()                                // is called after the login state of a device has changed; must not block
 }
 
-// Rules keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
+// Enforcer keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
 // memory, and reads only what has changed.
-type Rules struct {
-	cfg             RulesConfig
+type Enforcer struct {
+	cfg             Config
 	wakeup, askHost chan struct{} // capacity 1
 
-	latest atomic.Pointer[CompiledRules] // see Latest
+	latest atomic.Pointer[Compiled] // see Latest
 
 	updating sync.Mutex // guards the fields below; taken before mu
-	current  *CompiledRules
+	current  *Compiled
 	host     OwnHost
 	gateways []cluster.Gateway
 	members  []cluster.Gateway // the entries of gateways that are admitted and have not left
@@ -67,15 +67,15 @@ type staleRules struct {
 	devices            map[cluster.Key]struct{}
 }
 
-// NewRules installs the initial filter in the engine.
-func NewRules(cfg RulesConfig) (*Rules, error) {
+// NewEnforcer installs the initial filter in the engine.
+func NewEnforcer(cfg Config) (*Enforcer, error) {
 	host, err := cfg.Host()
 	if err != nil {
 		return nil, fmt.Errorf("read rules: %w", err)
 	}
-	r := &Rules{
+	r := &Enforcer{
 		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
-		current: RuleState{}.Compile(), host: host, stale: staleRules{all: true},
+		current: State{}.Compile(), host: host, stale: staleRules{all: true},
 	}
 	r.latest.Store(r.current)
 	cfg.Store.Subscribe(r.onChange)
@@ -84,7 +84,7 @@ func NewRules(cfg RulesConfig) (*Rules, error) {
 }
 
 // onChange is called by the store before a write is acknowledged. It does not block.
-func (r *Rules) onChange(refs []cluster.Ref) {
+func (r *Enforcer) onChange(refs []cluster.Ref) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, ref := range refs {
@@ -118,14 +118,14 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 }
 
 // Run applies changes until ctx ends.
-func (r *Rules) Run(ctx context.Context) error {
+func (r *Enforcer) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { r.followHost(ctx); return nil })
 	g.Go(func() error { r.followChanges(ctx); return nil })
 	return g.Wait()
 }
 
-func (r *Rules) followChanges(ctx context.Context) {
+func (r *Enforcer) followChanges(ctx context.Context) {
 	tick := loop.After(rulesHostInterval)
 	for failed, published := false, false; ; {
 		published = published || r.publishAddresses(ctx)
@@ -157,7 +157,7 @@ func (r *Rules) followChanges(ctx context.Context) {
 // publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other gateways
 // need them for their own filters, because devices can reach those addresses through any gateway. A failure is not logged: a
 // read-only store reports its own state, and the next tick retries.
-func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
+func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
 	r.updating.Unlock()
@@ -177,7 +177,7 @@ func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 
 // followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine and reads
 // without a lock, so that it never delays a revocation. On error the previous result stays in effect.
-func (r *Rules) followHost(ctx context.Context) {
+func (r *Enforcer) followHost(ctx context.Context) {
 	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
 		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
 			loop.Wake(r.wakeup)
@@ -185,7 +185,7 @@ func (r *Rules) followHost(ctx context.Context) {
 	}
 }
 
-func (r *Rules) setHost(is OwnHost) (changed bool) {
+func (r *Enforcer) setHost(is OwnHost) (changed bool) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
 	was := r.host
@@ -196,14 +196,14 @@ func (r *Rules) setHost(is OwnHost) (changed bool) {
 
 // Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules, except
 // that it denies all flows while the store is outdated or unreadable.
-func (r *Rules) Current() (*CompiledRules, error) {
+func (r *Enforcer) Current() (*Compiled, error) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
 	return r.update(false)
 }
 
 // SetOutdated makes the engine deny all flows while the store may be missing a revocation. It does not affect Current.
-func (r *Rules) SetOutdated(is bool) {
+func (r *Enforcer) SetOutdated(is bool) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
 	if is == r.outdated {
@@ -217,9 +217,9 @@ func (r *Rules) SetOutdated(is bool) {
 
 // update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The caller holds
 // r.updating.
-func (r *Rules) update(always bool) (*CompiledRules, error) {
+func (r *Enforcer) update(always bool) (*Compiled, error) {
 	stale := r.swapStale(staleRules{})
-	state, differs, err := r.read(r.current.RuleState, stale)
+	state, differs, err := r.read(r.current.State, stale)
 	if err != nil {
 		r.swapStale(staleRules{all: true})
 		r.denyAll()
@@ -243,15 +243,15 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 }
 
 // denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been disabled.
-func (r *Rules) denyAll() {
+func (r *Enforcer) denyAll() {
 	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
-	s := RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
+	s := State{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
 	p, _ := s.policy(s.selection())
 	p.NoServices = true
 	r.cfg.SetFilter(filter.Compile(p), false)
 }
 
-func (r *Rules) swapStale(next staleRules) (last staleRules) {
+func (r *Enforcer) swapStale(next staleRules) (last staleRules) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	last, r.stale = r.stale, next
@@ -259,10 +259,10 @@ func (r *Rules) swapStale(next staleRules) (last staleRules) {
 }
 
 // read returns s with its stale parts reloaded, and whether the result may differ from s.
-func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, err error) {
+func (r *Enforcer) read(s State, stale staleRules) (_ State, differs bool, err error) {
 	store, keys := r.cfg.Store, slices.Collect(maps.Keys(stale.devices))
 	if stale.all {
-		s, keys = RuleState{}, store.SelectableDevices()
+		s, keys = State{}, store.SelectableDevices()
 	}
 	devices := make([]cluster.Device, len(keys))
 	for i, key := range keys {
@@ -300,7 +300,7 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 }
 
 // readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and go.
-func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
+func (r *Enforcer) readLayout(gateways bool) (l Layout, err error) {
 	if gateways {
 		r.gateways = r.cfg.Store.Gateways()
 		r.members = r.cfg.Store.Members()
@@ -317,7 +317,7 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 }
 
 // readRanges reloads the networks behind gateways and behind devices.
-func (s *RuleState) readRanges(store *cluster.Store) error {
+func (s *State) readRanges(store *cluster.Store) error {
 	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
 	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
 	all, err := store.NetworksWithoutRoutes()
@@ -333,9 +333,9 @@ func (s *RuleState) readRanges(store *cluster.Store) error {
 	return err
 }
 
-// CompiledRules is a RuleState with its compiled filter. It is immutable.
-type CompiledRules struct {
-	RuleState
+// Compiled is a State with its compiled filter. It is immutable.
+type Compiled struct {
+	State
 	// Broken returns the expectations that do not hold, the oldest first. The slice is shared.
 	Broken func() []Breach
 
@@ -348,8 +348,8 @@ type CompiledRules struct {
 }
 
 // Compile resolves and compiles the rules.
-func (s RuleState) Compile() *CompiledRules {
-	c := &CompiledRules{RuleState: s, selected: s.selection()}
+func (s State) Compile() *Compiled {
+	c := &Compiled{State: s, selected: s.selection()}
 	var p filter.Policy
 	p, c.origins = s.policy(c.selected)
 	c.logins, c.loginChange = s.loginStates(c.selected)
@@ -359,13 +359,13 @@ func (s RuleState) Compile() *CompiledRules {
 }
 
 // Tags returns the tags in use, sorted.
-func (c *CompiledRules) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
+func (c *Compiled) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
 
 // Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice is shared.
-func (c *CompiledRules) Selected(s cluster.Selector) []cluster.Key { return c.selected.keys(s) }
+func (c *Compiled) Selected(s cluster.Selector) []cluster.Key { return c.selected.keys(s) }
 
 // Exists reports whether the device, tag, person, group or network that a selector names exists.
-func (c *CompiledRules) Exists(s cluster.Selector) bool {
+func (c *Compiled) Exists(s cluster.Selector) bool {
 	switch s.Kind {
 	case cluster.SelectDevice, cluster.SelectTag:
 		return len(c.selected.keys(s)) > 0
@@ -386,7 +386,7 @@ func (c *CompiledRules) Exists(s cluster.Selector) bool {
 // Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
 // may now have the name. The same holds for a person. A local group is shown with its source once people in a directory own
 // devices, because the directory may have a group of the same name.
-func (c *CompiledRules) Text(s cluster.Selector) string {
+func (c *Compiled) Text(s cluster.Selector) string {
 	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
 	}
@@ -401,7 +401,7 @@ func (c *CompiledRules) Text(s cluster.Selector) string {
 }
 
 // IsDevice reports whether an address belongs to a device or to a network behind a device.
-func (c *CompiledRules) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
+func (c *Compiled) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
 
 // Outcome is the decision about a new flow.
 type Outcome struct {
@@ -430,7 +430,7 @@ func CheckFlow(from, to cluster.Selector) error {
 
 // Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the devices. It
 // returns one Outcome for each IP version and decision. The result is empty if there are no flows or CheckFlow fails.
-func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
+func (c *Compiled) Test(from, to cluster.Selector) []Outcome {
 	if CheckFlow(from, to) != nil {
 		return nil
 	}
@@ -464,7 +464,7 @@ func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 	return all
 }
 
-func (c *CompiledRules) addresses(s cluster.Selector) (all []netip.Addr) {
+func (c *Compiled) addresses(s cluster.Selector) (all []netip.Addr) {
 	if s.Kind == cluster.SelectPrefix {
 		return []netip.Addr{s.Prefix.Addr()}
 	}
@@ -475,7 +475,7 @@ func (c *CompiledRules) addresses(s cluster.Selector) (all []netip.Addr) {
 }
 
 // Allows reports whether the rules allow a new TCP connection.
-func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
+func (c *Compiled) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
@@ -484,14 +484,14 @@ var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
 
 // AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. Queries can carry data, so a lock is
 // ignored only if a login may need to look up a name: that of the page, or of a destination such as an OpenID provider.
-func (c *CompiledRules) AllowsPublicDNS(from netip.Addr) bool {
+func (c *Compiled) AllowsPublicDNS(from netip.Addr) bool {
 	d := c.filter.Explain(from, publicResolver, filter.UDP, 53)
 	loginNeedsNames := c.Layout.NamedPage || len(c.LoginPolicy.Destinations) > 0
 	return d.Allowed || (d.Locked && loginNeedsNames)
 }
 
 // Grant names what allows a new flow: a rule, a default or "built in". It returns "" if the flow is denied.
-func (c *CompiledRules) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) string {
+func (c *Compiled) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) string {
 	switch d := c.filter.Explain(from, to.Addr(), protocol, to.Port()); {
 	case !d.Allowed:
 		return ""
@@ -506,7 +506,7 @@ func (c *CompiledRules) Grant(from netip.Addr, to netip.AddrPort, protocol uint8
 
 // Peers returns a function that reports whether a flow may be opened between a device and a branch's prefix, in either
 // direction. The function is not safe for concurrent use.
-func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
+func (c *Compiled) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
 	var last *cluster.Key
 	var device filter.Party
 	branches := map[netip.Prefix]filter.Party{}
@@ -529,7 +529,7 @@ type Breach struct {
 	Outcome
 }
 
-func (c *CompiledRules) breaches() (all []Breach) {
+func (c *Compiled) breaches() (all []Breach) {
 	for _, e := range c.Expectations {
 		outcomes := c.Test(e.From, e.To)
 		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == cluster.Allow) }); i >= 0 {
@@ -550,7 +550,7 @@ const (
 )
 
 // Effect returns the effect of a rule.
-func (c *CompiledRules) Effect(r cluster.Rule) Effect {
+func (c *Compiled) Effect(r cluster.Rule) Effect {
 	fromDevices, fromOthers := c.sides(r.From)
 	toDevices, toOthers := c.sides(r.To)
 	_, names := c.named(r.To)
@@ -566,7 +566,7 @@ func (c *CompiledRules) Effect(r cluster.Rule) Effect {
 }
 
 // isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's address.
-func (c *CompiledRules) isRouted(s cluster.Selector) bool {
+func (c *Compiled) isRouted(s cluster.Selector) bool {
 	if s.Kind == cluster.SelectNetwork {
 		return len(c.Routed[s.Name]) > 0
 	}
@@ -577,7 +577,7 @@ func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 }
 
 // sides reports whether a selector may match device addresses, and whether it may match other addresses.
-func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
+func (c *Compiled) sides(s cluster.Selector) (devices, others bool) {
 	switch s.Kind {
 	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
 		return true, false

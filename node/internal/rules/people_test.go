@@ -1,4 +1,4 @@
-package service
+package rules
 
 import (
 	"testing"
@@ -8,8 +8,8 @@ import (
 
 func TestFindGroupIgnoresNameThatImitatesDN(t *testing.T) {
 	const want = "ldap/cn=ops,dc=example"
-	imitation := describeGroup(`ldap/cn=cn=ops\,dc=example,ou=teams,dc=example`)
-	if got, err := findGroup([]api.Group{imitation}, want); got != want || err != nil {
+	imitation := DescribeGroup(`ldap/cn=cn=ops\,dc=example,ou=teams,dc=example`)
+	if got, err := FindGroup([]api.Group{imitation}, want); got != want || err != nil {
 		t.Errorf("got %q, %v; want %q", got, err, want)
 	}
 }

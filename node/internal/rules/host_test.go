@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"context"
@@ -35,7 +35,7 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 
 		var current atomic.Pointer[filter.Filter]
 		var asked atomic.Int32
-		rules, err := NewRules(RulesConfig{
+		rules, err := NewEnforcer(Config{
 			Store: store, Log: log, Now: time.Now, SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
 			Host: func() (OwnHost, error) {
 				if asked.Add(1) > 1 {

@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"cmp"
@@ -35,7 +35,7 @@ func (s LoginState) Locked() bool { return s.Until.IsZero() }
 // needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its disabled
 // members, and a directory's group includes the owners without a known group. Otherwise a device would be unlocked when its
 // owner loses access.
-func (s RuleState) needingLogin(devices cluster.Selector, x selection) (keys []cluster.Key) {
+func (s State) needingLogin(devices cluster.Selector, x selection) (keys []cluster.Key) {
 	if devices.Kind != cluster.SelectGroup {
 		return x.keys(devices)
 	}
@@ -51,13 +51,13 @@ func (s RuleState) needingLogin(devices cluster.Selector, x selection) (keys []c
 }
 
 // NeedingLogin returns the devices to which a login requirement applies, in no order. The slice is shared.
-func (c *CompiledRules) NeedingLogin(r cluster.LoginRequirement) []cluster.Key {
+func (c *Compiled) NeedingLogin(r cluster.LoginRequirement) []cluster.Key {
 	return c.needingLogin(r.Devices, c.selected)
 }
 
 // loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a state may
 // change by itself, or the zero time.
-func (s RuleState) loginStates(x selection) (states map[cluster.Key]LoginState, next time.Time) {
+func (s State) loginStates(x selection) (states map[cluster.Key]LoginState, next time.Time) {
 	states = map[cluster.Key]LoginState{}
 	for _, r := range s.LoginPolicy.Requirements {
 		for _, key := range s.needingLogin(r.Devices, x) {
@@ -89,7 +89,7 @@ func (s RuleState) loginStates(x selection) (states map[cluster.Key]LoginState, 
 }
 
 // addLogin adds the login requirements to a filter policy.
-func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Key]LoginState) {
+func (s State) addLogin(p *filter.Policy, x selection, states map[cluster.Key]LoginState) {
 	if len(states) == 0 {
 		return
 	}
@@ -152,7 +152,7 @@ func IsRemoteURL(admin string) bool {
 }
 
 // readLogins updates the login policy, the device logins and the time in s. It reports whether a login state may have changed.
-func (r *Rules) readLogins(s *RuleState, stale staleRules) (differs bool, err error) {
+func (r *Enforcer) readLogins(s *State, stale staleRules) (differs bool, err error) {
 	s.Now = r.cfg.Now()
 	differs = r.current.loginChangeDue(s.Now)
 	if stale.all || stale.rulebook {
@@ -170,13 +170,13 @@ func (r *Rules) readLogins(s *RuleState, stale staleRules) (differs bool, err er
 	return differs, err
 }
 
-func (c *CompiledRules) loginChangeDue(now time.Time) bool {
+func (c *Compiled) loginChangeDue(now time.Time) bool {
 	return !c.loginChange.IsZero() && !now.Before(c.loginChange)
 }
 
 // loginTimer returns a channel that fires no later than when a login state changes by itself. It returns nil if no such change is
 // ahead, or if the last update has failed, because all traffic is dropped then.
-func (r *Rules) loginTimer(failed bool) <-chan time.Time {
+func (r *Enforcer) loginTimer(failed bool) <-chan time.Time {
 	at := r.Latest().loginChange
 	if at.IsZero() || failed {
 		return nil
@@ -185,11 +185,11 @@ func (r *Rules) loginTimer(failed bool) <-chan time.Time {
 }
 
 // Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an update.
-func (r *Rules) Latest() *CompiledRules { return r.latest.Load() }
+func (r *Enforcer) Latest() *Compiled { return r.latest.Load() }
 
 // Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device gets a
 // session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a login.
-func (r *Rules) Include(key cluster.Key) {
+func (r *Enforcer) Include(key cluster.Key) {
 	latest := r.Latest()
 	if len(latest.LoginPolicy.Requirements) == 0 {
 		return
@@ -203,13 +203,13 @@ func (r *Rules) Include(key cluster.Key) {
 }
 
 // Login returns the login state of a device, and whether the device needs a login.
-func (c *CompiledRules) Login(key cluster.Key) (state LoginState, required bool) {
+func (c *Compiled) Login(key cluster.Key) (state LoginState, required bool) {
 	state, required = c.logins[key]
 	return state, required
 }
 
 // ChangedLogins returns the devices whose login state differs from that in the earlier rules, which may be nil.
-func (c *CompiledRules) ChangedLogins(earlier *CompiledRules) (keys []cluster.Key) {
+func (c *Compiled) ChangedLogins(earlier *Compiled) (keys []cluster.Key) {
 	if earlier == nil {
 		return slices.Collect(maps.Keys(c.logins))
 	}

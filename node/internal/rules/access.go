@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"cmp"
@@ -29,7 +29,7 @@ func (a Access) samePorts(b Access) bool {
 // Grant is a reason for which the filter allows a flow.
 type Grant struct {
 	Reason filter.Reason
-	Rule   int // index in CompiledRules.Rules, if Reason is filter.ByRule
+	Rule   int // index in Compiled.Rules, if Reason is filter.ByRule
 }
 
 // Range is a prefix without the longer prefixes inside it that belong to another Range. The filter treats all addresses of a
@@ -66,7 +66,7 @@ func (r *Range) belongsTo(subject cluster.Selector) bool {
 	return r.Owner.Kind == subject.Kind && r.Owner.Name == subject.Name
 }
 
-// CheckSubject returns an error unless a selector can be the subject of [CompiledRules.Access].
+// CheckSubject returns an error unless a selector can be the subject of [Compiled.Access].
 func CheckSubject(s cluster.Selector) error {
 	kinds := []cluster.SelectorKind{cluster.SelectDevice, cluster.SelectNetwork, cluster.SelectGateways, cluster.SelectInternet}
 	if len(s.Ports) > 0 || (!s.Prefix.IsSingleIP() && !slices.Contains(kinds, s.Kind)) {
@@ -89,7 +89,7 @@ var ErrTooMuchAccess = errors.New("the list is too long")
 //
 // The result is in the order of addresses, and has only flows from or to devices. A range without a name, such as a host that a
 // rule names, is omitted if it has the same open ports as the range around it.
-func (c *CompiledRules) Access(ctx context.Context, subject cluster.Selector, inbound bool, devices []cluster.Device) (all []Access, err error) {
+func (c *Compiled) Access(ctx context.Context, subject cluster.Selector, inbound bool, devices []cluster.Device) (all []Access, err error) {
 	ranges, openings := c.ranges(subject, devices), c.filter.Openings()
 	between := func(own, peer *Range) Access {
 		if inbound {
@@ -124,7 +124,7 @@ func (c *CompiledRules) Access(ctx context.Context, subject cluster.Selector, in
 var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", filter.UDP: "udp"}
 
 // accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the filter.
-func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
+func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
 	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
 	sameDevice := from.Owner.Kind == cluster.SelectDevice && from.Key == to.Key
 	if from == to || sameDevice || src.Is4() != dst.Is4() || (!c.IsDevice(src) && !c.IsDevice(dst)) {
@@ -157,7 +157,7 @@ func appendPorts(all []cluster.Ports, p cluster.Ports) []cluster.Ports {
 }
 
 // ranges divides the address space wherever a verdict may change, and returns the listed ranges in ascending order.
-func (c *CompiledRules) ranges(subject cluster.Selector, devices []cluster.Device) []*Range {
+func (c *Compiled) ranges(subject cluster.Selector, devices []cluster.Device) []*Range {
 	byPrefix := map[netip.Prefix]*Range{}
 	add := func(r Range, prefixes []netip.Prefix) { // a later call takes precedence
 		for _, p := range prefixes {

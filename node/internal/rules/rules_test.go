@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"fmt"
@@ -15,10 +15,10 @@ import (
 var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
 
 // ruleState has a gateway, a network, and a branch with the tag branch. Each rule is "FROM TO".
-func ruleState(tb testing.TB, d cluster.Defaults, rules ...string) RuleState {
+func ruleState(tb testing.TB, d cluster.Defaults, rules ...string) State {
 	other := cluster.Gateway{HealthPort: 8080, Mesh: []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7946")}, Admin: "https://vpn.example.org"}
 	own := OwnHost{Addresses: []netip.Addr{netip.MustParseAddr("172.17.0.1"), netip.MustParseAddr("169.254.3.3")}, Ports: []uint16{8443}}
-	s := RuleState{Rulebook: cluster.Rulebook{Defaults: d}, Layout: layoutOf(rulesPool, []cluster.Gateway{other}, own)}
+	s := State{Rulebook: cluster.Rulebook{Defaults: d}, Layout: layoutOf(rulesPool, []cluster.Gateway{other}, own)}
 	s, _ = s.WithDevices(cluster.Device{
 		Key: cluster.Key{1}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}, Details: cluster.Details{Tags: "branch"},
 	})
@@ -220,7 +220,7 @@ func TestRulesOfNestedRanges(t *testing.T) {
 	network := func(name, prefix string, routed bool) cluster.Network {
 		return cluster.Network{Name: name, Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed}
 	}
-	nested := func(d cluster.Defaults, rules ...string) *CompiledRules {
+	nested := func(d cluster.Defaults, rules ...string) *Compiled {
 		s := ruleState(t, d, rules...)
 		s.Reserved = map[cluster.Key][]netip.Prefix{{3}: {netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}}
 		return s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).

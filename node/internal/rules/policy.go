@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"maps"
@@ -12,8 +12,8 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// RuleState holds the rules and everything they refer to. Copies share its maps and slices, which are read only.
-type RuleState struct {
+// State holds the rules and everything they refer to. Copies share its maps and slices, which are read only.
+type State struct {
 	cluster.Rulebook
 	Selectable map[cluster.Key]Selectable
 	People     cluster.People
@@ -50,7 +50,7 @@ func selectableOf(d cluster.Device) Selectable {
 
 // WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
 // set.
-func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs bool) {
+func (s State) WithDevices(devices ...cluster.Device) (_ State, differs bool) {
 	for _, d := range devices {
 		is := selectableOf(d)
 		if is.equal(s.Selectable[d.Key]) {
@@ -69,7 +69,7 @@ func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs 
 }
 
 // WithPerson returns the state with a person added or replaced.
-func (s RuleState) WithPerson(p cluster.Person) RuleState {
+func (s State) WithPerson(p cluster.Person) State {
 	was := s.People
 	s.People = make(cluster.People, len(was)+1)
 	maps.Copy(s.People, was)
@@ -78,7 +78,7 @@ func (s RuleState) WithPerson(p cluster.Person) RuleState {
 }
 
 // WithNetworks returns the state after networks were edited.
-func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
+func (s State) WithNetworks(edits cluster.NetworkEdits) State {
 	for _, name := range edits.Remove {
 		s.Networks, s.Routed = withEntry(s.Networks, name, nil), withEntry(s.Routed, name, nil)
 	}
@@ -93,7 +93,7 @@ func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
 }
 
 // WithBranch returns the state with the networks behind a device replaced. It assumes that all of them are usable.
-func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleState {
+func (s State) WithBranch(key cluster.Key, prefixes []netip.Prefix) State {
 	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
 	return s
 }
@@ -301,7 +301,7 @@ type selection struct {
 	routed          []netip.Prefix
 }
 
-func (s RuleState) selection() selection {
+func (s State) selection() selection {
 	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
 	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
 	for key, prefixes := range s.Branches {
@@ -349,7 +349,7 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 }
 
 // policy resolves the rules into a filter policy. origins maps each policy rule to its index in s.Rules.
-func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
+func (s State) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
 		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
 		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
@@ -383,30 +383,30 @@ var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), ne
 
 // inbound returns the source prefixes that may connect to devices under the default policy for networks. These are the routed
 // networks. If no defaults are set, as after an import, every source is allowed, as it was on the imported server.
-func (s RuleState) inbound(x selection) []netip.Prefix {
+func (s State) inbound(x selection) []netip.Prefix {
 	if s.Unset() {
 		return everywhere
 	}
 	return x.routed
 }
 
-// unrouted returns the addresses that RuleState.inbound must not allow, even if they are within its prefixes. These are the
+// unrouted returns the addresses that State.inbound must not allow, even if they are within its prefixes. These are the
 // gateways' addresses, because any program on a gateway's host can send from them.
-func (s RuleState) unrouted() []netip.Addr {
+func (s State) unrouted() []netip.Addr {
 	if s.Unset() {
 		return nil
 	}
 	return slices.Concat(s.Gateways, s.Further)
 }
 
-func (s RuleState) guarded() []netip.AddrPort {
+func (s State) guarded() []netip.AddrPort {
 	if s.Unset() {
 		return nil
 	}
 	return s.Guarded
 }
 
-func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
+func (s State) set(end cluster.Selector, x selection) (set filter.Set) {
 	switch end.Kind {
 	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup:
 		for _, key := range x.keys(end) {
@@ -428,14 +428,14 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	return set
 }
 
-func (s RuleState) internet() filter.Set {
+func (s State) internet() filter.Set {
 	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
 	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)}
 }
 
 // networkSet returns the addresses of a network. A default route stands only for the internet addresses of its IP version. It
 // therefore does not open private ranges that no network lists.
-func (s RuleState) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
+func (s State) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
 	if slices.ContainsFunc(prefixes, cluster.IsDefaultRoute) {
 		set = s.internet()
 		for _, p := range everywhere {
@@ -468,7 +468,7 @@ func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
 // are any. Two kinds of destination are normally closed, and a rule must name them explicitly. A link-local address is opened only
 // by a link-local prefix. A guarded port, such as a gateway's mesh or admin port, is opened only by its exact number, together with
 // a selector for the gateways or for a single address.
-func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
+func (s State) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 	var guarded []uint16
 	for _, at := range s.guarded() {
 		if to.Kind == cluster.SelectGateways || to.Prefix.Contains(at.Addr()) {

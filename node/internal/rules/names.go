@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"net/netip"
@@ -9,16 +9,16 @@ import (
 )
 
 // Reaches reports whether the rules let an address open any flow to a device's address. A locked device counts as unlocked.
-func (c *CompiledRules) Reaches(from, device netip.Addr) bool { return c.filter.Reaches(from, device) }
+func (c *Compiled) Reaches(from, device netip.Addr) bool { return c.filter.Reaches(from, device) }
 
 // AllowsUDP reports whether the rules allow a new UDP flow.
-func (c *CompiledRules) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
+func (c *Compiled) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.UDP, to.Port()).Allowed
 }
 
-// InboundSources returns sorted prefixes that contain every address outside the tunnel for which [CompiledRules.Reaches] can be
+// InboundSources returns sorted prefixes that contain every address outside the tunnel for which [Compiled.Reaches] can be
 // true. They may contain further addresses, and do not depend on which devices exist.
-func (c *CompiledRules) InboundSources() (all []netip.Prefix) {
+func (c *Compiled) InboundSources() (all []netip.Prefix) {
 	if c.Defaults.Networks != cluster.Deny {
 		all = slices.Clone(c.inbound(c.selected))
 	}
@@ -43,7 +43,7 @@ func selectsOnlyDevices(s cluster.Selector) bool {
 	}
 }
 
-func (c *CompiledRules) maySelectDevices(s cluster.Selector) bool {
+func (c *Compiled) maySelectDevices(s cluster.Selector) bool {
 	inPool := s.Kind == cluster.SelectPrefix && slices.ContainsFunc(c.Pool, s.Prefix.Overlaps)
 	return selectsOnlyDevices(s) || s.Kind == cluster.SelectAny || inPool
 }

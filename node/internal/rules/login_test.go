@@ -1,4 +1,4 @@
-package network
+package rules
 
 import (
 	"context"
@@ -48,7 +48,7 @@ func TestLoginStates(t *testing.T) {
 		{"unknown person", "stranger", "", 0, true, true},
 	} {
 		created := now.Add(-c.age)
-		s := RuleState{
+		s := State{
 			Now: now, People: people, Selectable: map[cluster.Key]Selectable{device: {OwnerID: c.owner}},
 			LoginPolicy:  cluster.LoginPolicy{Requirements: cluster.LoginRequirements{group("oidc/ops", 12*time.Hour), group("oidc/admins", time.Hour)}},
 			DeviceLogins: []cluster.DeviceLogin{{Device: device, OwnerID: c.loginOf, Created: created, Expires: created.Add(12 * time.Hour)}},
@@ -103,12 +103,12 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 	g.Go(func() error { return store.Run(ctx) })
 	check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
 	check(store.Admit(ctx, cluster.Admission{Key: key, Name: "a", Sponsor: self, At: time.Unix(1e9, 0)}))
-	rules, err := NewRules(RulesConfig{
+	rules, err := NewEnforcer(Config{
 		Store: store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
 		Host: func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
 	})
 	check(err)
-	publish := func(id gateway.ID, admin string) *CompiledRules {
+	publish := func(id gateway.ID, admin string) *Compiled {
 		check(store.EditGateway(ctx, id, func(g *cluster.Gateway) { g.Admin = admin }))
 		c, err := rules.Current()
 		check(err)

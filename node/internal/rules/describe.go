@@ -1,0 +1,130 @@
+package rules
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/filter"
+)
+
+// MinID is the shortest ID prefix that identifies a rule; ShortID is the length displayed.
+const MinID, ShortID = 6, 8
+
+// DescribeDefaults converts the defaults for the API.
+func DescribeDefaults(d cluster.Defaults) api.RuleDefaults {
+	return api.RuleDefaults{Devices: string(d.Devices), Networks: string(d.Networks)}
+}
+
+// Describe converts rules or expectations for the API, each with its problem.
+func Describe(c *Compiled, rules []cluster.Rule) []api.Rule {
+	out := make([]api.Rule, len(rules))
+	for i, r := range rules {
+		out[i] = api.Rule{ID: r.ID, NewRule: writtenRule(c, r), Problem: ruleProblem(c, r)}
+	}
+	return out
+}
+
+func writtenRule(c *Compiled, r cluster.Rule) api.NewRule {
+	out := api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
+	if r.Disabled {
+		out.Disabled = new(true)
+	}
+	return out
+}
+
+// Text describes a rule or an expectation for use in a message.
+func Text(c *Compiled, r cluster.Rule) string {
+	if r.Expect != "" {
+		return fmt.Sprintf("expectation %s (%s from %s to %s)", r.ID[:ShortID], r.Expect, c.Text(r.From), c.Text(r.To))
+	}
+	return fmt.Sprintf("rule %s (from %s to %s)", r.ID[:ShortID], c.Text(r.From), c.Text(r.To))
+}
+
+// ruleProblem returns why a rule has no effect or an expectation does not hold, or "" if there is no problem.
+func ruleProblem(c *Compiled, r cluster.Rule) string {
+	if text := cmp.Or(MissingEnd(c, r.From), MissingEnd(c, r.To)); text != "" {
+		return text
+	}
+	if r.Expect != "" {
+		if i := slices.IndexFunc(c.Broken(), func(b Breach) bool { return b.Expectation.ID == r.ID }); i >= 0 {
+			return "broken: " + OutcomeText(c, c.Broken()[i].Outcome)
+		}
+		return ""
+	}
+	switch effect := c.Effect(r); {
+	case effect == NeverAsked:
+		return "no effect: only flows from or to devices are filtered"
+	case effect == AllowedAnyway && c.Unset():
+		return "no effect yet: this cluster has no defaults set"
+	case effect == AllowedAnyway:
+		return "no effect: the defaults allow this anyway"
+	}
+	return ""
+}
+
+// MissingEnd returns why an end of a rule selects nothing, or "" if what it names exists.
+func MissingEnd(c *Compiled, end cluster.Selector) string {
+	switch {
+	case c.Exists(end):
+		return ""
+	case end.Kind == cluster.SelectTag:
+		return "no device has the tag " + end.Name
+	case end.Kind == cluster.SelectGroup:
+		return "no known person is in the group " + end.Name
+	case end.Kind == cluster.SelectUser && strings.Contains(end.Name, "/"): // in a directory
+		return end.Name + " owns no device"
+	}
+	return fmt.Sprintf("%s %s was removed", end.Kind, end.Name)
+}
+
+// DestinationText returns the address and port of a tested flow, as a rule would write them.
+func DestinationText(o Outcome) string {
+	return cluster.Selector{Kind: cluster.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []cluster.Ports{o.Port}}.String()
+}
+
+// ReasonText says why a tested flow is allowed or denied.
+func ReasonText(c *Compiled, o Outcome) string {
+	switch {
+	case o.Locked:
+		o.Locked = false
+		return ReasonText(c, o) + "; but it is blocked until the device's owner has logged in"
+	case o.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
+	case o.Reason == filter.ByInner:
+		return "every gateway answers ping and DNS at its address in the tunnel"
+	case o.Reason == filter.ByGuard:
+		return "it is a gateway's mesh or admin port, and no rule lists that port with `gateways` or with this address"
+	case o.Reason == filter.ByLinkLocal && o.To.IsLoopback():
+		return "it is a loopback address"
+	case o.Reason == filter.ByLinkLocal:
+		return "it is a link-local address, and no rule names it"
+	case o.Reason == filter.ByRule:
+		return Text(c, o.Rule) + " allows it"
+	case c.Unset():
+		return "this cluster has no defaults set"
+	case o.Reason == filter.ByInbound:
+		return "no rule matches, and without a rule only routed networks may connect to devices"
+	case o.Reason == filter.ByDevices:
+		return fmt.Sprintf("no rule matches, and the default between devices is %s", c.Devices)
+	}
+	return fmt.Sprintf("no rule matches, and the default for networks is %s", c.Defaults.Networks)
+}
+
+// OutcomeText describes a tested flow and the reason for its verdict.
+func OutcomeText(c *Compiled, o Outcome) string {
+	return fmt.Sprintf("from %s to %s: %s", o.From, DestinationText(o), ReasonText(c, o))
+}
+
+// BreachText describes the first of the broken expectations, and counts the others. The list must not be empty.
+func BreachText(c *Compiled, verb string, broken []Breach) string {
+	text := fmt.Sprintf("%s %s: %s", Text(c, broken[0].Expectation), verb, OutcomeText(c, broken[0].Outcome))
+	if len(broken) > 1 {
+		text += fmt.Sprintf("; further expectations: %d", len(broken)-1)
+	}
+	return text
+}

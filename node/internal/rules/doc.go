@@ -1,0 +1,14 @@
+// Package rules turns the cluster's access rules into the engine's packet filter, and answers questions about the rules.
+//
+// Read the files in this order:
+//
+//   - policy.go: a [State] holds the rules and all that they select, and becomes the policy of a filter
+//   - rules.go: the [Enforcer] keeps the engine's filter current; [Compiled] tests flows and expectations
+//   - login.go, names.go, access.go: which devices are locked, and what a device can reach
+//   - ends.go, people.go: parsing the source and destination of a rule
+//   - plan.go: turning an administrator's input into a change of the store
+//   - describe.go: rules and verdicts in words
+//   - privileges.go: which devices a role may write, given what the rules name
+//
+// Only the Enforcer has side effects. See docs/rules.md for the administrator's view.
+package rules

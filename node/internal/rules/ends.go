@@ -1,0 +1,91 @@
+package rules
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Ends parses the ends (source and destination) of rules, and binds device names to the devices that currently have them.
+type Ends struct {
+	Compiled *Compiled
+	Find     func(name string) (cluster.Device, error) // finds a device by name; its errors are API errors
+	// People and Groups return what user and group selectors can name.
+	People func() (cluster.People, error)
+	Groups func() []api.Group
+
+	Named   []cluster.Device // the devices found so far, each with its RuleID
+	unnamed []cluster.Key    // keys of the found devices whose RuleID is not stored yet
+}
+
+// Parse parses one end of a rule. The parameter which is "from" or "to", for the errors.
+func (e *Ends) Parse(which, text string) (cluster.Selector, error) {
+	end, err := cluster.ParseSelector(text)
+	if err != nil {
+		const hint = "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		return end, api.Errorf(api.Invalid, hint, "%s %.80q: %v", which, text, err)
+	}
+	if end.Kind == cluster.SelectUser || end.Kind == cluster.SelectGroup {
+		return e.bindPeople(end)
+	}
+	if end.Kind != cluster.SelectDevice || end.Device != "" {
+		return end, nil
+	}
+	d, err := e.Find(end.Name)
+	if err != nil {
+		return end, err
+	}
+	if d.RuleID == "" {
+		e.unnamed = append(e.unnamed, d.Key)
+	}
+	d.RuleID = d.RuleIDOrNew()
+	end.Device, e.Named = d.RuleID, append(e.Named, d)
+	return end, nil
+}
+
+// ofRule parses the source and destination of a rule.
+func (e *Ends) ofRule(fromText, toText string) (from, to cluster.Selector, err error) {
+	if from, err = e.Parse("from", fromText); err != nil {
+		return from, to, err
+	}
+	if len(from.Ports) > 0 {
+		return from, to, api.Errorf(api.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination can have ports", fromText)
+	}
+	to, err = e.Parse("to", toText)
+	return from, to, err
+}
+
+// barePort matches a destination that has a port but no protocol and cannot be an IPv6 address.
+var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|network:|tag:)?[^:]+):(\d+)$`)
+
+// OfFlow parses the source and destination of a test or an expectation. A port without a protocol means TCP.
+func (e *Ends) OfFlow(fromText, toText string) (from, to cluster.Selector, err error) {
+	if from, to, err = e.ofRule(fromText, barePort.ReplaceAllString(toText, "$1:tcp/$2")); err != nil {
+		return from, to, err
+	}
+	if err := CheckFlow(from, to); err != nil {
+		return from, to, api.Errorf(api.Invalid, "write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
+			"from %s to %s: %v", fromText, toText, err)
+	}
+	return from, to, nil
+}
+
+// CheckExists refuses a tag, group or network that does not exist. orForce is appended to the hint for a tag or group.
+func (e *Ends) CheckExists(end cluster.Selector, orForce string) error {
+	switch {
+	case e.Compiled.Exists(end):
+	case end.Kind == cluster.SelectTag:
+		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
+		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint), "no device has the tag %q", end.Name)
+	case end.Kind == cluster.SelectGroup:
+		return e.checkGroup(end, orForce)
+	case end.Kind == cluster.SelectNetwork:
+		names := slices.Sorted(maps.Keys(e.Compiled.Networks))
+		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
+	}
+	return nil
+}

@@ -1,0 +1,229 @@
+package rules
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Describe returns the changes of a plan, and separately the rules that it removes.
+func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
+	c := p.Compiled
+	if is := c.With(p.Change).Defaults; is != c.Defaults {
+		changes = append(changes, api.ConfigChange{What: api.Changed, Object: "defaults of rules", Fields: []string{
+			fmt.Sprintf("devices: %s → %s", cmp.Or(c.Devices, "none"), is.Devices),
+			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
+		}})
+	}
+	have := map[string]cluster.Rule{}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		have[r.ID] = r
+	}
+	for _, r := range p.Change.Put {
+		r.From.Device, r.To.Device = "", "" // print the device names used in the file
+		r.From.Person, r.To.Person = "", ""
+		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
+		if r.Expect != "" {
+			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
+		}
+		if _, ok := have[r.ID]; ok {
+			change.What = api.Changed
+		}
+		if was := have[r.ID].Disabled; was != r.Disabled {
+			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
+		}
+		changes = append(changes, change)
+	}
+	for _, id := range p.Change.Remove {
+		removed = append(removed, Text(c, have[id]))
+		changes = append(changes, api.ConfigChange{What: api.Removed, Object: Text(c, have[id])})
+	}
+	return changes, removed
+}
+
+// Plan converts an administrator's rule input to a store change.
+type Plan struct {
+	*Ends
+	AnyTag, AnyNetwork bool // accept tags and groups, or networks, that do not exist
+	Trust              NameTrust
+	Change             cluster.RuleChange
+}
+
+// SetDefaults plans to change the defaults. An empty field leaves its default as it is.
+func (p *Plan) SetDefaults(d api.RuleDefaults) error {
+	for _, v := range []string{d.Devices, d.Networks} {
+		if v != "" && v != api.Allow && v != api.Deny {
+			return api.Errorf(api.Invalid, "use allow or deny", "a default cannot be %.20q", v)
+		}
+	}
+	p.Change.Defaults = cluster.Defaults{Devices: cluster.Verdict(d.Devices), Networks: cluster.Verdict(d.Networks)}
+	return nil
+}
+
+// Add plans to add rules and expectations.
+func (p *Plan) Add(rules []api.NewRule) error {
+	for _, w := range rules {
+		parse := p.ofRule
+		if w.Expect != "" {
+			parse = p.OfFlow
+		}
+		known := len(p.Named)
+		from, to, err := parse(w.From, w.To)
+		for _, d := range p.Named[known:] {
+			if w.Expect == "" { // an expectation gives no access
+				err = cmp.Or(err, p.Trust.Check(d))
+			}
+		}
+		if err != nil {
+			return err
+		}
+		r, err := cluster.NewRule(from, to, w.Note, cluster.Verdict(w.Expect))
+		if err != nil {
+			return api.Errorf(api.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
+		}
+		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
+			return errDisabledExpectation
+		}
+		for _, end := range []cluster.Selector{from, to} {
+			if ((end.Kind == cluster.SelectTag || end.Kind == cluster.SelectGroup) && !p.AnyTag) || (end.Kind == cluster.SelectNetwork && !p.AnyNetwork) {
+				err = cmp.Or(err, p.CheckExists(end, ", or add --force"))
+			}
+		}
+		if err != nil {
+			return err
+		}
+		p.Change.Put = append(p.Change.Put, r)
+	}
+	p.Change.Named = p.unnamed
+	return nil
+}
+
+// findIDs returns the ID of the rule or expectation that each ID prefix selects.
+func (p *Plan) findIDs(refs []string) (all []string, err error) {
+	ids := slices.Clone(p.Compiled.Unreadable)
+	for _, r := range slices.Concat(p.Compiled.Rules, p.Compiled.Expectations) {
+		ids = append(ids, r.ID)
+	}
+	for _, ref := range refs {
+		other := func(id string) bool { return len(ref) < MinID || !strings.HasPrefix(id, ref) }
+		switch found := slices.DeleteFunc(slices.Clone(ids), other); len(found) {
+		case 0:
+			return nil, api.Errorf(api.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
+		case 1:
+			all = append(all, found[0])
+		default:
+			return nil, api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
+		}
+	}
+	return all, nil
+}
+
+// puts reports whether the plan already writes the rule with the given ID.
+func (p *Plan) puts(id string) bool {
+	return slices.ContainsFunc(p.Change.Put, func(r cluster.Rule) bool { return r.ID == id })
+}
+
+// Remove plans the removal of rules and expectations, except those that the plan adds again.
+func (p *Plan) Remove(refs []string) error {
+	ids, err := p.findIDs(refs)
+	p.Change.Remove = slices.DeleteFunc(ids, p.puts)
+	return err
+}
+
+var errDisabledExpectation = api.Errorf(api.Invalid, "remove it instead", "an expectation cannot be disabled")
+
+// SetDisabled plans to disable or enable existing rules.
+func (p *Plan) SetDisabled(refs []string, disabled bool) error {
+	ids, err := p.findIDs(refs)
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
+		i := slices.IndexFunc(p.Compiled.Rules, func(r cluster.Rule) bool { return r.ID == id })
+		switch {
+		case slices.Contains(p.Compiled.Unreadable, id):
+			return api.Errorf(api.Invalid, "update this gateway", "this version cannot read rule %.8s", id)
+		case i < 0:
+			return errDisabledExpectation
+		case p.puts(id) || slices.Contains(p.Change.Remove, id):
+			return api.Errorf(api.Invalid, "", "the request changes rule %.8s twice", id)
+		}
+		r := p.Compiled.Rules[i]
+		r.Disabled = disabled
+		p.Change.Put = append(p.Change.Put, r)
+	}
+	return err
+}
+
+// CheckLimits enforces the maximum numbers of rules and expectations. After a partition the rulebook may already exceed a limit.
+// In that case, changes that do not enlarge it are still allowed.
+func (p *Plan) CheckLimits() error {
+	switch was, is := p.Compiled.Rulebook, p.Compiled.With(p.Change); {
+	case len(is.Rules) > max(cluster.MaxRules, len(was.Rules)):
+		return api.Errorf(api.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", cluster.MaxRules)
+	case len(is.Expectations) > max(cluster.MaxExpectations, len(was.Expectations)):
+		return api.Errorf(api.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
+	}
+	return nil
+}
+
+// Simulate returns the state after the planned change.
+func (p *Plan) Simulate(s State) State {
+	s, _ = s.WithDevices(p.Named...)
+	s.Rulebook = s.With(p.Change)
+	return s
+}
+
+// CheckBreaches returns an error if a change breaks an expectation that was not already broken.
+func CheckBreaches(before, after *Compiled) error {
+	broken := slices.DeleteFunc(slices.Clone(after.Broken()), func(b Breach) bool {
+		return slices.ContainsFunc(before.Broken(), func(old Breach) bool {
+			return old.Expectation.ID == b.Expectation.ID && old.Expectation.Expect == b.Expectation.Expect
+		})
+	})
+	if len(broken) == 0 {
+		return nil
+	}
+	e := broken[0].Expectation
+	if !slices.ContainsFunc(before.Expectations, func(old cluster.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
+		return api.Errorf(api.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
+	}
+	return api.Errorf(api.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
+		"%s", BreachText(after, "would break", broken))
+}
+
+// WithWrittenDevices returns the state after a write of the devices. It predicts the address of a new device.
+func WithWrittenDevices(state State, devices []cluster.Device) State {
+	devices = slices.Clone(devices)
+	for i, d := range devices {
+		if len(d.Addresses) == 0 && (d.Tags != "" || d.OwnerID != "") && len(state.Pool) > 0 { // predict the address that it will get
+			a, _ := cluster.Allocate(state.Pool[0], d.Key, func(a netip.Addr) bool { return slices.Contains(state.Inner, a) })
+			devices[i].Addresses = []netip.Addr{a}
+		}
+		if d.Networks != nil {
+			state = state.WithBranch(d.Key, cluster.BranchPrefixesOf(d.Networks))
+		}
+	}
+	state, _ = state.WithDevices(devices...)
+	return state
+}
+
+// CheckUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not checked,
+// because they cannot refer to networks.
+func CheckUnnamed(c *Compiled, rules []cluster.Rule, networks ...string) error {
+	for _, name := range networks {
+		var naming []string
+		names := func(end cluster.Selector) bool { return end.Kind == cluster.SelectNetwork && end.Name == name }
+		for _, r := range rules {
+			if names(r.From) || names(r.To) {
+				naming = append(naming, Text(c, r))
+			}
+		}
+		if len(naming) > 0 {
+			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, api.NameFew(naming))
+		}
+	}
+	return nil
+}

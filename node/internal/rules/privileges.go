@@ -1,0 +1,187 @@
+package rules
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Only administrators write rules, so no other role may obtain or steer a device that the rules privilege. One rule ensures that:
+// below administrator, a device can be written only if the role could have made it, both as it was and as it will be. Disabling and
+// removing are always allowed. The store applies this rule to each transaction (see [cluster.Author]), so an operation needs no
+// check of its own, and a new operation or field is covered from the start.
+
+// Rights are the rights with which a request writes devices.
+type Rights struct {
+	Role  string // "": the control socket, or the gateway itself
+	Owner string // the ID of the person who adds a device of their own; "" in other requests
+}
+
+// Privileges decides which devices a role could have made. A nil *Privileges allows everything.
+type Privileges struct {
+	Rights
+	Compiled *Compiled
+	Named    NamedEnds
+	TagRoles map[string][]string   // see cluster.SettingTagRoles
+	IsNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
+	IsAdmin  func(person string) (bool, error)
+}
+
+// NamedEnds holds what rules name, whether the rules are enabled or not.
+type NamedEnds struct {
+	devices, tags, people map[string]bool // by RuleID, name and ID
+	anyGroup              bool
+}
+
+// EndsOf returns what the rules name.
+func EndsOf(rules []cluster.Rule) NamedEnds {
+	n := NamedEnds{devices: map[string]bool{}, tags: map[string]bool{}, people: map[string]bool{}}
+	for _, r := range rules {
+		for _, end := range []cluster.Selector{r.From, r.To} {
+			switch end.Kind {
+			case cluster.SelectDevice:
+				n.devices[end.Device] = true
+			case cluster.SelectTag:
+				n.tags[end.Name] = true
+			case cluster.SelectUser:
+				n.people[end.Person] = true
+			case cluster.SelectGroup:
+				n.anyGroup = true
+			default:
+			}
+		}
+	}
+	return n
+}
+
+// IsUnlimited reports whether a role is that of an administrator or of the control socket.
+func IsUnlimited(role string) bool { return role == "" || role == api.RoleAdmin }
+
+// MayWrite implements [cluster.Author.MayWrite].
+func (p *Privileges) MayWrite(was, is cluster.Device) error {
+	if was.Name == "" {
+		return p.MayHaveMade("add", is)
+	}
+	if err := p.MayHaveMade("change", was); err != nil {
+		return err
+	}
+	if was.Blocked && !is.Blocked {
+		return api.Errorf(api.Forbidden, "it needs the role admin",
+			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted", p.Role, was.Name)
+	}
+	is.Name = was.Name // for the messages
+	return cmp.Or(p.MayHaveMade("change", is), p.mayKeepLogin(was, is))
+}
+
+// MayHaveMade returns an error unless the role could have made device d. The action is a verb for the message.
+func (p *Privileges) MayHaveMade(action string, d cluster.Device) error {
+	if p == nil {
+		return nil
+	}
+	hint := "it needs the role admin"
+	reason, err := p.ownerPrivilege(d.OwnerID)
+	address := slices.IndexFunc(d.Addresses, p.IsNamed)
+	tags := slices.DeleteFunc(d.Tags.List(), p.mayAssign)
+	switch {
+	case err != nil:
+		return err
+	case len(tags) > 0:
+		reason = "it may not assign the tag " + tags[0]
+		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`", cluster.SettingTagRoles, tags[0], p.Role)
+	case len(d.Networks) > 0: // such a network attracts other devices' traffic
+		reason = "it may not set the networks behind a device"
+	case p.Named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
+		reason = "a rule refers to the device"
+	case address >= 0:
+		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule", d.Addresses[address])
+	case reason == "":
+		return nil
+	}
+	return api.Errorf(api.Forbidden, hint, "the role %s may not %s %s: %s", p.Role, action, d.Name, reason)
+}
+
+// mayAssign reports whether the role may assign a tag.
+func (p *Privileges) mayAssign(tag string) bool {
+	if roles, listed := p.TagRoles[tag]; listed {
+		return slices.Contains(roles, p.Role)
+	}
+	return p.Role == api.RoleOperator && !p.Named.tags[tag]
+}
+
+// ownerPrivilege returns why the role may not make a device for the owner with the given ID, or "" if it may. The ID "" means no
+// owner. Any rule with a group counts, because the person may join that group later, and a directory does not ask an administrator
+// first. An administrator's device is privileged even without a rule: its resolver and routes decide where the administrator's
+// password goes.
+func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
+	switch {
+	case id != "" && id == p.Owner:
+		return "", nil
+	case p.Role != api.RoleOperator:
+		return "it may only add devices of one's own", nil
+	case id == "":
+		return "", nil
+	case p.Named.anyGroup || p.Named.people[id]:
+		return "it may not choose this owner, because rules give access by user or group", nil
+	}
+	if admin, err := p.IsAdmin(id); err != nil || !admin {
+		return "", err
+	}
+	return "it may not choose an administrator as the owner", nil
+}
+
+// mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it.
+func (p *Privileges) mayKeepLogin(was, is cluster.Device) error {
+	const hint = "it needs the role admin"
+	for _, r := range p.Compiled.LoginPolicy.Requirements {
+		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && was.Tags.Has(tag) && !is.Tags.Has(tag) {
+			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.Role, tag)
+		}
+	}
+	if _, required := p.Compiled.Login(was.Key); required && is.OwnerID != was.OwnerID {
+		return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
+	}
+	return nil
+}
+
+// PlannedDevice returns the fields of a new device by which rules select it. Invalid details are left out; the write reports them.
+func PlannedDevice(w cluster.DesiredDevice) cluster.Device {
+	details, _ := cluster.NormalDetails(w.Details)
+	d := cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
+	d.Tags, d.OwnerID = cluster.Tags(details[cluster.DetailTags]), OwnerAfter(cluster.Device{}, details)
+	return d
+}
+
+// NameTrust decides whether a name may stand for the device that has it, in a change that gives the device access. Otherwise
+// whoever takes a name would get what was meant for another device.
+type NameTrust struct {
+	Least  cluster.NameSource // the least trusted NameSource that is accepted
+	Named  NamedEnds          // an administrator has accepted the devices that rules name already
+	listed map[string]string  // the keys that a configuration document gives, by name; may be nil
+}
+
+// Check returns an error unless the name of d may stand for d.
+func (t NameTrust) Check(d cluster.Device) error {
+	if d.NamedBy <= t.Least || t.Named.devices[d.RuleID] || t.listed[d.Name] == cluster.KeyString(d.Key) {
+		return nil
+	}
+	by := "an operator or the device's owner"
+	if d.NamedBy == cluster.NamedByDevice {
+		by = "the device itself"
+	}
+	return api.Errorf(api.Invalid, fmt.Sprintf("check that it is the device that you mean, and confirm the name: `gatemesh device rename %s %[1]s`", d.Name),
+		"the name %s was chosen by %s, not by an administrator", d.Name, by)
+}
+
+// TrustOfDocument returns the NameTrust for a configuration document. A document is applied again and again without review, so it
+// accepts only the names that an administrator has given.
+func TrustOfDocument(c *Compiled, document api.Config) NameTrust {
+	t := NameTrust{Least: cluster.NamedByAdmin, Named: EndsOf(c.Rules), listed: map[string]string{}}
+	for _, d := range document.Devices {
+		t.listed[d.Name] = d.Key
+	}
+	return t
+}
