@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn/kernel"
 )
@@ -161,7 +162,7 @@ type Config struct {
 	Now      func() time.Time
 	Disk     func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
 
-	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; used for the probes of networks and of the uplink
+	ProbeExit func(context.Context, netip.AddrPort) error // see probe.Send; used for the probes of networks and of the uplink
 
 	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
 
@@ -311,7 +312,7 @@ func (c *Config) Validate() error {
 		c.DialDNS = new(net.Dialer).DialContext
 	}
 	if c.ProbeExit == nil {
-		c.ProbeExit = network.Probe
+		c.ProbeExit = probe.Send
 	}
 	if c.Host == "" {
 		c.Host = thisHost()

@@ -18,6 +18,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session"
@@ -160,12 +161,12 @@ func (r *poolRouter) outside() []netip.Prefix {
 
 // newProbers creates the prober of the uplink and the networks, and the components that act on its results.
 func (n *Node) newProbers() {
-	n.evacuation = network.NewEvacuation(func(why string) { n.sessions.SetFault(session.UplinkDown, why) }, n.log)
-	n.prober = network.NewProber(network.ProberConfig{
+	n.evacuation = probe.NewEvacuation(func(why string) { n.sessions.SetFault(session.UplinkDown, why) }, n.log)
+	n.prober = probe.New(probe.Config{
 		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log,
 		OnUplink: func() { n.uplink.OnProbe() }, OnNetwork: func() { n.exits.Update() },
 	})
-	n.sources = network.NewSourceProber(network.SourceProberConfig{
+	n.sources = probe.NewSourceProber(probe.SourceProberConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Holders: n.holdersOf, Log: n.log,
 		HasHook: len(n.cfg.VirtualHook) > 0, Probe: n.probeSource, OnChange: func() { n.exits.Update() },
 		OnNetworks: func(all []cluster.Network) { n.poolProber.Follow(all) },
@@ -173,33 +174,33 @@ func (n *Node) newProbers() {
 	n.exits = network.NewExits(network.ExitsConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log, Holders: n.holdersOf,
 	})
-	n.uplink = network.NewUplink(network.UplinkConfig{
+	n.uplink = probe.NewUplink(probe.UplinkConfig{
 		Self: n.self, Peers: n.peers, Prober: n.prober, Evacuation: n.evacuation, Publish: n.events.Publish, Log: n.log,
 	})
 }
 
 // newPoolProber creates the prober of routed networks. Neither the mesh nor the engine must be running yet.
-func (n *Node) newPoolProber(peers *mesh.Mesh, engine *vpn.Engine) *network.PoolProber {
-	p := network.NewPoolProber(network.PoolProberConfig{Self: n.self, Mesh: peers, Write: engine.WriteHost})
-	network.KindProbeAnswered.Handle(peers, p.OnAnswered)
+func (n *Node) newPoolProber(peers *mesh.Mesh, engine *vpn.Engine) *probe.PoolProber {
+	p := probe.NewPoolProber(probe.PoolProberConfig{Self: n.self, Mesh: peers, Write: engine.WriteHost})
+	probe.KindAnswered.Handle(peers, p.OnAnswered)
 	return p
 }
 
-// probeSource implements [network.SourceProberConfig.Probe].
+// probeSource implements [probe.SourceProberConfig.Probe].
 func (n *Node) probeSource(ctx context.Context, nat netip.Addr, to netip.AddrPort) error {
 	k := n.workingKernel()
 	if k == nil {
-		return network.ErrNoSource
+		return probe.ErrNoSource
 	}
 	if err := n.cfg.outbound().CheckProbe(to); err != nil {
 		return err
 	}
 	if nat.IsValid() {
-		return network.ProbeFrom(ctx, nat, to)
+		return probe.SendFrom(ctx, nat, to)
 	}
-	from := k.ProbeSource(to.Addr(), network.TakenIn(n.store))
+	from := k.ProbeSource(to.Addr(), probe.TakenIn(n.store))
 	if !from.IsValid() {
-		return network.ErrNoSource
+		return probe.ErrNoSource
 	}
 	return n.poolProber.Probe(ctx, from, to)
 }
@@ -213,11 +214,11 @@ func (n *Node) workingKernel() *kernel.Dataplane {
 }
 
 // newPaths creates the prober for the paths that device traffic takes.
-func (n *Node) newPaths(engine *vpn.Engine, plane *dataplane) *network.Paths {
-	return network.NewPaths(network.PathsConfig{
+func (n *Node) newPaths(engine *vpn.Engine, plane *dataplane) *probe.Paths {
+	return probe.NewPaths(probe.PathsConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
 		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit, Evacuation: n.evacuation,
-		Kernel: func() (network.PathKernel, kernel.Status) {
+		Kernel: func() (probe.PathKernel, kernel.Status) {
 			if k := n.workingKernel(); k != nil {
 				return k, k.Status()
 			}

@@ -55,6 +55,7 @@ import (
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -97,12 +98,12 @@ type Node struct {
 	plane      *dataplane
 	trunks     *network.Trunks
 	rules      *rules.Enforcer
-	prober     *network.Prober
-	sources    *network.SourceProber
-	poolProber *network.PoolProber
-	evacuation *network.Evacuation
-	uplink     *network.Uplink
-	paths      *network.Paths
+	prober     *probe.Prober
+	sources    *probe.SourceProber
+	poolProber *probe.PoolProber
+	evacuation *probe.Evacuation
+	uplink     *probe.Uplink
+	paths      *probe.Paths
 	alerts     *alert.Manager
 	problems   *problem.Table
 	doctor     *doctor.Doctor

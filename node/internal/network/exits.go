@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"hash/fnv"
 	"log/slog"
 	"maps"
 	"net/netip"
@@ -17,6 +16,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
@@ -26,8 +26,8 @@ type ExitsConfig struct {
 	Self    gateway.ID
 	Store   *cluster.Store
 	Peers   *peers.Tracker
-	Prober  *Prober
-	Sources *SourceProber
+	Prober  *probe.Prober
+	Sources *probe.SourceProber
 	Log     *slog.Logger
 
 	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the address, in
@@ -65,14 +65,8 @@ func NewExits(cfg ExitsConfig) *Exits {
 // the engine and the mesh run.
 func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]NATAddress)) error {
 	x.set, x.setNAT = set, setNAT
-	loop.Follow(x.cfg.Store.Subscribe, changesNetworks, x.changed)
+	loop.Follow(x.cfg.Store.Subscribe, probe.ChangesNetworks, x.changed)
 	return x.read()
-}
-
-// changesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
-func changesNetworks(r cluster.Ref) bool {
-	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
-		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
 }
 
 // Run applies store changes until ctx ends.
@@ -265,11 +259,11 @@ func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 	all := map[uint32]peers.Probe{}
 	for _, n := range x.networks {
 		p := peers.Probe{
-			State:  unlessAnswered(x.cfg.Prober.ofNetwork(n).history.state),
-			Source: unlessAnswered(x.cfg.Sources.ofNetwork(n).state),
+			State:  unlessAnswered(x.cfg.Prober.OfNetwork(n).History.State),
+			Source: unlessAnswered(x.cfg.Sources.OfNetwork(n).State),
 		}
 		if p != (peers.Probe{}) && len(all) < cluster.MaxNamedNetworks { // a merge can exceed the limit
-			all[nameHash(n.Name)] = p
+			all[probe.NameHash(n.Name)] = p
 		}
 	}
 	return all
@@ -337,9 +331,9 @@ func (x *Exits) candidates(n cluster.Network) []candidate {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness, reachability: reachabilityOf(peer.Report.Probes, n.Name),
+			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness, reachability: probe.ReachabilityOf(peer.Report.Probes, n.Name),
 			distance: distance, rtt: peer.SteadyRTT, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
-			source: sourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
+			source: probe.SourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
 		}
 	}
 	return all
@@ -359,10 +353,10 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		if err := x.cfg.Prober.ofNetwork(n).err; err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
+		if err := x.cfg.Prober.OfNetwork(n).Err; err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
 			out[i].Problem = err.Error()
 		}
-		if err := x.cfg.Sources.ofNetwork(n).err; err != nil && c.node == x.cfg.Self && out[i].Health == api.ExitDropped {
+		if err := x.cfg.Sources.OfNetwork(n).Err; err != nil && c.node == x.cfg.Self && out[i].Health == api.ExitDropped {
 			out[i].Problem = err.Error()
 		}
 	}
@@ -381,8 +375,8 @@ type candidate struct {
 	node         gateway.ID
 	alive        bool
 	fitness      peers.Fitness
-	reachability peers.ProbeState // see reachabilityOf
-	source       peers.ProbeState // see sourceOf
+	reachability peers.ProbeState // see ReachabilityOf
+	source       peers.ProbeState // see SourceOf
 	routed       bool             // the network is routed
 	distance     int              // 0: this gateway, 1: at its site, 2: elsewhere
 	rtt          time.Duration
@@ -471,27 +465,6 @@ func routesOf(n cluster.Network, exits []candidate, holders map[netip.Addr][]gat
 		}
 	}
 	return routes
-}
-
-func nameHash(name string) uint32 {
-	h := fnv.New32a()
-	h.Write([]byte(name))
-	return h.Sum32()
-}
-
-// reachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
-// probe counts as answered.
-func reachabilityOf(r peers.Probes, network string) peers.ProbeState {
-	switch state := r.Networks[nameHash(network)].State; {
-	case r.Fitness == peers.Unfit || r.CutOff:
-		return peers.ProbeFailing
-	case state == peers.NoProbe:
-		return peers.ProbeAnswered
-	case state == peers.ProbeUnknown:
-		return peers.ProbeDoubtful
-	default:
-		return state
-	}
 }
 
 // How long flows wait for a gateway. Waiting saves the connections if the gateway returns, and delays their reset if it does not.

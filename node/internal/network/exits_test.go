@@ -2,9 +2,7 @@ package network
 
 import (
 	"cmp"
-	"context"
 	"fmt"
-	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -13,7 +11,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
-	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
@@ -46,38 +43,6 @@ func TestExitsOwnAddress(t *testing.T) {
 	routes := routesOf(cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}, []candidate{{}, {node: gateway.ID{2}, mesh: mesh}}, nil)
 	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
 		t.Error(routes)
-	}
-}
-
-func TestProbeHistory(t *testing.T) {
-	for answers, want := range map[string]string{"+-+--+-+++": "0000111110", "-----+----+++": "1112211112110"} {
-		h, got := probeHistory{state: peers.ProbeUnknown}, ""
-		for _, a := range answers {
-			h = h.after(networkRules, a == '+', time.Now())
-			got += fmt.Sprint(int(reachabilityOf(peers.Probes{Fitness: peers.Fit, Networks: map[uint32]peers.Probe{nameHash("n"): {State: h.state}}}, "n") - peers.ProbeAnswered))
-		}
-		if got != want {
-			t.Errorf("%s: %s, want %s", answers, got, want)
-		}
-	}
-}
-
-func TestProbe(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	to := netip.MustParseAddrPort(l.Addr().String())
-	open := Probe(ctx, to)
-	if l.Close(); open != nil || Probe(ctx, to) == nil {
-		t.Errorf("an open port: %v; or a closed one passes", open)
-	}
-	if err := Probe(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "not permitted to ping") {
-		testenv.Missing(t, "this test needs to send pings: %v", err)
-	} else if err != nil {
-		t.Error(err)
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/prefixmap"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
 )
@@ -51,7 +52,7 @@ type Host struct {
 func NewHost(self gateway.ID, store *cluster.Store, attracts func() (devices, replies bool), log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, attracts: attracts, log: log, changed: make(chan struct{}, 1)}
 	h.announcement.changed = make(chan struct{}, 1)
-	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return changesNetworks(r) || r.Kind == "setting" }, h.changed)
+	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return probe.ChangesNetworks(r) || r.Kind == "setting" }, h.changed)
 	return h
 }
 

@@ -5,7 +5,7 @@
 //
 //	mesh: gossip, links and heartbeats ────────┐
 //	engine: answers at the WireGuard port ─────┼─► View.After ─► Tracker ─► session, network, membership, service
-//	network.Paths: the MTU toward that port ───┘
+//	probe.Paths: the MTU toward that port ───┘
 //
 // The mesh supplies its evidence before it queues the event. So the handler of a mesh event sees a view that includes the event,
 // and perhaps later events too.

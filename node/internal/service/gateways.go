@@ -16,7 +16,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session"
 )
@@ -323,7 +323,7 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 // waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not wait for a
 // gateway that is down.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
-	for end := time.Now().Add(network.ProbeSettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
+	for end := time.Now().Add(probe.SettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
 		if (g.Node != s.self && !s.peers.Of(g.Node).Alive()) || loop.Sleep(ctx, reportPoll) != nil {
 			return
 		}

@@ -30,9 +30,9 @@ import (
 	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/verdict"
-	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -96,7 +96,7 @@ type Running struct {
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
 	Rules       *rules.Enforcer
-	Uplink      *network.Uplink
+	Uplink      *probe.Uplink
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 	FlowLog     *flowlog.Log

@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/verdict"
-	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
@@ -54,7 +54,7 @@ type Parts struct {
 	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
 	CheckEcho   func() error                 // returns an error if the userspace data plane cannot carry ping
 	Replication *replication.Monitor
-	Paths       *network.Paths
+	Paths       *probe.Paths
 
 	ProbeDNS     func(context.Context) []api.Check
 	Threshold    func(*problem.Kind) (int, bool) // returns false if the kind's alert rule is off

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"context"
@@ -21,7 +21,7 @@ import (
 
 // historyAfter plays one event for each minute: an answer (+), a miss (-), or another holder at which the NAT address
 // works (w) or fails (f).
-func historyAfter(events string, mayGiveUp bool) (h sourceHistory) {
+func historyAfter(events string, mayGiveUp bool) (h SourceHistory) {
 	now := time.Now()
 	for _, e := range events {
 		switch now = now.Add(time.Minute); e {
@@ -44,6 +44,7 @@ func TestSourceHistory(t *testing.T) {
 		want          peers.ProbeState
 	}{
 		{"works", "+", false, false, peers.ProbeAnswered},
+		{"three misses", "---", false, false, peers.ProbeDoubtful},
 		{"a failover of the next hop", "+----", false, false, peers.ProbeDoubtful},
 		{"has never worked here", failed, false, true, peers.ProbeFailing},
 		{"has worked here", "+" + failed, false, false, peers.ProbeFailing},
@@ -55,73 +56,8 @@ func TestSourceHistory(t *testing.T) {
 		{"has worked elsewhere briefly", failed + long + "f" + long, false, true, peers.ProbeFailing},
 		{"has worked elsewhere for long", failed + long + "w", false, false, peers.NoProbe},
 	} {
-		if h := historyAfter(c.events, !c.hook); h.state != c.want || h.givesUp != c.givesUp {
-			t.Errorf("%s: state %q and givesUp %t, want %q and %t", c.name, h.state, h.givesUp, c.want, c.givesUp)
-		}
-	}
-}
-
-// exitsLike returns a candidate for each letter. Both probes are answered (a). The source probe fails (F), is doubtful
-// (d), or has no result (u). The first probe fails (p), the gateway masquerades (m), or it is down (x).
-func exitsLike(letters string, routed bool) (all []candidate) {
-	for _, letter := range []byte(letters) {
-		c := candidate{fitness: peers.Fit, reachability: peers.ProbeAnswered, source: peers.ProbeAnswered, routed: routed}
-		switch c.node[0] = letter; letter {
-		case 'F':
-			c.source = peers.ProbeFailing
-		case 'd':
-			c.source = peers.ProbeDoubtful
-		case 'u':
-			c.source = peers.ProbeUnknown
-		case 'p':
-			c.reachability = peers.ProbeFailing
-		case 'm':
-			c.masquerades = true
-		case 'x':
-			c.fitness, c.reachability = peers.Unfit, peers.ProbeFailing
-		}
-		all = append(all, c)
-	}
-	return all
-}
-
-func TestExitsWhosePacketsAreDropped(t *testing.T) {
-	for _, c := range []struct {
-		exits  string
-		routed bool
-		want   string
-	}{
-		{"Fa", true, "a"},
-		{"adu", true, "adu"},
-		{"F", true, "F"},
-		{"FFF", true, "FFF"},
-		{"Fdu", true, "Fdu"},
-		{"Fm", true, "Fm"},
-		{"Fpx", true, "F"},
-		{"Fa", false, "Fa"}, // the exit still masquerades the other IP version
-	} {
-		var got []byte
-		for _, e := range orderExits(exitsLike(c.exits, c.routed)) {
-			got = append(got, e.node[0])
-		}
-		if string(got) != c.want {
-			t.Errorf("exits %s, routed %t: %s are used, want %s", c.exits, c.routed, got, c.want)
-		}
-	}
-}
-
-func TestShouldLeaveNATAddress(t *testing.T) {
-	failed := historyAfter(strings.Repeat("-", sourceRules.missesToFail), true)
-	for others, want := range map[string]bool{"": false, "a": true, "Fu": true, "FF": false, "pmx": false} {
-		trials := []natTrial{{failed, exitsLike(others, false)}}
-		if got := shouldLeave(trials); got != want {
-			t.Errorf("beside %q: %t", others, got)
-		}
-		if shouldLeave(append(trials, natTrial{own: historyAfter("+", true)})) {
-			t.Errorf("beside %q, the holder leaves an address that works in another network", others)
-		}
-		if shouldLeave([]natTrial{{historyAfter("---", true), trials[0].others}}) {
-			t.Errorf("beside %q, the holder leaves after three misses", others)
+		if h := historyAfter(c.events, !c.hook); h.State != c.want || h.GivesUp != c.givesUp {
+			t.Errorf("%s: state %q and givesUp %t, want %q and %t", c.name, h.State, h.GivesUp, c.want, c.givesUp)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"cmp"
@@ -22,7 +22,7 @@ import (
 //
 //	network       sent by     from                     while it fails
 //	routed        each exit   an unused pool address   the exit is not used, if another exit's source probe is answered
-//	NAT address   the holder  the NAT address          see sourceHistory.givesUp
+//	NAT address   the holder  the NAT address          see SourceHistory.GivesUp
 //
 // A source probe is sent only while the first probe is answered, so its failure is not that of the target.
 
@@ -41,7 +41,7 @@ type SourceProberConfig struct {
 	Store   *cluster.Store
 	Peers   *peers.Tracker
 	Prober  *Prober
-	Holders func(netip.Addr) (holder gateway.ID, next []gateway.ID) // see [ExitsConfig.Holders]
+	Holders func(netip.Addr) (holder gateway.ID, next []gateway.ID) // see [network.ExitsConfig.Holders]
 	HasHook bool                                                    // a hook moves this gateway's virtual addresses
 	Log     *slog.Logger
 
@@ -53,13 +53,13 @@ type SourceProberConfig struct {
 	OnChange   func()                  // called when the state of a source probe has changed
 }
 
-// SourceProber sends the source probes of the networks that this gateway offers. [Exits] acts on the results.
+// SourceProber sends the source probes of the networks that this gateway offers. [network.Exits] acts on the results.
 type SourceProber struct {
 	cfg     SourceProberConfig
 	changed chan struct{} // capacity 1: the store has changed
 
 	mu      sync.Mutex // guards the field below
-	results map[sourceTarget]sourceHistory
+	results map[sourceTarget]SourceHistory
 }
 
 // sourceTarget is what a source probe tests.
@@ -77,44 +77,44 @@ func sourceTargetOf(n cluster.Network, self gateway.ID) (t sourceTarget, ok bool
 	return t, n.Routed || t.nat.IsValid()
 }
 
-// sourceHistory is the outcome of the source probes of one target. The zero value means that none has been sent.
-type sourceHistory struct {
-	probeHistory
-	err    error     // of the last failed probe
-	proven bool      // a probe has been answered since this gateway took the NAT address
+// SourceHistory is the outcome of the source probes of one target. The zero value means that none has been sent.
+type SourceHistory struct {
+	History
+	Err    error     // of the last failed probe
+	Proven bool      // a probe has been answered since this gateway took the NAT address
 	relief time.Time // since when the NAT address has worked at another holder; zero if it does not
 
-	// givesUp says that another gateway should try the NAT address. A holder keeps an address that has worked here,
+	// GivesUp says that another gateway should try the NAT address. A holder keeps an address that has worked here,
 	// because the address may work nowhere else. It also keeps an address that a hook moves, which can take minutes.
-	givesUp bool
+	GivesUp bool
 }
 
 // afterProbe returns the history with the result of a probe. mayGiveUp is true for a NAT address without a hook.
-func (h sourceHistory) afterProbe(err error, began time.Time, mayGiveUp bool) sourceHistory {
-	h.state = max(h.state, peers.ProbeUnknown)
-	h.probeHistory = h.after(sourceRules, err == nil, began)
+func (h SourceHistory) afterProbe(err error, began time.Time, mayGiveUp bool) SourceHistory {
+	h.State = max(h.State, peers.ProbeUnknown)
+	h.History = h.after(sourceRules, err == nil, began)
 	h.relief = time.Time{}
 	if err != nil {
-		h.err = err
+		h.Err = err
 	} else {
-		h.proven = true
+		h.Proven = true
 	}
-	h.givesUp = mayGiveUp && !h.proven && h.state == peers.ProbeFailing
+	h.GivesUp = mayGiveUp && !h.Proven && h.State == peers.ProbeFailing
 	return h
 }
 
 // whileNotHolder returns the history of a gateway that does not hold the NAT address, and so cannot probe. A gateway
 // that has given the address up remembers that, or an address that works nowhere would keep moving.
-func (h sourceHistory) whileNotHolder(worksElsewhere bool, now time.Time) sourceHistory {
+func (h SourceHistory) whileNotHolder(worksElsewhere bool, now time.Time) SourceHistory {
 	switch {
-	case !h.givesUp:
-		return sourceHistory{}
+	case !h.GivesUp:
+		return SourceHistory{}
 	case !worksElsewhere:
 		h.relief = time.Time{}
 	case h.relief.IsZero():
 		h.relief = now
 	case now.Sub(h.relief) >= natPenalty:
-		return sourceHistory{}
+		return SourceHistory{}
 	}
 	return h
 }
@@ -122,7 +122,7 @@ func (h sourceHistory) whileNotHolder(worksElsewhere bool, now time.Time) source
 // NewSourceProber returns a SourceProber, which is idle until Run is called.
 func NewSourceProber(cfg SourceProberConfig) *SourceProber {
 	p := &SourceProber{cfg: cfg, changed: make(chan struct{}, 1)}
-	loop.Follow(cfg.Store.Subscribe, changesNetworks, p.changed)
+	loop.Follow(cfg.Store.Subscribe, ChangesNetworks, p.changed)
 	return p
 }
 
@@ -146,7 +146,7 @@ func (p *SourceProber) Run(ctx context.Context) error {
 
 // round sends the source probes of all networks at once, and returns the number of targets.
 func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) int {
-	targets, histories := make([]sourceTarget, len(networks)), make([]sourceHistory, len(networks))
+	targets, histories := make([]sourceTarget, len(networks)), make([]SourceHistory, len(networks))
 	var probes sync.WaitGroup
 	for i, n := range networks {
 		if t, ok := sourceTargetOf(n, p.cfg.Self); ok {
@@ -158,7 +158,7 @@ func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) in
 	if ctx.Err() != nil {
 		return 0
 	}
-	results := map[sourceTarget]sourceHistory{}
+	results := map[sourceTarget]SourceHistory{}
 	for i, t := range targets {
 		if t.to.IsValid() {
 			results[t] = histories[i]
@@ -169,16 +169,16 @@ func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) in
 }
 
 // probe returns the next history of a target.
-func (p *SourceProber) probe(ctx context.Context, n cluster.Network, t sourceTarget) sourceHistory {
-	h, began := p.ofNetwork(n), time.Now()
+func (p *SourceProber) probe(ctx context.Context, n cluster.Network, t sourceTarget) SourceHistory {
+	h, began := p.OfNetwork(n), time.Now()
 	if t.nat.IsValid() {
 		if holder, _ := p.cfg.Holders(t.nat); holder != p.cfg.Self {
 			g := p.cfg.Peers.Of(holder)
-			return h.whileNotHolder(g.HasReport() && sourceOf(g.Report.Probes, n.Name) == peers.ProbeAnswered, began)
+			return h.whileNotHolder(g.HasReport() && SourceOf(g.Report.Probes, n.Name) == peers.ProbeAnswered, began)
 		}
 	}
-	h.state = max(h.state, peers.ProbeUnknown)
-	if p.cfg.Prober.ofNetwork(n).history.state != peers.ProbeAnswered {
+	h.State = max(h.State, peers.ProbeUnknown)
+	if p.cfg.Prober.OfNetwork(n).History.State != peers.ProbeAnswered {
 		return h
 	}
 	ctx, cancel := context.WithTimeout(ctx, sourceRules.interval)
@@ -191,7 +191,7 @@ func (p *SourceProber) probe(ctx context.Context, n cluster.Network, t sourceTar
 }
 
 // record replaces the results, and reports their changes.
-func (p *SourceProber) record(results map[sourceTarget]sourceHistory) {
+func (p *SourceProber) record(results map[sourceTarget]SourceHistory) {
 	p.mu.Lock()
 	before := p.results
 	p.results = results
@@ -199,10 +199,10 @@ func (p *SourceProber) record(results map[sourceTarget]sourceHistory) {
 	changed := false
 	for t, is := range results {
 		was := before[t]
-		changed = changed || is.state != was.state
-		if is.state == peers.ProbeFailing && was.state != peers.ProbeFailing {
-			p.cfg.Log.Warn("network does not answer the source address of devices", "network", t.network, "err", is.err)
-		} else if was.state == peers.ProbeFailing && is.answers > 0 {
+		changed = changed || is.State != was.State
+		if is.State == peers.ProbeFailing && was.State != peers.ProbeFailing {
+			p.cfg.Log.Warn("network does not answer the source address of devices", "network", t.network, "err", is.Err)
+		} else if was.State == peers.ProbeFailing && is.answers > 0 {
 			p.cfg.Log.Info("network answers the source address of devices again", "network", t.network)
 		}
 	}
@@ -211,69 +211,22 @@ func (p *SourceProber) record(results map[sourceTarget]sourceHistory) {
 	}
 }
 
-// ofNetwork returns the result for a network. The state of a routed network is unknown until it has been probed.
-func (p *SourceProber) ofNetwork(n cluster.Network) sourceHistory {
+// OfNetwork returns the result for a network. The state of a routed network is unknown until it has been probed.
+func (p *SourceProber) OfNetwork(n cluster.Network) SourceHistory {
 	t, ok := sourceTargetOf(n, p.cfg.Self)
 	if !ok {
-		return sourceHistory{}
+		return SourceHistory{}
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	h := p.results[t]
 	if n.Routed {
-		h.state = max(h.state, peers.ProbeUnknown)
+		h.State = max(h.State, peers.ProbeUnknown)
 	}
 	return h
 }
 
-// sourceOf returns the state of a gateway's source probe of a network. A gateway that needs none counts as answered.
-func sourceOf(r peers.Probes, network string) peers.ProbeState {
-	return cmp.Or(r.Networks[nameHash(network)].Source, peers.ProbeAnswered)
-}
-
-// withoutDropped removes the exits of a routed network whose source probe fails, if both probes of another exit are
-// answered. Otherwise the fault is common to all exits, or the target ignores only the probe's address.
-func withoutDropped(exits []candidate) []candidate {
-	works := func(c candidate) bool {
-		return c.reachability == peers.ProbeAnswered && c.source == peers.ProbeAnswered && !c.masquerades
-	}
-	if !slices.ContainsFunc(exits, works) {
-		return exits
-	}
-	return slices.DeleteFunc(exits, func(c candidate) bool { return c.routed && c.source == peers.ProbeFailing })
-}
-
-// natTrial is what this gateway knows about a NAT address in one network.
-type natTrial struct {
-	own    sourceHistory
-	others []candidate // the other gateways that hold the address or can hold it
-}
-
-// shouldLeave reports whether another gateway should hold a NAT address, because of the source probes of the networks
-// that use the address.
-func shouldLeave(trials []natTrial) bool {
-	if slices.ContainsFunc(trials, func(t natTrial) bool { return t.own.proven }) {
-		return false
-	}
-	mayWork := func(c candidate) bool {
-		return c.reachability == peers.ProbeAnswered && c.source != peers.ProbeFailing && !c.masquerades
-	}
-	return slices.ContainsFunc(trials, func(t natTrial) bool {
-		return t.own.givesUp && slices.ContainsFunc(t.others, mayWork)
-	})
-}
-
-// natTrials returns the argument of shouldLeave. A network's address of the IP version that is not probed moves with
-// the probed address. The caller holds x.mu.
-func (x *Exits) natTrials(a netip.Addr) (all []natTrial) {
-	for _, n := range x.networks {
-		if slices.Contains(n.NAT, a) {
-			holders := x.holders(n)[a]
-			others := slices.DeleteFunc(x.candidates(n), func(c candidate) bool {
-				return c.node == x.cfg.Self || !slices.Contains(holders, c.node)
-			})
-			all = append(all, natTrial{x.cfg.Sources.ofNetwork(n), others})
-		}
-	}
-	return all
+// SourceOf returns the state of a gateway's source probe of a network. A gateway that needs none counts as answered.
+func SourceOf(r peers.Probes, network string) peers.ProbeState {
+	return cmp.Or(r.Networks[NameHash(network)].Source, peers.ProbeAnswered)
 }

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"cmp"
@@ -57,7 +57,7 @@ func (e *Evacuation) state(c cause) evacuationState {
 
 // decide starts or ends the evacuation for one cause, and reports whether that cause now keeps the devices away. why describes
 // the failure.
-func (e *Evacuation) decide(c cause, own probeHistory, others []witness, why string) (away bool) {
+func (e *Evacuation) decide(c cause, own History, others []witness, why string) (away bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	was, is := e.states[c], e.states[c].next(own, others, time.Now())
@@ -70,7 +70,7 @@ func (e *Evacuation) decide(c cause, own probeHistory, others []witness, why str
 	case was.away && !is.away:
 		e.reasons[c] = ""
 		e.away(cmp.Or(e.reasons[:]...))
-		e.log.Info("serving devices again", "probes", own.state)
+		e.log.Info("serving devices again", "probes", own.State)
 	}
 	return is.away
 }
@@ -102,7 +102,7 @@ func witnessOf(g peers.Gateway, p peers.Probe) witness {
 func (w witness) well() bool { return w.takes && w.state == peers.ProbeAnswered }
 
 // saw reports whether the witness's current run of answers overlaps the run of misses in h by at least witnessFor.
-func (w witness) saw(h probeHistory) bool {
+func (w witness) saw(h History) bool {
 	first, last := h.first, h.last
 	if w.first.After(first) {
 		first = w.first
@@ -122,10 +122,10 @@ type evacuationState struct {
 
 // next returns the next evacuation state. A gateway evacuates only if another gateway's probe succeeds while its own probe fails. It
 // stays evacuated only while another gateway is healthy.
-func (s evacuationState) next(own probeHistory, others []witness, now time.Time) evacuationState {
+func (s evacuationState) next(own History, others []witness, now time.Time) evacuationState {
 	relieves := func(w witness) bool { return w.well() && !w.full && w.saw(own) }
 	switch {
-	case !s.away && own.state == peers.ProbeFailing && slices.ContainsFunc(others, relieves):
+	case !s.away && own.State == peers.ProbeFailing && slices.ContainsFunc(others, relieves):
 		if now.Sub(s.returned) < holdMemory {
 			return evacuationState{away: true, hold: min(2*s.hold, maxHold)}
 		}

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"strings"
@@ -13,14 +13,14 @@ import (
 // 'A' for each probe after which the gateway was away.
 func simulateUplinks(scripts ...string) (away []string) {
 	type gateway struct {
-		history    probeHistory
+		history    History
 		evacuation evacuationState
 		is         byte
 	}
 	all, now := make([]gateway, len(scripts)), time.Unix(1e9, 0)
 	away = make([]string, len(scripts))
 	for i := range all {
-		all[i].history.state = peers.ProbeUnknown
+		all[i].history.State = peers.ProbeUnknown
 	}
 	for step := range len(scripts[0]) {
 		for i := range all {
@@ -81,7 +81,7 @@ func TestUplinkEvacuation(t *testing.T) {
 
 func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	own := probeHistory{state: peers.ProbeFailing, misses: uplinkMisses, first: now.Add(-time.Second), last: now}
+	own := History{State: peers.ProbeFailing, misses: uplinkMisses, first: now.Add(-time.Second), last: now}
 	others := []witness{{takes: true, state: peers.ProbeAnswered, first: now.Add(-time.Minute), last: now}}
 	for ago, want := range map[time.Duration]time.Duration{time.Second: maxHold, holdMemory: recoverFor} {
 		if got := (evacuationState{hold: maxHold, returned: now.Add(-ago)}).next(own, others, now); !got.away || got.hold != want {
@@ -92,7 +92,7 @@ func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 
 func TestAgesOfAProbe(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	h := probeHistory{state: peers.ProbeAnswered, answers: 7200, first: now.Add(-time.Hour), last: now.Add(-time.Second)}
+	h := History{State: peers.ProbeAnswered, answers: 7200, first: now.Add(-time.Hour), last: now.Add(-time.Second)}
 	if w := witnessOf(peers.Gateway{Reported: now}, h.report(now)); now.Sub(w.first) != maxAge || now.Sub(w.last) != time.Second {
 		t.Errorf("%+v", w)
 	}

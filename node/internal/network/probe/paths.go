@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"cmp"
@@ -54,7 +54,7 @@ type PathsConfig struct {
 	// Kernel returns nil if the data plane is in userspace or known to be broken.
 	Kernel      func() (PathKernel, kernel.Status)
 	HostChanged func() bool                                 // reports whether the host may have changed since the last call
-	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Probe]
+	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Send]
 	Evacuation  *Evacuation
 }
 
@@ -75,14 +75,14 @@ type Paths struct {
 	paths      []path     // replaced by the goroutine that holds p.turn, never modified
 	subnets    []kernel.Path
 	assessment pathAssessment // of the last conclusive round
-	history    probeHistory
+	history    History
 }
 
 // shownPaths is the state from which Report is made.
 type shownPaths struct {
 	pathAssessment
 	addresses []netip.Addr
-	history   probeHistory
+	history   History
 }
 
 // planInputs is what the paths were derived from, besides the store and the host.
@@ -95,7 +95,7 @@ type planInputs struct {
 func NewPaths(cfg PathsConfig) *Paths {
 	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1)}
 	cfg.Store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, changesNetworks) {
+		if slices.ContainsFunc(refs, ChangesNetworks) {
 			p.stale.Store(true)
 		}
 	})

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"bytes"
@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"hash/fnv"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -25,11 +26,39 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// ProberConfig configures a Prober. All fields are required.
-type ProberConfig struct {
+// ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
+func ChangesNetworks(r cluster.Ref) bool {
+	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
+		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
+}
+
+// NameHash returns a network's key in [peers.Probes.Networks].
+func NameHash(name string) uint32 {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return h.Sum32()
+}
+
+// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
+// probe counts as answered.
+func ReachabilityOf(r peers.Probes, network string) peers.ProbeState {
+	switch state := r.Networks[NameHash(network)].State; {
+	case r.Fitness == peers.Unfit || r.CutOff:
+		return peers.ProbeFailing
+	case state == peers.NoProbe:
+		return peers.ProbeAnswered
+	case state == peers.ProbeUnknown:
+		return peers.ProbeDoubtful
+	default:
+		return state
+	}
+}
+
+// Config configures a Prober. All fields are required.
+type Config struct {
 	Self  gateway.ID
 	Store *cluster.Store
-	Probe func(context.Context, netip.AddrPort) error // see [Probe]
+	Probe func(context.Context, netip.AddrPort) error // see [Send]
 	Log   *slog.Logger
 
 	OnUplink  func() // called after each probe of the uplink, and whenever the targets have been read
@@ -37,9 +66,9 @@ type ProberConfig struct {
 }
 
 // Prober probes the targets that an administrator has set: this gateway's uplink, and the networks that it offers. [Uplink] and
-// [Exits] act on the results.
+// [network.Exits] act on the results.
 type Prober struct {
-	cfg     ProberConfig
+	cfg     Config
 	changed chan struct{} // capacity 1: the store has changed
 
 	mu     sync.Mutex // guards the field below, and the results
@@ -54,21 +83,21 @@ type target struct {
 
 // probe is the running probe of a target.
 type probe struct {
-	probeResult
+	Result
 	stop context.CancelFunc
 }
 
-// probeResult is the outcome of the probes of one target. The zero value means that there is no probe.
-type probeResult struct {
+// Result is the outcome of the probes of one target. The zero value means that there is no probe.
+type Result struct {
 	to      netip.AddrPort
-	history probeHistory
-	err     error // error of the last failed probe
+	History History
+	Err     error // error of the last failed probe
 }
 
-// NewProber returns a Prober, which is idle until Run is called.
-func NewProber(cfg ProberConfig) *Prober {
+// New returns a Prober, which is idle until Run is called.
+func New(cfg Config) *Prober {
 	p := &Prober{cfg: cfg, changed: make(chan struct{}, 1), probes: map[target]*probe{}}
-	loop.Follow(cfg.Store.Subscribe, changesNetworks, p.changed)
+	loop.Follow(cfg.Store.Subscribe, ChangesNetworks, p.changed)
 	return p
 }
 
@@ -119,7 +148,7 @@ func (p *Prober) follow(ctx context.Context, loops *sync.WaitGroup, targets []ta
 	for _, t := range targets {
 		if p.probes[t] == nil {
 			ctx, stop := context.WithCancel(ctx)
-			running := &probe{probeResult{to: t.to, history: probeHistory{state: peers.ProbeUnknown}}, stop}
+			running := &probe{Result{to: t.to, History: History{State: peers.ProbeUnknown}}, stop}
 			p.probes[t] = running
 			loops.Go(func() { p.probeLoop(ctx, t, running) })
 		}
@@ -141,14 +170,14 @@ func (p *Prober) probeLoop(ctx context.Context, t target, running *probe) {
 			return
 		}
 		p.mu.Lock()
-		was, is := running.history, running.history.after(rules, err == nil, began)
-		running.history, running.err = is, cmp.Or(err, running.err)
+		was, is := running.History, running.History.after(rules, err == nil, began)
+		running.History, running.Err = is, cmp.Or(err, running.Err)
 		p.mu.Unlock()
 		if t.network == "" {
 			p.cfg.OnUplink()
-		} else if is.state != was.state {
+		} else if is.State != was.State {
 			p.cfg.OnNetwork()
-			p.logNetwork(t.network, was.state, is.state, err)
+			p.logNetwork(t.network, was.State, is.State, err)
 		}
 	}
 }
@@ -162,28 +191,28 @@ func (p *Prober) logNetwork(name string, was, is peers.ProbeState, err error) {
 }
 
 // ofUplink returns the result for the uplink.
-func (p *Prober) ofUplink() probeResult {
+func (p *Prober) ofUplink() Result {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for t, running := range p.probes {
 		if t.network == "" {
-			return running.probeResult
+			return running.Result
 		}
 	}
-	return probeResult{}
+	return Result{}
 }
 
-// ofNetwork returns the result for a network. The state is unknown if the probe has yet to start.
-func (p *Prober) ofNetwork(n cluster.Network) probeResult {
+// OfNetwork returns the result for a network. The state is unknown if the probe has yet to start.
+func (p *Prober) OfNetwork(n cluster.Network) Result {
 	if !n.Probe.IsValid() || !slices.Contains(n.Via, p.cfg.Self) {
-		return probeResult{}
+		return Result{}
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if running := p.probes[target{n.Name, n.Probe}]; running != nil {
-		return running.probeResult
+		return running.Result
 	}
-	return probeResult{to: n.Probe, history: probeHistory{state: peers.ProbeUnknown}}
+	return Result{to: n.Probe, History: History{State: peers.ProbeUnknown}}
 }
 
 // probeRules are the interval and the hysteresis for a kind of target.
@@ -203,20 +232,20 @@ var (
 	networkRules = probeRules{interval: time.Second, missesToDoubt: 2, missesToFail: 4, answersToTrust: 3}
 )
 
-// probeHistory summarizes the results of probing one target. It uses no clock; its times are the start times of probes.
+// History summarizes the results of probing one target. It uses no clock; its times are the start times of probes.
 //
 //	         an answer              missesToDoubt               missesToFail
 //	unknown ──────────► answered ─────────────────► doubtful ─────────────────► failing
 //	                             ◄─────────────────          ◄─────────────────
 //	                          answersToTrust, recoverFor          an answer
-type probeHistory struct {
-	state           peers.ProbeState
+type History struct {
+	State           peers.ProbeState
 	answers, misses int       // numbers of consecutive answers and misses; one of them is 0
 	first, last     time.Time // bounds of the current run of answers or misses
 	back            time.Time // the first answer after the last failure; zero: never failed
 }
 
-func (h probeHistory) after(rules probeRules, answered bool, began time.Time) probeHistory {
+func (h History) after(rules probeRules, answered bool, began time.Time) History {
 	isFirst := h.last.IsZero()
 	if isFirst || answered == (h.misses > 0) {
 		h.first, h.answers, h.misses = began, 0, 0
@@ -229,19 +258,19 @@ func (h probeHistory) after(rules probeRules, answered bool, began time.Time) pr
 	}
 	switch {
 	case h.misses >= rules.missesToFail:
-		h.state = peers.ProbeFailing
+		h.State = peers.ProbeFailing
 	case h.misses >= rules.missesToDoubt:
-		h.state = max(h.state, peers.ProbeDoubtful)
-	case answered && h.state == peers.ProbeFailing:
-		h.state, h.back = peers.ProbeDoubtful, began
+		h.State = max(h.State, peers.ProbeDoubtful)
+	case answered && h.State == peers.ProbeFailing:
+		h.State, h.back = peers.ProbeDoubtful, began
 	case (isFirst || h.answers >= rules.answersToTrust) && h.answeredFor(rules.recoverFor):
-		h.state = peers.ProbeAnswered
+		h.State = peers.ProbeAnswered
 	}
 	return h
 }
 
 // answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the failing state.
-func (h probeHistory) answeredFor(d time.Duration) bool {
+func (h History) answeredFor(d time.Duration) bool {
 	return h.answers > 0 && h.last.Sub(h.back) >= d
 }
 
@@ -249,8 +278,8 @@ func (h probeHistory) answeredFor(d time.Duration) bool {
 const maxAge = time.Minute
 
 // report returns the history for a heartbeat.
-func (h probeHistory) report(now time.Time) peers.Probe {
-	r := peers.Probe{State: h.state, Missed: h.misses > 0}
+func (h History) report(now time.Time) peers.Probe {
+	r := peers.Probe{State: h.State, Missed: h.misses > 0}
 	if h.answers > 0 {
 		age := func(t time.Time) uint16 { return uint16(min(now.Sub(t), maxAge).Milliseconds()) }
 		r.First, r.Last = age(h.first), age(h.last)
@@ -258,11 +287,11 @@ func (h probeHistory) report(now time.Time) peers.Probe {
 	return r
 }
 
-// Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
-func Probe(ctx context.Context, to netip.AddrPort) error { return ProbeFrom(ctx, netip.Addr{}, to) }
+// Send returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
+func Send(ctx context.Context, to netip.AddrPort) error { return SendFrom(ctx, netip.Addr{}, to) }
 
-// ProbeFrom is like [Probe], from one of the host's addresses. If from is zero, the system chooses the address.
-func ProbeFrom(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
+// SendFrom is like [Send], from one of the host's addresses. If from is zero, the system chooses the address.
+func SendFrom(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
 	if to.Port() == 0 {
 		return ping(ctx, from, to.Addr())
 	}

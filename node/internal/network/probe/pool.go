@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"context"
@@ -19,8 +19,8 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// KindProbeAnswered tells an exit that the answer to its probe with this ID has arrived at the sender.
-const KindProbeAnswered mesh.Message[uint32] = "probe-answered"
+// KindAnswered tells an exit that the answer to its probe with this ID has arrived at the sender.
+const KindAnswered mesh.Message[uint32] = "probe-answered"
 
 // maxProbeAnswers bounds the answers that a gateway handles in a second, because a neighbour can forge them.
 const maxProbeAnswers = 1000
@@ -51,7 +51,7 @@ type PoolProber struct {
 // exitsByTarget has the exits that probe each target from the pool. It is never modified.
 type exitsByTarget map[netip.AddrPort][]gateway.ID
 
-// NewPoolProber returns a PoolProber. Register OnAnswered for [KindProbeAnswered] before the mesh runs.
+// NewPoolProber returns a PoolProber. Register OnAnswered for [KindAnswered] before the mesh runs.
 func NewPoolProber(cfg PoolProberConfig) *PoolProber {
 	p := &PoolProber{cfg: cfg, waiting: map[uint32]chan struct{}{}}
 	p.answers = rate.NewLimiter(maxProbeAnswers, maxProbeAnswers)
@@ -70,7 +70,7 @@ func (p *PoolProber) Follow(networks []cluster.Network) {
 	p.exits.Store(&exits)
 }
 
-// Probe is like the function [Probe], from a pool address that no device has.
+// Probe is like the function [Send], from a pool address that no device has.
 func (p *PoolProber) Probe(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
 	var random [4]byte
 	rand.Read(random[:])
@@ -121,7 +121,7 @@ func (p *PoolProber) Take(b []byte) (taken bool) {
 		if taken = true; exit == p.cfg.Self {
 			_ = p.OnAnswered(exit, id)
 		} else {
-			_ = KindProbeAnswered.Send(p.cfg.Mesh, exit, id) // a failure shows as a missed probe
+			_ = KindAnswered.Send(p.cfg.Mesh, exit, id) // a failure shows as a missed probe
 		}
 	}
 	if taken && from.Port() != 0 {
@@ -130,7 +130,7 @@ func (p *PoolProber) Take(b []byte) (taken bool) {
 	return taken
 }
 
-// OnAnswered handles [KindProbeAnswered]. It always returns nil.
+// OnAnswered handles [KindAnswered]. It always returns nil.
 func (p *PoolProber) OnAnswered(_ gateway.ID, id uint32) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -1,4 +1,4 @@
-package network
+package probe
 
 import (
 	"context"
@@ -24,8 +24,8 @@ const (
 	missesToReport = uplinkMisses + 3
 )
 
-// ProbeSettleTime is how long a gateway needs to learn of a new probe, get a result, and report it to the other gateways.
-const ProbeSettleTime = (uplinkMisses + 3) * uplinkInterval
+// SettleTime is how long a gateway needs to learn of a new probe, get a result, and report it to the other gateways.
+const SettleTime = (uplinkMisses + 3) * uplinkInterval
 
 // UplinkConfig configures Uplink. All fields are required.
 type UplinkConfig struct {
@@ -44,9 +44,9 @@ type Uplink struct {
 	decided     chan struct{} // closed after the first decision, or if there is no probe
 	markDecided func()        // closes decided, once
 
-	mu          sync.Mutex // guards the fields below
-	probeResult            // as of the last call of OnProbe
-	reported    bool       // an event has reported that the probe fails and the devices stay
+	mu       sync.Mutex // guards the fields below
+	Result              // as of the last call of OnProbe
+	reported bool       // an event has reported that the probe fails and the devices stay
 }
 
 // NewUplink returns an Uplink, which is idle until OnProbe is called.
@@ -61,14 +61,14 @@ func (u *Uplink) WaitDecided(ctx context.Context) {
 	loop.Wait(ctx, u.decided, nil)
 }
 
-// OnProbe implements [ProberConfig.OnUplink].
+// OnProbe implements [Config.OnUplink].
 func (u *Uplink) OnProbe() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	was := u.to
-	u.probeResult = u.cfg.Prober.ofUplink()
+	u.Result = u.cfg.Prober.ofUplink()
 	if !u.to.IsValid() {
-		u.cfg.Evacuation.decide(byUplink, u.history, nil, "") // without witnesses, an evacuation ends
+		u.cfg.Evacuation.decide(byUplink, u.History, nil, "") // without witnesses, an evacuation ends
 		u.reportFailing(false, "its probe was removed")
 		u.markDecided()
 	}
@@ -87,8 +87,8 @@ func (u *Uplink) OnPeers() {
 
 // decide starts or ends an evacuation, and reports changes. The caller holds u.mu.
 func (u *Uplink) decide() {
-	own, away := u.history, u.cfg.Evacuation.state(byUplink).away
-	if away || own.state == peers.ProbeFailing {
+	own, away := u.History, u.cfg.Evacuation.state(byUplink).away
+	if away || own.State == peers.ProbeFailing {
 		var others []witness
 		for g := range u.cfg.Peers.View().All() {
 			others = append(others, witnessOf(g, g.Report.Uplink))
@@ -99,13 +99,13 @@ func (u *Uplink) decide() {
 	case away:
 		u.reported = false // no separate recovery event: the end of the evacuation has its own
 	case own.misses >= missesToReport && !u.reported:
-		u.cfg.Log.Warn("probe fails, but no healthier gateway is available; devices stay here", "probe", cluster.ProbeText(u.to), "err", u.err)
+		u.cfg.Log.Warn("probe fails, but no healthier gateway is available; devices stay here", "probe", cluster.ProbeText(u.to), "err", u.Err)
 		u.reportFailing(true, u.failure()+"; "+staysBecause)
-	case own.state == peers.ProbeAnswered && u.reported:
+	case own.State == peers.ProbeAnswered && u.reported:
 		u.cfg.Log.Info("probe is answered again", "probe", cluster.ProbeText(u.to))
 		u.reportFailing(false, "its probe of "+cluster.ProbeText(u.to)+" is answered again")
 	}
-	if own.state == peers.ProbeAnswered || own.state == peers.ProbeDoubtful || away || u.reported {
+	if own.State == peers.ProbeAnswered || own.State == peers.ProbeDoubtful || away || u.reported {
 		u.markDecided()
 	}
 }
@@ -114,7 +114,7 @@ const staysBecause = "the gateway keeps its devices, because no gateway with fre
 
 // failure describes the last miss. The caller holds u.mu.
 func (u *Uplink) failure() string {
-	return fmt.Sprintf("its probe of %s fails (%v)", cluster.ProbeText(u.to), u.err)
+	return fmt.Sprintf("its probe of %s fails (%v)", cluster.ProbeText(u.to), u.Err)
 }
 
 // reportFailing publishes an event when the probe starts or stops failing while this gateway keeps its devices. The caller must
@@ -129,7 +129,7 @@ func (u *Uplink) reportFailing(fails bool, text string) {
 // Report returns the value for [peers.Probes.Uplink]. It does not wait for a decision that is being logged.
 func (u *Uplink) Report() peers.Probe {
 	result := u.cfg.Prober.ofUplink()
-	r := result.history.report(time.Now())
+	r := result.History.report(time.Now())
 	r.To = result.to
 	return r
 }
@@ -141,7 +141,7 @@ func (u *Uplink) State(g cluster.Gateway) string {
 	theirs := u.cfg.Peers.Of(g.Node).Report.Uplink
 	to, state := theirs.To, theirs.State
 	if g.Node == u.cfg.Self {
-		to, state = u.to, u.history.state
+		to, state = u.to, u.History.State
 	}
 	switch {
 	case !g.Probe.IsValid():
@@ -157,10 +157,10 @@ func (u *Uplink) Check() []api.Check {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	to, evacuation := cluster.ProbeText(u.to), u.cfg.Evacuation.state(byUplink)
-	c := problem.ProbeFails.New(fmt.Sprintf("the probe of %s fails (%v); ", to, u.err),
+	c := problem.ProbeFails.New(fmt.Sprintf("the probe of %s fails (%v); ", to, u.Err),
 		"check that host and the route to it, or correct the address with `gatemesh gateway set NAME --probe`")
-	switch fails, away := u.history.state == peers.ProbeFailing, evacuation.away; {
-	case u.history.state <= peers.ProbeUnknown:
+	switch fails, away := u.History.State == peers.ProbeFailing, evacuation.away; {
+	case u.History.State <= peers.ProbeUnknown:
 		return nil
 	case fails && away:
 		c.Text += "this gateway leaves its devices to other gateways"
