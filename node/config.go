@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/outbound"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/vip"
@@ -150,7 +151,7 @@ type Config struct {
 	LAN      discovery.LAN
 	Bind     conn.Bind
 	TUN      wgtun.Device
-	Mappings network.MappingTable                                // the NAT mappings of the TUN field's host
+	Mappings natsync.MappingTable                                // the NAT mappings of the TUN field's host
 	Inbound  network.InboundTable                                // the inbound flows of the TUN field's host
 	OpenTUN  func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
 	Control  net.Listener                                        // listener to use instead of the control socket

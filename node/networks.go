@@ -18,6 +18,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/rules"
@@ -50,9 +51,9 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 }
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
-func (n *Node) newNATSync(peers *mesh.Mesh) *network.NATSync {
-	s := network.NewNATSync(network.NATSyncConfig{Table: cmp.Or[network.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log})
-	network.KindMappings.Handle(peers, s.OnMappings)
+func (n *Node) newNATSync(peers *mesh.Mesh) *natsync.Syncer {
+	s := natsync.New(natsync.Config{Table: cmp.Or[natsync.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log})
+	natsync.KindMappings.Handle(peers, s.OnMappings)
 	return s
 }
 

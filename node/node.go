@@ -55,6 +55,7 @@ import (
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -94,7 +95,7 @@ type Node struct {
 	virtual    *vip.Keeper
 	exits      *network.Exits
 	host       *network.Host
-	natSync    *network.NATSync
+	natSync    *natsync.Syncer
 	plane      *dataplane
 	trunks     *network.Trunks
 	rules      *rules.Enforcer

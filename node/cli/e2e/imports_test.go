@@ -36,11 +36,11 @@ var mayImport = map[string][]string{
 		"node/internal/monitor/alert/notify", "node/internal/monitor/devices", "node/internal/monitor/diagnostics",
 		"node/internal/monitor/doctor", "node/internal/monitor/flowlog", "node/internal/monitor/health",
 		"node/internal/monitor/history", "node/internal/monitor/verdict", "node/internal/network",
-		"node/internal/network/dns", "node/internal/network/outbound", "node/internal/network/probe",
-		"node/internal/peers", "node/internal/problem", "node/internal/rules", "node/internal/service",
-		"node/internal/session", "node/internal/session/core", "node/internal/session/deviceport",
-		"node/internal/session/follow", "node/internal/vip", "vpn", "vpn/agent/control", "vpn/conntrack",
-		"vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/offload", "vpn/tun",
+		"node/internal/network/dns", "node/internal/network/natsync", "node/internal/network/outbound",
+		"node/internal/network/probe", "node/internal/peers", "node/internal/problem", "node/internal/rules",
+		"node/internal/service", "node/internal/session", "node/internal/session/core",
+		"node/internal/session/deviceport", "node/internal/session/follow", "node/internal/vip", "vpn",
+		"vpn/agent/control", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/offload", "vpn/tun",
 	},
 	"node/internal/service": {
 		"cluster", "cluster/placement", "mesh", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick",
@@ -56,8 +56,9 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/session": {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network": {
-		"cluster", "cluster/placement", "mesh", "node/api", "node/internal/network/probe", "node/internal/peers",
-		"node/internal/problem", "vpn", "vpn/conntrack", "vpn/kernel",
+		"cluster", "cluster/placement", "mesh", "node/api", "node/internal/network/natsync",
+		"node/internal/network/probe", "node/internal/peers", "node/internal/problem", "vpn", "vpn/conntrack",
+		"vpn/kernel",
 	},
 	"node/internal/network/dns":            {"node/internal/problem", "node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/kernel", "vpn/netstack"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
@@ -199,6 +200,7 @@ var mayImport = map[string][]string{
 		"cluster", "mesh", "node/api", "node/internal/peers", "node/internal/problem", "vpn", "vpn/kernel",
 		"vpn/packet",
 	},
+	"node/internal/network/natsync": {"mesh", "node/api", "node/internal/problem", "vpn/conntrack"},
 }
 
 // layers says which top-level folders the packages of a folder may import besides their own, also in tests. No arrow of mayImport

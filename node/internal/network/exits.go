@@ -16,6 +16,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
@@ -41,7 +42,7 @@ type Exits struct {
 	changed chan struct{} // capacity 1: the store has changed
 	waiting chan struct{} // capacity 1: nextLoss has changed
 	set     func(vpn.Exits)
-	setNAT  func([]NATAddress)
+	setNAT  func([]natsync.Address)
 
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
@@ -61,9 +62,9 @@ func NewExits(cfg ExitsConfig) *Exits {
 	}
 }
 
-// Attach installs the initial routes by calling set, which is [vpn.Engine.SetExits]. setNAT is [NATSync.Set]. Call Attach before
+// Attach installs the initial routes by calling set, which is [vpn.Engine.SetExits]. setNAT is [natsync.Syncer.Set]. Call Attach before
 // the engine and the mesh run.
-func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]NATAddress)) error {
+func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]natsync.Address)) error {
 	x.set, x.setNAT = set, setNAT
 	loop.Follow(x.cfg.Store.Subscribe, probe.ChangesNetworks, x.changed)
 	return x.read()
@@ -277,7 +278,7 @@ func unlessAnswered(s peers.ProbeState) peers.ProbeState {
 }
 
 // ownNATAddresses returns the NAT addresses that this gateway can hold and translate to. The caller holds x.mu.
-func (x *Exits) ownNATAddresses() (all []NATAddress) {
+func (x *Exits) ownNATAddresses() (all []natsync.Address) {
 	own := x.gateways[x.cfg.Self]
 	for _, a := range own.Virtual {
 		if !own.CanRoute() || !slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.NAT, a) }) {
@@ -287,7 +288,7 @@ func (x *Exits) ownNATAddresses() (all []NATAddress) {
 		peers := slices.DeleteFunc(append([]gateway.ID{holder}, next...), func(id gateway.ID) bool {
 			return id == x.cfg.Self || id.IsZero() || !x.gateways[id].CanRoute()
 		})
-		all = append(all, NATAddress{Address: a, Holds: holder == x.cfg.Self, Peers: peers})
+		all = append(all, natsync.Address{Address: a, Holds: holder == x.cfg.Self, Peers: peers})
 	}
 	return all
 }

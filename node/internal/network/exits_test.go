@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
@@ -169,7 +170,7 @@ func TestExitFollowsLateRefusal(t *testing.T) {
 		member := mesh.Member{ID: gateway.ID{2}, Key: make([]byte, 32), Status: mesh.Failed}
 		var state vpn.ExitState
 		x := NewExits(ExitsConfig{Self: gateway.ID{1}, Peers: new(peers.Tracker)})
-		x.set, x.setNAT = func(e vpn.Exits) { state = e.Gateways[member.ID].State }, func([]NATAddress) {}
+		x.set, x.setNAT = func(e vpn.Exits) { state = e.Gateways[member.ID].State }, func([]natsync.Address) {}
 		x.gateways = map[gateway.ID]cluster.Gateway{member.ID: {Dataplane: "userspace"}} // its mappings end with its process
 		for _, want := range []vpn.ExitState{vpn.ExitAway, vpn.ExitLost} {
 			x.cfg.Peers.Apply(peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: member}})

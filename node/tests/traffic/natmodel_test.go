@@ -47,7 +47,7 @@ func parseSegment(packet []byte) (s segment, ok bool) {
 	return segment{netip.AddrPortFrom(src, binary.BigEndian.Uint16(b)), netip.AddrPortFrom(dst, binary.BigEndian.Uint16(b[2:])), b[13]}, true
 }
 
-// natHost is the kernel of a gateway's host, which outlasts the gateway's process. It implements network.MappingTable and
+// natHost is the kernel of a gateway's host, which outlasts the gateway's process. It implements natsync.MappingTable and
 // network.InboundTable.
 type natHost struct {
 	mu       sync.Mutex // guards the fields below

@@ -1,4 +1,4 @@
-package network
+package natsync
 
 import (
 	"bytes"
@@ -31,9 +31,9 @@ func nthMapping(i int) conntrack.Mapping {
 	}
 }
 
-// natGateway is a NATSync with its kernel and its end of the mesh.
+// natGateway is a Syncer with its kernel and its end of the mesh.
 type natGateway struct {
-	*NATSync
+	*Syncer
 	id  gateway.ID
 	all natCluster
 
@@ -58,7 +58,7 @@ func withNATCluster(t *testing.T, test func(t *testing.T, c natCluster)) {
 		c := make(natCluster, 3)
 		for i := range c {
 			g := &natGateway{id: gateway.ID{byte(i + 1)}, all: c, entries: map[conntrack.Mapping]time.Time{}}
-			c[i], g.NATSync = g, NewNATSync(NATSyncConfig{Table: g, Mesh: g, Log: slog.New(slog.DiscardHandler)})
+			c[i], g.Syncer = g, New(Config{Table: g, Mesh: g, Log: slog.New(slog.DiscardHandler)})
 			running.Go(func() error { return g.Run(t.Context()) })
 		}
 		t.Cleanup(func() { _ = running.Wait() })
@@ -69,13 +69,13 @@ func withNATCluster(t *testing.T, test func(t *testing.T, c natCluster)) {
 // elect tells the gateways that the first of them holds the address.
 func elect(gateways ...*natGateway) {
 	for i, g := range slices.Backward(gateways) {
-		a := NATAddress{Address: natAddress, Holds: i == 0}
+		a := Address{Address: natAddress, Holds: i == 0}
 		for _, peer := range gateways {
 			if peer != g {
 				a.Peers = append(a.Peers, peer.id)
 			}
 		}
-		g.Set([]NATAddress{a})
+		g.Set([]Address{a})
 	}
 	synctest.Wait()
 }
@@ -317,13 +317,13 @@ func TestNATSyncUnderFlood(t *testing.T) {
 			if next += step; i == 1500*time.Millisecond/natPause { // the queue is full by now
 				c[1].locked(func() { clear(c[1].entries) })
 			}
-			c[0].NATSync.mu.Lock()
+			c[0].Syncer.mu.Lock()
 			q := c[0].queues[c[1].id]
 			backlog = max(backlog, len(q.order), len(q.ended))
 			if len(q.dumps) > 2 {
 				t.Errorf("%d dumps wait", len(q.dumps))
 			}
-			c[0].NATSync.mu.Unlock()
+			c[0].Syncer.mu.Unlock()
 			time.Sleep(natPause)
 		}
 		c[1].expect(t, "during the flood", 0, idle, idle)
@@ -377,8 +377,8 @@ func TestNATSyncWatchesAgain(t *testing.T) {
 // A peer may learn of a NAT address later than the holder.
 func TestNATSyncRefusesUnknownAddress(t *testing.T) {
 	withNATCluster(t, func(t *testing.T, c natCluster) {
-		c[1].Set([]NATAddress{{Address: natAddress.Next()}})
-		c[0].Set([]NATAddress{{Address: natAddress, Holds: true, Peers: []gateway.ID{c[1].id}}})
+		c[1].Set([]Address{{Address: natAddress.Next()}})
+		c[0].Set([]Address{{Address: natAddress, Holds: true, Peers: []gateway.ID{c[1].id}}})
 		c[0].open(0, 10)
 		time.Sleep(natSettle)
 		c[1].expect(t, "with another address", 0, 10, 0)

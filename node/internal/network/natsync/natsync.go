@@ -1,4 +1,6 @@
-package network
+// Package natsync copies the kernel's NAT mappings from the gateway that holds a NAT address to the gateways that can take the
+// address over, so that connections survive the move. See docs/design/connections.md.
+package natsync
 
 import (
 	"cmp"
@@ -42,35 +44,35 @@ type MappingTable interface {
 	Apply(changes []conntrack.Change, holds func(netip.Addr) bool) error
 }
 
-// NATSyncConfig configures a NATSync. All fields are required.
-type NATSyncConfig struct {
+// Config configures a Syncer. All fields are required.
+type Config struct {
 	Table MappingTable
 	Mesh  mesh.Caller
 	Log   *slog.Logger
 }
 
-// NATAddress is the state of a NAT address that this gateway can hold.
-type NATAddress struct {
+// Address is the state of a NAT address that this gateway can hold.
+type Address struct {
 	Address netip.Addr
 	Holds   bool         // this gateway holds the address
 	Peers   []gateway.ID // the other live gateways that hold the address or can hold it
 }
 
-// NATSync copies the mappings of NAT addresses into the kernels of all gateways that can hold the address, as they arise. Nothing
+// Syncer copies the mappings of NAT addresses into the kernels of all gateways that can hold the address, as they arise. Nothing
 // is left to copy when the holder fails. A copy expires unless the holder sends it again, so a lost message leaves nothing behind.
-type NATSync struct {
-	cfg     NATSyncConfig
+type Syncer struct {
+	cfg     Config
 	changed chan struct{} // capacity 1: the addresses or their state have changed
 	dump    chan struct{} // capacity 1: a peer may lack mappings
 
 	mu        sync.Mutex // guards the fields below
-	addresses []NATAddress
+	addresses []Address
 	taken     map[netip.Addr]bool // addresses that this gateway has taken since their last dump
 	queues    map[gateway.ID]*natQueue
 	failures  [natSteps]natFailure
 }
 
-// The steps of a NATSync that can fail.
+// The steps of a Syncer that can fail.
 const (
 	stepWatch = iota
 	stepDump
@@ -85,19 +87,19 @@ type natFailure struct {
 	at  time.Time
 }
 
-// NewNATSync returns a NATSync without addresses. Register OnMappings for [KindMappings] before the mesh runs.
-func NewNATSync(cfg NATSyncConfig) *NATSync {
-	return &NATSync{
+// New returns a Syncer without addresses. Register OnMappings for [KindMappings] before the mesh runs.
+func New(cfg Config) *Syncer {
+	return &Syncer{
 		cfg: cfg, changed: make(chan struct{}, 1), dump: make(chan struct{}, 1),
 		taken: map[netip.Addr]bool{}, queues: map[gateway.ID]*natQueue{},
 	}
 }
 
 // Set replaces the addresses. It retains the slice, and does not block.
-func (s *NATSync) Set(addresses []NATAddress) {
+func (s *Syncer) Set(addresses []Address) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slices.EqualFunc(addresses, s.addresses, func(a, b NATAddress) bool {
+	if slices.EqualFunc(addresses, s.addresses, func(a, b Address) bool {
 		return a.Address == b.Address && a.Holds == b.Holds && slices.Equal(a.Peers, b.Peers)
 	}) {
 		return
@@ -112,15 +114,15 @@ func (s *NATSync) Set(addresses []NATAddress) {
 }
 
 // lookup returns the zero NATAddress for an address that this gateway cannot hold. The caller holds s.mu.
-func (s *NATSync) lookup(address netip.Addr) NATAddress {
-	if i := slices.IndexFunc(s.addresses, func(a NATAddress) bool { return a.Address == address }); i >= 0 {
+func (s *Syncer) lookup(address netip.Addr) Address {
+	if i := slices.IndexFunc(s.addresses, func(a Address) bool { return a.Address == address }); i >= 0 {
 		return s.addresses[i]
 	}
-	return NATAddress{}
+	return Address{}
 }
 
 // Run copies mappings until ctx ends, and then returns nil. It does nothing while there are no addresses.
-func (s *NATSync) Run(ctx context.Context) error {
+func (s *Syncer) Run(ctx context.Context) error {
 	var g errgroup.Group // no error is returned
 	g.Go(func() error { s.dumpLoop(ctx); return nil })
 	var watched []netip.Addr
@@ -139,7 +141,7 @@ func (s *NATSync) Run(ctx context.Context) error {
 }
 
 // updateQueues starts a sender for each new peer, stops the senders of former peers, and returns the addresses.
-func (s *NATSync) updateQueues(ctx context.Context, g *errgroup.Group) (addresses []netip.Addr) {
+func (s *Syncer) updateQueues(ctx context.Context, g *errgroup.Group) (addresses []netip.Addr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	former := maps.Clone(s.queues)
@@ -162,7 +164,7 @@ func (s *NATSync) updateQueues(ctx context.Context, g *errgroup.Group) (addresse
 	return addresses
 }
 
-func (s *NATSync) watch(ctx context.Context, addresses []netip.Addr) {
+func (s *Syncer) watch(ctx context.Context, addresses []netip.Addr) {
 	for len(addresses) > 0 {
 		s.noteFailure(stepWatch, s.cfg.Table.Watch(ctx, addresses, s.onChange, func() { loop.Wake(s.dump) }))
 		if loop.Sleep(ctx, natRetry) != nil {
@@ -173,7 +175,7 @@ func (s *NATSync) watch(ctx context.Context, addresses []netip.Addr) {
 
 // onChange queues a change for the peers. A gateway that does not hold the address still reports new mappings, which packets in
 // flight create after a handover. It reports no ends, because those are the timeouts of its copies.
-func (s *NATSync) onChange(c conntrack.Change) {
+func (s *Syncer) onChange(c conntrack.Change) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.lookup(c.NAT.Addr())
@@ -188,7 +190,7 @@ func (s *NATSync) onChange(c conntrack.Change) {
 }
 
 // dumpLoop queues all mappings of the addresses that this gateway holds: periodically, and when a peer may lack some.
-func (s *NATSync) dumpLoop(ctx context.Context) {
+func (s *Syncer) dumpLoop(ctx context.Context) {
 	var again <-chan time.Time
 	for loop.Wait(ctx, s.dump, again) {
 		s.mu.Lock()
@@ -207,7 +209,7 @@ func (s *NATSync) dumpLoop(ctx context.Context) {
 	}
 }
 
-func (s *NATSync) dumpAddress(a NATAddress, takeOver bool) {
+func (s *Syncer) dumpAddress(a Address, takeOver bool) {
 	all, err := s.cfg.Table.Dump(a.Address, takeOver)
 	s.noteFailure(stepDump, err)
 	s.mu.Lock()
@@ -225,7 +227,7 @@ func (s *NATSync) dumpAddress(a NATAddress, takeOver bool) {
 
 // send sends a peer's queue until ctx ends. The next dump makes up for a failed call. Failures are reported once they have lasted for
 // natRefresh, because calls also fail just before a peer is declared down.
-func (s *NATSync) send(ctx context.Context, to gateway.ID, q *natQueue) {
+func (s *Syncer) send(ctx context.Context, to gateway.ID, q *natQueue) {
 	var failingSince time.Time
 	for loop.Wait(ctx, q.wake, nil) {
 		s.mu.Lock()
@@ -252,7 +254,7 @@ func (s *NATSync) send(ctx context.Context, to gateway.ID, q *natQueue) {
 
 // OnMappings handles [KindMappings]. It fails if this gateway does not know a NAT address yet, so that the holder sends the mappings
 // again. A failure of the kernel is reported by Check instead, because sending again would not help.
-func (s *NATSync) OnMappings(_ gateway.ID, payload []byte) error {
+func (s *Syncer) OnMappings(_ gateway.ID, payload []byte) error {
 	changes, err := decodeChanges(payload)
 	if err != nil {
 		return err
@@ -273,7 +275,7 @@ func (s *NATSync) OnMappings(_ gateway.ID, payload []byte) error {
 }
 
 // noteFailure records the error of a step, and logs the first of a series. It ignores nil.
-func (s *NATSync) noteFailure(step int, err error) {
+func (s *Syncer) noteFailure(step int, err error) {
 	if err == nil {
 		return
 	}
@@ -288,7 +290,7 @@ func (s *NATSync) noteFailure(step int, err error) {
 func (f natFailure) isRecent() bool { return f.err != nil && time.Since(f.at) < 2*natRefresh }
 
 // Check reports why this gateway cannot send or store copies. It does not block.
-func (s *NATSync) Check() []api.Check {
+func (s *Syncer) Check() []api.Check {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for step, f := range s.failures {
@@ -306,7 +308,7 @@ func (s *NATSync) Check() []api.Check {
 	return nil
 }
 
-// natQueue holds what one peer has not been sent yet. NATSync.mu guards it.
+// natQueue holds what one peer has not been sent yet. Syncer.mu guards it.
 type natQueue struct {
 	wake chan struct{} // capacity 1
 	stop context.CancelFunc
