@@ -44,15 +44,15 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/service": {
 		"cluster", "cluster/placement", "mesh", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick",
-		"node/internal/access", "node/internal/clientkind", "node/internal/directory", "node/internal/expiry",
-		"node/internal/membership", "node/internal/membership/datadir", "node/internal/membership/replication",
-		"node/internal/monitor/alert", "node/internal/monitor/devices", "node/internal/monitor/diagnostics",
-		"node/internal/monitor/flowlog", "node/internal/monitor/history", "node/internal/monitor/metrics",
-		"node/internal/monitor/verdict", "node/internal/network/dns", "node/internal/network/outbound",
-		"node/internal/network/probe", "node/internal/peers", "node/internal/problem", "node/internal/rules",
-		"node/internal/session", "node/internal/session/core", "node/internal/session/deviceport",
-		"node/internal/vip", "vpn", "vpn/agent/control", "vpn/filter", "vpn/kernel", "+mesh/meshtest", "+vpn/packet",
-		"+vpn/vpntest",
+		"node/internal/access", "node/internal/clientkind", "node/internal/devicefile", "node/internal/directory",
+		"node/internal/expiry", "node/internal/membership", "node/internal/membership/datadir",
+		"node/internal/membership/replication", "node/internal/monitor/alert", "node/internal/monitor/devices",
+		"node/internal/monitor/diagnostics", "node/internal/monitor/flowlog", "node/internal/monitor/history",
+		"node/internal/monitor/metrics", "node/internal/monitor/verdict", "node/internal/network/dns",
+		"node/internal/network/outbound", "node/internal/network/probe", "node/internal/peers",
+		"node/internal/problem", "node/internal/rules", "node/internal/session", "node/internal/session/core",
+		"node/internal/session/deviceport", "node/internal/vip", "vpn", "vpn/agent/control", "vpn/filter",
+		"vpn/kernel", "+mesh/meshtest", "+vpn/packet", "+vpn/vpntest",
 	},
 	"node/internal/session": {"node/internal/session/core", "node/internal/peers", "node/api", "node/internal/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/internal/network": {
@@ -201,6 +201,10 @@ var mayImport = map[string][]string{
 		"vpn/packet",
 	},
 	"node/internal/network/natsync": {"mesh", "node/api", "node/internal/problem", "vpn/conntrack"},
+	"node/internal/devicefile": {
+		"cluster", "cluster/placement", "node/api", "node/api/wgquick", "node/internal/clientkind",
+		"node/internal/membership", "node/internal/monitor/verdict",
+	},
 }
 
 // layers says which top-level folders the packages of a folder may import besides their own, also in tests. No arrow of mayImport

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
@@ -33,7 +34,7 @@ type ClientConfigs struct {
 
 // clientSettings holds the inputs common to all client configurations.
 type clientSettings struct {
-	fileSettings
+	devicefile.Settings
 	key        cluster.Key
 	pin        control.Pin
 	epochs     clientChain
@@ -86,8 +87,8 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	if err := cmp.Or(err1, err2, err3); err != nil {
 		return false, err
 	}
-	files.gateways = gateways
-	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
+	files.Gateways = gateways
+	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
 	if r := s.running.Load(); r != nil {
 		next.noResolver = r.DNS.ResolversFail()
 	}
@@ -111,20 +112,20 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	s := &c.settings
 	f.Kind = "" // the limits of a stock client do not apply
 	recorded := f
-	f.Endpoint, f.Gateway = s.gateways.endpoint(f)
+	f.Endpoint, f.Gateway = s.Gateways.Endpoint(f)
 	from := f // the file whose endpoint decides which addresses the device can reach
 	if f.Endpoint == "" {
-		f.Endpoint, from = publicEndpointOf(s.names), recorded
+		f.Endpoint, from = devicefile.PublicEndpointOf(s.Names), recorded
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
 	}
-	backups := s.gateways.clientBackups(d.Key, from)
+	backups := s.Gateways.ClientBackups(d.Key, from)
 	foreign := recorded.Imported || recorded.Endpoint == "" // the cluster did not generate this file
 	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks), Login: c.loginOf(d), Internal: s.routes.withinWider(e.AllowedIPs),
+		Networks: s.Routes.Local(d.Networks), Login: c.loginOf(d), Internal: s.Routes.WithinWider(e.AllowedIPs),
 		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.encoded, Chain: s.epochs.id,
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
@@ -135,8 +136,8 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	}
 	if foreign {
 		config.Keep = control.Keep{
-			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,
-			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.dns == "", MTU: e.MTU == 0,
+			Routes: len(f.AllowedIPs)+len(s.Routes.Setting) == 0 && !f.AllowCluster && !s.Routes.SettingCluster,
+			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.DNS == "", MTU: e.MTU == 0,
 		}
 	}
 	for _, a := range d.Addresses {
@@ -154,54 +155,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	return config, backups
 }
 
-// withinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
-// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
-func (r clusterRoutes) withinWider(routes []netip.Prefix) (all []netip.Prefix) {
-	for _, p := range slices.Concat(r.pool, r.networks) {
-		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
-			all = append(all, p)
-		}
-	}
-	return all
-}
-
-// clientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
-// is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
-// off: it then sees all other gateways as dead, and would otherwise drop them all.
-func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
-	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
-	if !all.byNode(f.Gateway).alive {
-		f.Gateway = gateway.ID{}
-	}
-	fresh := slices.DeleteFunc(all.backups(device, f), dead)
-	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
-		return fresh
-	}
-	candidates := all.candidates(f)
-	for _, b := range f.Client.Backups {
-		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
-			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.byNode(b.Node).Public})
-		}
-	}
-	for _, b := range fresh {
-		switch i := slices.IndexFunc(chosen, dead); {
-		case slices.Contains(chosen, b):
-		case len(chosen) < cluster.MaxBackups:
-			chosen = append(chosen, b)
-		case i >= 0:
-			chosen[i] = b
-		}
-	}
-	for _, c := range candidates { // the assigned gateway needs a NAT mapping, so that the device can return there
-		g := all.byNode(c.Node)
-		if b := (cluster.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
-			chosen = append([]cluster.BackupGateway{b}, chosen[:min(len(chosen), cluster.MaxBackups-1)]...)
-		}
-	}
-	return chosen
-}
-
-// enrolment is like [fileSettings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
+// enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
 // are valid.
 func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	options := fmt.Sprintf("%q %q %v %v %v %v %d %v", f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
@@ -209,7 +163,7 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 	if ok {
 		return e
 	}
-	e = c.settings.enrolment(f, own)
+	e = c.settings.Enrolment(f, own)
 	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
 	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // same default as in a configuration file
 		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
@@ -228,7 +182,7 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 		if !g.Valid() { // retry without the TCP address, which is optional
 			g.TCP = ""
 		}
-		if ip, ok := parseEndpoint(g.Endpoint); ok && reachable(ip, f) && g.Valid() {
+		if ip, ok := devicefile.ParseEndpoint(g.Endpoint); ok && devicefile.Reachable(ip, f) && g.Valid() {
 			all = append(all, g)
 		}
 	}
@@ -242,39 +196,23 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 	}
 	var running []placement.Candidate
 	var shared []string
-	for _, g := range s.gateways {
-		if g.alive {
+	for _, g := range s.Gateways {
+		if g.Alive {
 			running = append(running, placement.Candidate{Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby})
-			shared = append(shared, g.virtualEndpoints()...)
+			shared = append(shared, g.VirtualEndpoints()...)
 		}
 	}
 	for _, n := range placement.Successors(device, gateway.ID{}, running) {
-		g := s.gateways.byNode(n)
+		g := s.Gateways.ByNode(n)
 		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
 		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})
 	}
-	for _, endpoint := range append(shared, publicEndpointOf(s.names)) {
+	for _, endpoint := range append(shared, devicefile.PublicEndpointOf(s.Names)) {
 		addShared(endpoint)
 	}
 	for _, b := range backups {
-		if g := s.gateways.byNode(b.Node); !g.alive {
+		if g := s.Gateways.ByNode(b.Node); !g.Alive {
 			add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: true, Down: true})
-		}
-	}
-	return all
-}
-
-// virtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
-// address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to reach the virtual
-// addresses.
-func (g fileGateway) virtualEndpoints() (all []string) {
-	public, err := netip.ParseAddrPort(g.Public)
-	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.ip }) {
-		return nil
-	}
-	for _, a := range g.Virtual {
-		if a.Is4() == g.ip.Is4() {
-			all = append(all, netip.AddrPortFrom(a, public.Port()).String())
 		}
 	}
 	return all

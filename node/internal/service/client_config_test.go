@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -21,10 +22,10 @@ func configsOf(networks int, endpoints ...string) *ClientConfigs {
 		id := byte(i + 1)
 		members = append(members, cluster.Gateway{Node: gateway.ID{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: cluster.Key{id}})
 	}
-	c.settings.gateways = newFileGateways(members, func(gateway.ID) bool { return true })
-	c.settings.routes.settingCluster = true
+	c.settings.Gateways = devicefile.NewGateways(members, func(gateway.ID) bool { return true })
+	c.settings.Routes.SettingCluster = true
 	for i := range networks {
-		c.settings.routes.networks = append(c.settings.routes.networks, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
+		c.settings.Routes.Networks = append(c.settings.Routes.Networks, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
 	}
 	return c
 }
@@ -44,7 +45,7 @@ func TestEndpointsOfAClient(t *testing.T) {
 		{"bad\nname:7", "192.0.2.1:8", cluster.DeviceFile{}, "[]"},
 	} {
 		configs := configsOf(1, c.public)
-		g := &configs.settings.gateways[0]
+		g := &configs.settings.Gateways[0]
 		g.Mesh, g.Virtual = []netip.AddrPort{netip.MustParseAddrPort(c.host)}, []netip.Addr{netip.MustParseAddr("192.0.2.100")}
 		config, _ := configs.For(cluster.Device{}, c.file)
 		var got []string
@@ -59,13 +60,13 @@ func TestEndpointsOfAClient(t *testing.T) {
 
 func TestBackupsOfAClientAreStable(t *testing.T) {
 	configs := configsOf(1, "192.0.2.1:7", "192.0.2.2:7", "192.0.2.3:7", "192.0.2.4:7")
-	all, f := configs.settings.gateways, cluster.DeviceFile{Client: &cluster.Client{}}
+	all, f := configs.settings.Gateways, cluster.DeviceFile{Client: &cluster.Client{}}
 	for _, g := range all[:3] {
 		f.Client.Backups = append(f.Client.Backups, cluster.BackupGateway{Node: g.Node, Endpoint: g.Public})
 	}
 	for _, step := range [][2]string{{"1234", "123"}, {"1", "123"}, {"134", "143"}, {"1234", "143"}} { // living gateways, backups
 		for i := range all {
-			all[i].alive = strings.Contains(step[0], fmt.Sprint(i+1))
+			all[i].Alive = strings.Contains(step[0], fmt.Sprint(i+1))
 		}
 		_, f.Client.Backups = configs.For(cluster.Device{}, f)
 		got := ""
@@ -88,7 +89,7 @@ func TestImportedFileKeepsWhatIsNotSet(t *testing.T) {
 		}
 	}
 	check(cluster.DeviceFile{Imported: true, MTU: 1300}, control.Keep{DNS: true})
-	configs.settings.routes.settingCluster = false
+	configs.settings.Routes.SettingCluster = false
 	check(cluster.DeviceFile{Imported: true, Endpoint: "192.0.2.1:7"}, control.Keep{Routes: true, DNS: true, MTU: true})
 	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7"}, control.Keep{})
 }
@@ -97,7 +98,7 @@ func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
 	for _, client := range []*cluster.Client{nil, {}} {
 		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
-		if problem, outdated := s.gateways.problem(f), s.routes.outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
+		if problem, outdated := s.Gateways.Problem(f), s.Routes.Outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
 			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
 		}
 	}
@@ -120,7 +121,7 @@ func BenchmarkClientConfigs(b *testing.B) {
 
 func TestNetworksOfABranchAroundAnother(t *testing.T) {
 	prefix, configs := netip.MustParsePrefix, configsOf(0, "192.0.2.1:7")
-	configs.settings.routes.ranges = cluster.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
+	configs.settings.Routes.Ranges = cluster.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
 	own := []cluster.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
 	config, _ := configs.For(cluster.Device{Networks: own}, cluster.DeviceFile{})
 	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
@@ -135,15 +136,35 @@ func TestNetworksWithinWiderRoutes(t *testing.T) {
 		}
 		return all
 	}
-	r := clusterRoutes{pool: prefixes("100.64.0.0/12"), networks: prefixes("10.99.0.0/24 192.168.7.0/24")}
+	r := devicefile.Routes{Pool: prefixes("100.64.0.0/12"), Networks: prefixes("10.99.0.0/24 192.168.7.0/24")}
 	for routes, want := range map[string]string{
 		"0.0.0.0/0":                  "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
 		"0.0.0.0/1 128.0.0.0/1":      "100.64.0.0/12 10.99.0.0/24 192.168.7.0/24",
 		"10.0.0.0/8 100.64.0.0/10":   "100.64.0.0/12 10.99.0.0/24",
 		"10.99.0.0/24 100.64.0.0/12": "",
 	} {
-		if got := r.withinWider(prefixes(routes)); !slices.Equal(got, prefixes(want)) {
+		if got := r.WithinWider(prefixes(routes)); !slices.Equal(got, prefixes(want)) {
 			t.Errorf("%s: %v, want %s", routes, got, want)
 		}
 	}
+}
+
+func TestDefaultDNSOfAClient(t *testing.T) {
+	configs := configsOf(0, "192.0.2.1:7")
+	settings := devicefile.Settings{
+		Names: cluster.DNS{Forward: true, Domain: "mesh.test"},
+		Inner: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00::1")},
+	}
+	settings.Gateways = configs.settings.Gateways
+	configs.settings.Settings = settings
+	check := func(f cluster.DeviceFile, want string) {
+		t.Helper()
+		if config, _ := configs.For(cluster.Device{}, f); fmt.Sprint(config.DNS, config.Domains) != want {
+			t.Errorf("%+v: %v %v, want %s", f, config.DNS, config.Domains, want)
+		}
+	}
+	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")
+	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}, "[] []")
+	configs.settings.noResolver = true
+	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7", DefaultDNS: true}, "[] []")
 }

@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
 )
 
@@ -36,7 +37,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	}
 	gateways := s.store.Gateways()
 	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
-	plan.Common, plan.Branches = settings.enrolment(typical.File, nil), map[string]api.Enrolment{}
+	plan.Common, plan.Branches = settings.Enrolment(typical.File, nil), map[string]api.Enrolment{}
 	plan.Common.Notes = s.fileNotes(settings, typical.File, typical.Networks, "NAME")
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
@@ -45,9 +46,9 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 			d.Addresses = append(d.Addresses, a.String())
 		}
 		if len(d.Networks) > 0 {
-			plan.Branches[d.Name] = settings.enrolment(want[i].File, want[i].Networks)
+			plan.Branches[d.Name] = settings.Enrolment(want[i].File, want[i].Networks)
 		}
-		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, backupsOf(want[i].File, gateways))
+		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
 		if b.Texts {
 			plan.Texts = append(plan.Texts, wgquick.Template(plan.Enrolment(i)))
 		}
@@ -118,7 +119,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		if err := cmp.Or(err, own.check(w.Key), p.MayHaveMade("add", rules.PlannedDevice(w))); err != nil { // before the caller writes files
 			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
-		w.File.Backups = gateways.backups(w.Key, w.File)
+		w.File.Backups = gateways.Backups(w.Key, w.File)
 		want, seen[d.Name] = append(want, w), d.Where
 	}
 	return want, nil

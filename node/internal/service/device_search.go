@@ -169,7 +169,7 @@ func (s *Service) stateFilter(
 	case "locked":
 		return func(d *cluster.DeviceRecord) bool { return s.latestLogin(d.Key).Locked() }, nil
 	case "stranded":
-		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) && !isConnected(d) }, nil
+		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.Gateways) && !isConnected(d) }, nil
 	case "expired":
 		return func(d *cluster.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}
@@ -185,7 +185,7 @@ func (s *Service) stateFilter(
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {
 			return true
 		}
-		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
+		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.Gateways.Problem(*d.File), &v)) > 0)
 	}, err
 }
 

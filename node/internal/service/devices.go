@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/vpn"
 )
@@ -51,7 +52,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 
 // deviceView holds the shared state needed to describe any device.
 type deviceView struct {
-	fileSettings
+	devicefile.Settings
 	names     map[gateway.ID]string
 	keys      cluster.WireGuardKeys
 	stats     devices.Stats
@@ -78,7 +79,7 @@ func (s *Service) devices(ctx context.Context, some []*cluster.DeviceRecord, v d
 	for i, d := range some {
 		problem, ok := problems[d.File]
 		if !ok {
-			problem = v.gateways.problem(*d.File)
+			problem = v.Gateways.Problem(*d.File)
 			problems[d.File] = problem
 		}
 		o := &out[i]

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/internal/devicefile"
 )
 
 func TestEphemeralDevicesOutlastASplit(t *testing.T) {
@@ -26,9 +27,9 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 		now, removed := time.Now(), false
 		w := ephemeralWatch{lastSeen: map[cluster.Key]time.Time{{1}: now}}
 		for _, p := range c.periods {
-			gateways := make(fileGateways, 4)
+			gateways := make(devicefile.Gateways, 4)
 			for i := range p.alive {
-				gateways[i].alive = true
+				gateways[i].Alive = true
 			}
 			for range p.length / ephemeralCheck {
 				now = now.Add(ephemeralCheck)

@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session/deviceport"
@@ -112,7 +113,7 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	}
 	gateways := s.fileGateways()
 	public := s.publicEndpoint()
-	all := gateways.enrolAddresses(given, public)
+	all := listEnrolAddresses(gateways, given, public)
 	if len(all) == 0 {
 		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
 			"no gateway has a TCP address at which devices could enrol")
@@ -120,10 +121,10 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	return all, nil
 }
 
-// enrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name (if
+// listEnrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name (if
 // any), the running gateways and the stopped gateways. All devices try the addresses in this order, so most enrol at the same gateway.
 // That matters because only concurrent enrolments at different gateways can exceed an enrol key's limit.
-func (all fileGateways) enrolAddresses(given []string, public string) (addresses []string) {
+func listEnrolAddresses(all devicefile.Gateways, given []string, public string) (addresses []string) {
 	candidates := slices.Clone(given)
 	publicHost, _, _ := net.SplitHostPort(public) // "" for none
 	var running, stopped []string
@@ -131,7 +132,7 @@ func (all fileGateways) enrolAddresses(given []string, public string) (addresses
 		if _, port, err := net.SplitHostPort(g.TCPEndpoint()); err == nil && publicHost != "" {
 			candidates = append(candidates, net.JoinHostPort(publicHost, port))
 		}
-		if g.alive {
+		if g.Alive {
 			running = append(running, g.TCPEndpoint())
 		} else {
 			stopped = append(stopped, g.TCPEndpoint())
@@ -147,7 +148,7 @@ func (all fileGateways) enrolAddresses(given []string, public string) (addresses
 
 // validTCPEndpoint reports whether address is a HOST:PORT that a client would accept and could connect to.
 func validTCPEndpoint(address string) bool {
-	_, ok := parseEndpoint(address)
+	_, ok := devicefile.ParseEndpoint(address)
 	return ok && control.Gateway{Endpoint: address}.Valid()
 }
 
@@ -252,10 +253,10 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 
 // observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time accumulates
 // only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the devices may be connected elsewhere.
-func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
+func (w *ephemeralWatch) observe(now time.Time, gateways devicefile.Gateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
 	alive := 0
 	for _, g := range gateways {
-		if g.alive {
+		if g.Alive {
 			alive++
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/kernel"
@@ -124,7 +125,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 // routed. It also gets the server's public address, unless an address was configured for the gateway. If capacity is 0, the
 // gateway's capacity is unchanged.
 func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int) error {
-	if _, valid := parseEndpoint(public); !valid || s.cfg.KnowsPublic {
+	if _, valid := devicefile.ParseEndpoint(public); !valid || s.cfg.KnowsPublic {
 		public = ""
 	}
 	if public != "" || len(noNAT) > 0 || capacity > 0 {
@@ -391,11 +392,11 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 // planFile returns what is known about a peer's configuration file.
 func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) cluster.DeviceFile {
 	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
-	if _, ok := parseEndpoint(endpoint); ok {
+	if _, ok := devicefile.ParseEndpoint(endpoint); ok {
 		f.Endpoint = endpoint
 	}
 	c := &peer.Client
-	with, err := withOptions(f, api.FileOptions{AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ","))})
+	with, err := devicefile.WithOptions(f, api.FileOptions{AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ","))})
 	if err != nil {
 		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes instead of the client's previous settings: %v", peer.Name, err)
 		return f

@@ -114,7 +114,7 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(), ReturnRoutesMove: returns != cluster.ReturnStatic,
 	}
 	for _, g := range gateways {
-		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.alive})
+		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.Alive})
 	}
 	for _, n := range networks {
 		in.Networks = append(in.Networks, verdict.Network{Network: n, Exits: r.Exits(n)})

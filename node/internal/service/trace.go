@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
@@ -24,7 +25,7 @@ import (
 // tracer holds what the steps of one trace have found.
 type tracer struct {
 	*Service
-	files  fileSettings
+	files  devicefile.Settings
 	rules  *rules.Compiled
 	names  map[gateway.ID]string
 	source tracedDevice
@@ -222,15 +223,15 @@ func (t *tracer) fileStep() api.Check {
 
 // routeStep says whether the last file of a device routes an address into the tunnel.
 func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
-	allowedIPs := func(s fileSettings) []netip.Prefix { return s.enrolment(d.file, d.stored.Networks).AllowedIPs }
-	routes := func(s fileSettings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
+	allowedIPs := func(s devicefile.Settings) []netip.Prefix { return s.Enrolment(d.file, d.stored.Networks).AllowedIPs }
+	routes := func(s devicefile.Settings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
 	hint := renewHint(d.Name)
 	if !routes(t.files) {
 		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file", d.Name)
 	}
 	written, known := t.files, true
 	if d.Client == nil { // a gatemesh client follows the setting
-		written.routes, known = t.files.routes.withSettingOf(d.file, a)
+		written.Routes, known = t.files.Routes.WithSettingOf(d.file, a)
 	}
 	switch {
 	case d.foreignFile() && (d.Client == nil || len(allowedIPs(t.files)) == 0):
@@ -243,7 +244,7 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 	case !routes(written):
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
 	}
-	switch lacks, known := written.routes.lacks(d.file, d.stored.Networks, a); {
+	switch lacks, known := written.Routes.Lacks(d.file, d.stored.Networks, a); {
 	case lacks:
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s, whose network was added later", d.Name, a)
 	case !known:
@@ -299,7 +300,7 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 
 // lookUp resolves the destination's name at the first resolver in the device's file that answers through the tunnel.
 func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check) {
-	e := t.files.enrolment(t.source.file, t.source.stored.Networks)
+	e := t.files.Enrolment(t.source.file, t.source.stored.Networks)
 	names := []string{t.host}
 	var resolvers []netip.Addr
 	for _, text := range e.DNS {
@@ -319,7 +320,7 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 	for _, resolver := range resolvers[:min(len(resolvers), 2)] {
 		found, err := t.askResolver(ctx, resolver, names)
 		switch {
-		case err == nil && t.files.outdated(t.source.file, t.source.stored.Networks):
+		case err == nil && t.files.Outdated(t.source.file, t.source.stored.Networks):
 			return found, traceStep(api.Warn, renewHint(t.source.Name),
 				"%s resolves %s to %s, but the file of %s is older than the DNS settings", resolver, t.host, found[0], t.source.Name)
 		case err == nil:
@@ -417,10 +418,10 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 	if k, ok := t.deviceAt(t.to); ok {
 		return t.destinationStep(ctx, k)
 	}
-	if slices.Contains(t.files.inner, t.to) {
+	if slices.Contains(t.files.Inner, t.to) {
 		return traceStep(api.OK, "", "%s is the address of every gateway in the tunnel", t.to)
 	}
-	if containsAddr(t.files.routes.pool, t.to) {
+	if containsAddr(t.files.Routes.Pool, t.to) {
 		return traceStep(api.Fail, "`gatemesh device list` shows the addresses", "no device has the address %s", t.to)
 	}
 	n, err := t.networkAt(t.to)

@@ -29,7 +29,7 @@ func TestPageRewordsHints(t *testing.T) {
 	command, flag := regexp.MustCompile("`gatemesh ([a-z-]+)"), regexp.MustCompile(`--[a-z][a-z0-9-]*`)
 	for _, dir := range []string{
 		"../../../../cluster", "../../service", "../../session", "../../access", "../../directory", "../../monitor/alert", "../../monitor/alert/notify",
-		"../../monitor/doctor", "../../monitor/verdict", "../../problem", "../../rules",
+		"../../monitor/doctor", "../../monitor/verdict", "../../problem", "../../devicefile", "../../rules",
 	} {
 		for _, text := range messagesIn(t, dir) {
 			for _, m := range command.FindAllStringSubmatch(text, -1) {

@@ -1,7 +1,6 @@
-package service
+package devicefile
 
 import (
-	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"net/netip"
@@ -13,13 +12,24 @@ import (
 	"gatemesh/internal/prefixmap"
 )
 
-// clusterRoutes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
+// WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
+// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
+func (r Routes) WithinWider(routes []netip.Prefix) (all []netip.Prefix) {
+	for _, p := range slices.Concat(r.Pool, r.Networks) {
+		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
+			all = append(all, p)
+		}
+	}
+	return all
+}
+
+// Routes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
 // destinations a configuration file routes into the tunnel.
-type clusterRoutes struct {
-	pool     []netip.Prefix
-	networks []netip.Prefix // networks behind gateways and devices, without default routes
-	ranges   cluster.Ranges // address ranges of the pool and the networks
-	gateways []netip.Addr   // the addresses that devices send to
+type Routes struct {
+	Pool     []netip.Prefix
+	Networks []netip.Prefix // networks behind gateways and devices, without default routes
+	Ranges   cluster.Ranges // address ranges of the pool and the networks
+	Gateways []netip.Addr   // the addresses that devices send to
 
 	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch prefix is added
 	// to it, oldest first. A file stores the sum from the time when it was written. Finding that value among the partial sums shows
@@ -28,40 +38,16 @@ type clusterRoutes struct {
 	branches []netip.Prefix // oldest first; omits those covered by an older route
 	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
 
-	setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
-	settingCluster bool           // device-allowed-ips contains "cluster"
+	Setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
+	SettingCluster bool           // device-allowed-ips contains "cluster"
 }
 
-// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added, which are
-// included in the result.
-func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
-	pool, err1 := s.store.PoolInUse()
-	networks, err2 := s.store.NetworksWithoutRoutes()
-	setting := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
-	summaryText := s.store.AdminSetting(cluster.SettingBranchSummary)
-	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
-	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting)
-	for _, n := range networks {
-		r.networks = append(r.networks, n.Prefixes...)
-	}
-	for _, g := range gateways {
-		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
-	}
-	usable, reserved := s.store.BranchPrefixes()
-	branches := slices.Concat(usable, coming)
-	r.pool, r.networks = pool.All(), slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
-	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, reserved)
-	r.networks = append(r.networks, summary...)
-	r.addBranches(branches)
-	return r, cmp.Or(err1, err2)
-}
-
-// addBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
-func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
+// AddBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
+func (r *Routes) AddBranches(prefixes []netip.Prefix) {
 	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
 	r.earlier = map[uint64]int{r.hash: 0}
 	var routed prefixmap.Set
-	for _, p := range r.networks {
+	for _, p := range r.Networks {
 		routed.Insert(p)
 	}
 	for _, p := range prefixes {
@@ -71,19 +57,19 @@ func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 			r.earlier[r.hash] = len(r.branches)
 		}
 	}
-	r.networks = append(r.networks, r.branches...)
+	r.Networks = append(r.Networks, r.branches...)
 }
 
 // chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own argument
 // lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
-func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
+func (r Routes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
 		return f.AllowedIPs, f.AllowCluster
 	case len(own) > 0:
-		return slices.DeleteFunc(slices.Clone(r.setting), cluster.IsDefaultRoute), true
+		return slices.DeleteFunc(slices.Clone(r.Setting), cluster.IsDefaultRoute), true
 	}
-	return r.setting, r.settingCluster
+	return r.Setting, r.SettingCluster
 }
 
 // allowedIPs returns the AllowedIPs of a file; empty means all destinations.
@@ -91,19 +77,19 @@ func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork)
 // A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes take priority
 // over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split route. Datagrams for a gateway
 // that joins later would then be routed into the tunnel itself.
-func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
+func (r Routes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
 		return chosen
 	}
 	if withCluster {
-		chosen = slices.Concat(chosen, r.networks, r.pool)
+		chosen = slices.Concat(chosen, r.Networks, r.Pool)
 	}
 	var inside netipx.IPSetBuilder
 	for _, p := range chosen {
 		inside.AddPrefix(p)
 	}
-	inside.RemoveSet(r.omitted(f, own))
+	inside.RemoveSet(r.Omitted(f, own))
 	for _, p := range chosen {
 		if cluster.IsDefaultRoute(p) {
 			inside.AddPrefix(p)
@@ -111,32 +97,32 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 	}
 	left := setOf(&inside).Prefixes()
 	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
-		return r.pool // an empty list would mean all destinations
+		return r.Pool // an empty list would mean all destinations
 	}
 	return left
 }
 
-// omitted returns what a file that follows the networks does not route: the networks behind the device, and the addresses that
+// Omitted returns what a file that follows the networks does not route: the networks behind the device, and the addresses that
 // devices send to.
-func (r clusterRoutes) omitted(f cluster.DeviceFile, own []cluster.BranchNetwork) *netipx.IPSet {
+func (r Routes) Omitted(f cluster.DeviceFile, own []cluster.BranchNetwork) *netipx.IPSet {
 	var outside netipx.IPSetBuilder
 	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
-		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
+		return slices.ContainsFunc(r.Pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
 	}
 	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
 		outside.AddPrefix(p)
 	}
-	endpoint, _ := parseEndpoint(f.Endpoint)
-	for _, a := range append([]netip.Addr{endpoint}, r.gateways...) {
-		if a.IsValid() && !slices.ContainsFunc(r.pool, func(p netip.Prefix) bool { return p.Contains(a) }) {
+	endpoint, _ := ParseEndpoint(f.Endpoint)
+	for _, a := range append([]netip.Addr{endpoint}, r.Gateways...) {
+		if a.IsValid() && !slices.ContainsFunc(r.Pool, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			outside.Add(a)
 		}
 	}
 	return setOf(&outside)
 }
 
-// local returns the prefixes that the hosts behind a device use on their LAN.
-func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
+// Local returns the prefixes that the hosts behind a device use on their LAN.
+func (r Routes) Local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 	var unmapped []netip.Prefix
 	for _, n := range own {
 		if n.LAN.IsValid() {
@@ -145,22 +131,23 @@ func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 			unmapped = append(unmapped, n.Prefix)
 		}
 	}
-	return append(all, r.ranges.Remaining(unmapped)...)
+	return append(all, r.Ranges.Remaining(unmapped)...)
 }
 
 // behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the cluster.
-func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
+func (r Routes) behind(own []cluster.BranchNetwork) []netip.Prefix {
 	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
-	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
+	return append(r.Local(own), r.Ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
 }
 
+// setOf returns the set that b has built.
 func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 	set, _ := b.IPSet() // the error only reports invalid prefixes, which are omitted
 	return set
 }
 
-// mark returns the hash of the current routes for [cluster.DeviceFile.Routes].
-func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
+// Mark returns the hash of the current routes for [cluster.DeviceFile.Routes].
+func (r Routes) Mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	switch _, withCluster := r.chosen(f, own); {
 	case withCluster:
 		return r.hash + r.ownHash(own)<<1
@@ -170,25 +157,25 @@ func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) u
 	return 0
 }
 
-// settingMark returns the value for [cluster.DeviceFile.RouteSetting].
-func (r clusterRoutes) settingMark(f cluster.DeviceFile) uint64 {
+// SettingMark returns the value for [cluster.DeviceFile.RouteSetting].
+func (r Routes) SettingMark(f cluster.DeviceFile) uint64 {
 	switch {
-	case f.AllowCluster || len(f.AllowedIPs) > 0, len(r.setting) == 0 && !r.settingCluster:
+	case f.AllowCluster || len(f.AllowedIPs) > 0, len(r.Setting) == 0 && !r.SettingCluster:
 		return 0
-	case r.settingCluster:
-		return hashPrefixes(r.setting) + 2
+	case r.SettingCluster:
+		return hashPrefixes(r.Setting) + 2
 	}
-	return hashPrefixes(r.setting)
+	return hashPrefixes(r.Setting)
 }
 
-// withSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the present value, the
+// WithSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the present value, the
 // empty value, and the present value without the entries that contain the address. If none fits, it returns r and false.
-func (r clusterRoutes) withSettingOf(f cluster.DeviceFile, a netip.Addr) (clusterRoutes, bool) {
+func (r Routes) WithSettingOf(f cluster.DeviceFile, a netip.Addr) (Routes, bool) {
 	empty, without := r, r
-	empty.setting, empty.settingCluster = nil, false
-	without.setting = slices.DeleteFunc(slices.Clone(r.setting), func(p netip.Prefix) bool { return p.Contains(a) })
-	for _, earlier := range []clusterRoutes{r, empty, without} {
-		if earlier.settingMark(f) == f.RouteSetting {
+	empty.Setting, empty.SettingCluster = nil, false
+	without.Setting = slices.DeleteFunc(slices.Clone(r.Setting), func(p netip.Prefix) bool { return p.Contains(a) })
+	for _, earlier := range []Routes{r, empty, without} {
+		if earlier.SettingMark(f) == f.RouteSetting {
 			return earlier, true
 		}
 	}
@@ -196,13 +183,13 @@ func (r clusterRoutes) withSettingOf(f cluster.DeviceFile, a netip.Addr) (cluste
 }
 
 // ownHash hashes the prefixes that a file omits because they are behind the device.
-func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
+func (r Routes) ownHash(own []cluster.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))
 }
 
-// outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
+// Outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
 // outdated only if the device needs a route to it.
-func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
+func (r Routes) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return false
 	}
@@ -226,21 +213,21 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwor
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// lacks reports whether a file has no route to an address, although a new file would have one. known is false if the networks have
+// Lacks reports whether a file has no route to an address, although a new file would have one. known is false if the networks have
 // changed in a way that does not tell.
-func (r clusterRoutes) lacks(f cluster.DeviceFile, own []cluster.BranchNetwork, a netip.Addr) (lacks, known bool) {
+func (r Routes) Lacks(f cluster.DeviceFile, own []cluster.BranchNetwork, a netip.Addr) (lacks, known bool) {
 	contains := func(p netip.Prefix) bool { return p.Contains(a) }
 	none := func(netip.Prefix) bool { return false }
-	if chosen, _ := r.chosen(f, own); !r.outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.pool), contains) {
+	if chosen, _ := r.chosen(f, own); !r.Outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.Pool), contains) {
 		return false, true
 	}
-	if !r.outdated(f, own, none) { // only branches were added
+	if !r.Outdated(f, own, none) { // only branches were added
 		return true, true
 	}
 	before := r
-	before.networks, before.branches = slices.DeleteFunc(slices.Clone(r.networks[:len(r.networks)-len(r.branches)]), contains), nil
-	before.addBranches(r.branches)
-	lacks = !before.outdated(f, own, none)
+	before.Networks, before.branches = slices.DeleteFunc(slices.Clone(r.Networks[:len(r.Networks)-len(r.branches)]), contains), nil
+	before.AddBranches(r.branches)
+	lacks = !before.Outdated(f, own, none)
 	return lacks, lacks
 }
 

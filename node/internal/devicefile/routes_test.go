@@ -1,4 +1,4 @@
-package service
+package devicefile
 
 import (
 	"net/netip"
@@ -31,12 +31,12 @@ func TestAllowedIPs(t *testing.T) {
 		{"gateways stay outside", "", "192.0.2.0/30", "10.20.0.0/16", "192.0.2.0/32 192.0.2.3/32"},
 		{"an imported default route", "", "", "0.0.0.0/0,10.20.0.0/16", "10.30.0.0/16 " + pool},
 	} {
-		r := clusterRoutes{gateways: []netip.Addr{netip.MustParseAddr("192.0.2.1"), {}}}
+		r := Routes{Gateways: []netip.Addr{netip.MustParseAddr("192.0.2.1"), {}}}
 		f := cluster.DeviceFile{Endpoint: "192.0.2.2:51820"}
-		r.pool, _ = parse(pool)
-		r.networks, _ = parse("10.20.0.0/16,10.30.0.0/16")
-		r.ranges = cluster.NewRanges(r.pool, r.networks)
-		r.setting, r.settingCluster = parse(c.setting)
+		r.Pool, _ = parse(pool)
+		r.Networks, _ = parse("10.20.0.0/16,10.30.0.0/16")
+		r.Ranges = cluster.NewRanges(r.Pool, r.Networks)
+		r.Setting, r.SettingCluster = parse(c.setting)
 		f.AllowedIPs, f.AllowCluster = parse(c.option)
 		own, _ := parse(c.own)
 		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, cluster.Unmapped(own)), false), ",", ""); got != c.want {
@@ -53,20 +53,20 @@ func TestOutdatedRoutes(t *testing.T) {
 		}
 		return prefixes
 	}
-	routes := func(summary string, branches ...string) clusterRoutes {
+	routes := func(summary string, branches ...string) Routes {
 		var all []netip.Prefix
 		for _, b := range branches {
 			all = append(all, netip.MustParsePrefix(b))
 		}
-		r := clusterRoutes{pool: parse("100.64.0.0/10"), networks: parse(summary)}
-		r.ranges = cluster.NewRanges(r.pool, all)
-		r.addBranches(all)
+		r := Routes{Pool: parse("100.64.0.0/10"), Networks: parse(summary)}
+		r.Ranges = cluster.NewRanges(r.Pool, all)
+		r.AddBranches(all)
 		return r
 	}
 	const a, b, c, inA, summary = "10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16", "10.1.5.0/24", "10.0.0.0/8"
 	for _, test := range []struct {
 		name       string
-		was, is    clusterRoutes
+		was, is    Routes
 		own, needs string
 		want       bool
 	}{
@@ -84,8 +84,8 @@ func TestOutdatedRoutes(t *testing.T) {
 		{"inside the summary", routes(summary, a), routes(summary, b, c), "", b, false},
 	} {
 		f, own := cluster.DeviceFile{AllowCluster: true}, cluster.Unmapped(parse(test.own))
-		f.Routes = test.was.mark(f, own)
-		if got := test.is.outdated(f, own, func(p netip.Prefix) bool { return p.String() == test.needs }); got != test.want {
+		f.Routes = test.was.Mark(f, own)
+		if got := test.is.Outdated(f, own, func(p netip.Prefix) bool { return p.String() == test.needs }); got != test.want {
 			t.Errorf("%s: outdated is %v", test.name, got)
 		}
 	}

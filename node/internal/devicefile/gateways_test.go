@@ -1,4 +1,4 @@
-package service
+package devicefile
 
 import (
 	"slices"
@@ -11,7 +11,7 @@ import (
 )
 
 // gatewaysOf makes gateways of words like "a" (at a:1), "b=HOST:PORT", "c-dead", "d-keyless", "e-standby" and "f-triple".
-func gatewaysOf(words string) fileGateways {
+func gatewaysOf(words string) Gateways {
 	var members []cluster.Gateway
 	for w := range strings.SplitSeq(words, " ") {
 		g := cluster.Gateway{Node: gateway.ID{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
@@ -28,7 +28,7 @@ func gatewaysOf(words string) fileGateways {
 		}
 		members = append(members, g)
 	}
-	return newFileGateways(members, func(n gateway.ID) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
+	return NewGateways(members, func(n gateway.ID) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
 }
 
 var fileAtA = cluster.DeviceFile{Endpoint: "a:1", Gateway: gateway.ID{'a'}}
@@ -61,7 +61,7 @@ func TestBackupGateways(t *testing.T) {
 	} {
 		for device := range byte(20) {
 			var got []byte
-			for _, b := range gatewaysOf(c.gateways).backups(cluster.Key{device}, c.file) {
+			for _, b := range gatewaysOf(c.gateways).Backups(cluster.Key{device}, c.file) {
 				got = append(got, b.Node[0])
 			}
 			if slices.Sort(got); string(got) != c.want {
@@ -74,7 +74,7 @@ func TestBackupGateways(t *testing.T) {
 func TestBackupsByCapacity(t *testing.T) {
 	all, first := gatewaysOf("a b c d e-triple"), map[byte]int{}
 	for i := range 6000 {
-		first[all.backups(cluster.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
+		first[all.Backups(cluster.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
 	}
 	for g, want := range map[byte]int{'b': 1000, 'c': 1000, 'd': 1000, 'e': 3000} {
 		if got := first[g]; got < want*9/10 || got > want*11/10 {
@@ -100,20 +100,20 @@ func TestFileProblem(t *testing.T) {
 		{"a b c", "a=x:1 b", api.FileNamesFormer, "x:1"},
 	} {
 		f, now := fileAtA, gatewaysOf(c.now)
-		f.Backups = gatewaysOf(c.then).backups(cluster.Key{}, f)
-		if got := now.problem(f); got != c.problem {
+		f.Backups = gatewaysOf(c.then).Backups(cluster.Key{}, f)
+		if got := now.Problem(f); got != c.problem {
 			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
 		}
-		if f.Endpoint, f.Gateway = now.endpoint(f); f.Endpoint == "" {
-			b := now.byNode(gateway.ID{'b'})
+		if f.Endpoint, f.Gateway = now.Endpoint(f); f.Endpoint == "" {
+			b := now.ByNode(gateway.ID{'b'})
 			f.Endpoint, f.Gateway = b.Public, b.Node
 		}
-		f.Backups = now.backups(cluster.Key{}, f)
-		if got := now.problem(f); got != "" || f.Endpoint != c.endpoint {
+		f.Backups = now.Backups(cluster.Key{}, f)
+		if got := now.Problem(f); got != "" || f.Endpoint != c.endpoint {
 			t.Errorf("%q, then %q: the next file has endpoint %s and problem %q", c.then, c.now, f.Endpoint, got)
 		}
 	}
-	if got := gatewaysOf("a b").problem(cluster.DeviceFile{}); got != api.FileLacksBackups {
+	if got := gatewaysOf("a b").Problem(cluster.DeviceFile{}); got != api.FileLacksBackups {
 		t.Errorf("no recorded file: problem %q", got)
 	}
 }
@@ -125,12 +125,12 @@ func TestBackupGatewaysOutliveASite(t *testing.T) {
 	}
 	for device := range byte(50) {
 		f := fileAtA
-		f.Backups = all.backups(cluster.Key{device}, f)
-		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.problem(f) != "" {
-			t.Fatalf("backups %v, problem %q", b, all.problem(f))
+		f.Backups = all.Backups(cluster.Key{device}, f)
+		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.Problem(f) != "" {
+			t.Fatalf("backups %v, problem %q", b, all.Problem(f))
 		}
-		if f.Backups = f.Backups[:2]; all.problem(f) != api.FileLacksBackups {
-			t.Fatalf("a file that names one site has the problem %q", all.problem(f))
+		if f.Backups = f.Backups[:2]; all.Problem(f) != api.FileLacksBackups {
+			t.Fatalf("a file that names one site has the problem %q", all.Problem(f))
 		}
 	}
 }
