@@ -288,7 +288,7 @@ func (t *tx) cut(rs []AuditRecord, now time.Time) error {
 			return err
 		}
 		if gone.Generation() == 0 {
-			if err := t.Write(auditRef(a, r.Seq), cell{Generation: deletedGeneration}); err != nil {
+			if err := t.deleteUncreated(auditRef(a, r.Seq)); err != nil {
 				return err
 			}
 		}

@@ -19,9 +19,6 @@ const (
 	pruneBatch = 16
 )
 
-// deleteUncreated deletes an entity that was written without being created. Such an entity has the generation 0.
-func (t *tx) deleteUncreated(r ref) error { return t.Write(r, cell{Generation: 2}) }
-
 // outdatedEpochs returns the epochs whose details are no longer needed: the renewals before the last keptRenewals, and other epochs
 // before the last keptRenewals epochs. An unfinished renewal needs its own vector or a later one, so the result ends before it.
 func outdatedEpochs(s source, chain epoch.Chain) (outdated []*epoch.Epoch, err error) {

@@ -51,6 +51,9 @@ func isNoForgottenList(id []byte, c *cell) bool {
 // deletedGeneration deletes an entity that was never created explicitly, such as the records of a gateway.
 const deletedGeneration = 2
 
+// deleteUncreated deletes such an entity.
+func (t *tx) deleteUncreated(r ref) error { return t.Write(r, cell{Generation: deletedGeneration}) }
+
 // isFinalDeletion reports whether a cell deletes an entity that was never created explicitly.
 func isFinalDeletion(_ []byte, c *cell) bool {
 	return c.Field == existence && c.Generation == deletedGeneration && len(c.Value) == 0
@@ -209,7 +212,7 @@ func (t *tx) deleteFinally(all []ref) error {
 		if len(e.Cells) == 0 || e.Generation() > 0 {
 			continue
 		}
-		if err := t.Write(r, cell{Generation: deletedGeneration}); err != nil {
+		if err := t.deleteUncreated(r); err != nil {
 			return err
 		}
 	}

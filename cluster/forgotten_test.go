@@ -4,9 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
+	"encoding/hex"
 	"errors"
+	"flag"
 	"fmt"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -18,10 +22,11 @@ import (
 // pool ages a store as a pool does that replaces ten ephemeral gateways a day. A store for each would copy all data, so the one store
 // also writes what those gateways write, each under a run of its own.
 type pool struct {
-	t      testing.TB
-	store  *Store
-	move   func(time.Duration) // advances the store's clock
-	joined int
+	t         testing.TB
+	store     *Store
+	move      func(time.Duration) // advances the store's clock
+	retention time.Duration       // of audit records
+	joined    int
 }
 
 // poolNode returns the ID of the pool's i-th gateway.
@@ -69,14 +74,15 @@ func (p *pool) replace(n int) {
 
 // tidy does the store's periodic work.
 func (p *pool) tidy() {
-	const retention = 90 * 24 * time.Hour
 	ctx := p.t.Context()
-	_, err := p.store.CutAudit(ctx, retention, retention)
+	_, err := p.store.CutAudit(ctx, p.retention, p.retention)
 	check(p.t, errors.Join(err, p.store.ForgetDeparted(ctx), p.store.AcknowledgeTombstones(ctx, DefaultMaxAbsence)))
 	settled([]*Store{p.store})
 }
 
-func (c *crew) pool(s *Store) *pool { return &pool{t: c.t, store: s, move: c.clock.move} }
+func (c *crew) pool(s *Store) *pool {
+	return &pool{t: c.t, store: s, move: c.clock.move, retention: 90 * 24 * time.Hour}
+}
 
 // countEntities returns the number of stored entities of a kind, tombstones included.
 func countEntities(t testing.TB, s *Store, kind string) (n int) {
@@ -309,6 +315,27 @@ func TestPurgeDuringInterruptedJoin(t *testing.T) {
 	}
 	c.all = append(c.all, newcomer)
 	c.gone(0)
+}
+
+var agedGateway = flag.String("cluster.age", "", "the data directory of a stopped, single gateway, for TestAgeGateway")
+
+// TestAgeGateway adds 10,000 departed gateways and 1,000 epochs to the store of a real gateway, for measurements. It leaves no audit records.
+func TestAgeGateway(t *testing.T) {
+	if *agedGateway == "" {
+		t.Skip("needs -cluster.age")
+	}
+	seed := must(os.ReadFile(filepath.Join(*agedGateway, "node.key")))
+	identity := ed25519.NewKeyFromSeed(must(hex.DecodeString(string(bytes.TrimSpace(seed)))))
+	node := gateway.IDOf(identity.Public().(ed25519.PublicKey))
+	identities()[node] = identity
+	s := open(t, Config{Dir: filepath.Join(*agedGateway, "store"), Node: node})
+	p := &pool{t: t, store: s, move: func(time.Duration) {}}
+	for range 250 {
+		p.replace(40)
+		addEpochs(t, s, 4)
+	}
+	p.tidy()
+	p.tidy()
 }
 
 // BenchmarkAgedWrite measures one write and its replication after gateways have come and gone.

@@ -33,6 +33,7 @@ type (
 // See package crdt.
 const (
 	MaxValue          = crdt.MaxValue
+	MaxRuns           = crdt.MaxRuns
 	DefaultMaxAbsence = crdt.DefaultMaxAbsence
 	MaxDateStep       = crdt.MaxDateStep
 )

@@ -210,6 +210,16 @@ func (p *publishedRuns) view(txn Snapshot, fn func(runTable)) error {
 	return nil
 }
 
+// MaxRuns is the number of runs beyond which no replica can join.
+const MaxRuns = maxAdvances
+
+// CountRuns returns the number of runs that have written: about one for each start of each gateway in the cluster's lifetime.
+func (s *Store) CountRuns() int {
+	s.runs.mu.RLock()
+	defer s.runs.mu.RUnlock()
+	return len(s.runs.table)
+}
+
 // state reports whether the store has ever had a cell, and whether its vector has an entry.
 func (p *publishedRuns) state() (hasCells, hasVector bool) {
 	p.mu.RLock()

@@ -52,6 +52,10 @@ var (
 		Code: "epoch-chain-long", Scope: Gateway, Category: "cluster", AlertAfter: time.Hour,
 		Summary: "the chain of epochs has reached half of its limit",
 	})
+	StartsMany = declare(Kind{
+		Code: "starts-many", Scope: Cluster, Category: "cluster", AlertAfter: time.Hour,
+		Summary: "gateways have started more than 100,000 times in all, which makes joins and writes slower",
+	})
 	EpochSplit = declare(Kind{
 		Code: "epoch-split", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
 		Summary: "gateways follow epochs that disagree, as after two gateways have evicted each other",

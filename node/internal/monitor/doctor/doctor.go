@@ -97,7 +97,7 @@ func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
 	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches, d.checkAddresses,
 		d.beyond(problem.Capacity, d.checkCapacity), d.beyond(problem.PoolNearlyFull, d.checkPool),
 		d.beyond(problem.APITokensExpire, d.checkAPITokens), d.beyond(problem.EnrolKeysEnd, d.checkEnrolKeys),
-		d.beyond(problem.AuditLarge, d.checkAuditSize), d.checkKeyCount, d.checkExitNames)
+		d.beyond(problem.AuditLarge, d.checkAuditSize), d.checkKeyCount, d.checkStarts, d.checkExitNames)
 	d.cfg.Problems.WatchCostly(d.checkDependents)
 }
 

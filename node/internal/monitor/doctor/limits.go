@@ -58,6 +58,13 @@ func (d *Doctor) checkKeyCount() []api.Check {
 		"%d WireGuard keys are valid; only the newest %d work", n, cluster.MaxWireGuardKeys)
 }
 
+func (d *Doctor) checkStarts() []api.Check {
+	const many = 100_000
+	n := d.cfg.Store.CountRuns()
+	return problem.StartsMany.If(n > many, "if a gateway restarts in a loop, stop that gateway",
+		"gateways have started %d times; each start adds to every later join, and none can join after %d", n, cluster.MaxRuns)
+}
+
 func (d *Doctor) checkExitNames() (all []api.Check) {
 	members := slices.DeleteFunc(d.cfg.Store.Members(), func(g cluster.Gateway) bool { return d.cfg.Membership.PresumedDead(g.Node) })
 	for _, pair := range sameExits(members) {
