@@ -1,8 +1,6 @@
 package cluster
 
 import (
-	"cmp"
-
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
 )
@@ -79,7 +77,10 @@ func (s *Store) Codes(a Account) (c Codes, err error) {
 // changeAccount applies c to the account, whose entity is e.
 func (t *tx) changeAccount(a Account, e *entity, c UserChange) error {
 	if a.Person != "" {
-		if err := cmp.Or(t.Create(a.ref()), t.PutChanged(a.ref(), map[string][]byte{fieldName: []byte(brief(a.Name))})); err != nil {
+		if err := t.Create(a.ref()); err != nil {
+			return err
+		}
+		if err := t.PutChanged(a.ref(), map[string][]byte{fieldName: []byte(brief(a.Name))}); err != nil {
 			return err
 		}
 	}

@@ -97,7 +97,10 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), ErrInvalidKey)
 	}
-	if err := cmp.Or(checkLength("gateway's name", len(a.Name), 255), checkLength("statement", len(a.Statement), 4<<10)); err != nil {
+	if err := checkLength("gateway's name", len(a.Name), 255); err != nil {
+		return fmt.Errorf("admit: %w", err)
+	}
+	if err := checkLength("statement", len(a.Statement), 4<<10); err != nil {
 		return fmt.Errorf("admit: %w", err)
 	}
 	n, w := gateway.IDOf(a.Key), wireAdmission{

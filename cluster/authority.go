@@ -38,8 +38,12 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 		if k, _, err = readAuthorityKey(t, &v); err != nil || k.Safe {
 			return err
 		}
-		if _, valid, err := v.memberAdmission(t, s.node); err != nil || (!valid && len(v.renewals) > 0) {
-			return cmp.Or(err, ErrNotMember)
+		_, valid, err := v.memberAdmission(t, s.node)
+		if err != nil {
+			return err
+		}
+		if !valid && len(v.renewals) > 0 {
+			return ErrNotMember
 		}
 		if len(v.awaited) > 0 {
 			return ErrAwaitingEpoch

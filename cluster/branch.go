@@ -498,9 +498,15 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 	if !mustStay {
 		return nil
 	}
-	before, err1 := s.NetworksWithoutRoutes()
-	obstaclesBefore, err2 := s.branchObstacles(NetworkEdits{})
-	return cmp.Or(err1, err2, checkBranchesStay(settleBranches(claims, obstaclesBefore), before, obstacles))
+	before, err := s.NetworksWithoutRoutes()
+	if err != nil {
+		return err
+	}
+	obstaclesBefore, err := s.branchObstacles(NetworkEdits{})
+	if err != nil {
+		return err
+	}
+	return checkBranchesStay(settleBranches(claims, obstaclesBefore), before, obstacles)
 }
 
 // claimsAfter returns all claims as edits would leave them.

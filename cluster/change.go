@@ -92,7 +92,10 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	}
 	ctx, author := s.authorOf(ctx)
 	if IsDryRun(ctx) {
-		return cmp.Or(s.Refusal(), s.dryRunAs(author, steps))
+		if err := s.Refusal(); err != nil {
+			return err
+		}
+		return s.dryRunAs(author, steps)
 	}
 	err := s.update(ctx, sequence(steps))
 	// Retry in several transactions if the change is too large, and also if the pool is full. An address that a step releases
@@ -165,7 +168,10 @@ func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 		})
 		return <-outcome
 	})
-	if err = cmp.Or(pending.Wait(), err); err != nil && done > 0 {
+	if failure := pending.Wait(); failure != nil {
+		err = failure
+	}
+	if err != nil && done > 0 {
 		return fmt.Errorf("after at most %d of %d changes: %w", done, len(steps), err)
 	}
 	return err

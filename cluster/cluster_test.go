@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/ecdh"
 	"crypto/ed25519"
@@ -424,10 +423,13 @@ func (s *Store) PutGateway(ctx context.Context, g Gateway) error {
 // Network returns a network, or an error that wraps ErrNotFound.
 func (s *Store) Network(name string) (Network, error) {
 	all, err := s.Networks()
+	if err != nil {
+		return Network{}, err
+	}
 	if i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name }); i >= 0 {
 		return all[i], nil
 	}
-	return Network{}, cmp.Or(err, fmt.Errorf("network %q: %w", name, ErrNotFound))
+	return Network{}, fmt.Errorf("network %q: %w", name, ErrNotFound)
 }
 
 // Evict evicts a gateway.

@@ -113,10 +113,22 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 		return nil, err
 	}
 	names, err := sameNames(txn, prefix)
-	lists, err2 := listConflicts(txn)
-	keys, err3 := sharedKeys(txn)
-	dropped, err4 := droppedConflicts(txn)
-	return slices.Concat(all, names, lists, keys, dropped), cmp.Or(err, err2, err3, err4)
+	if err != nil {
+		return nil, err
+	}
+	lists, err := listConflicts(txn)
+	if err != nil {
+		return nil, err
+	}
+	keys, err := sharedKeys(txn)
+	if err != nil {
+		return nil, err
+	}
+	dropped, err := droppedConflicts(txn)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat(all, names, lists, keys, dropped), nil
 }
 
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the lost value

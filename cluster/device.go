@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -427,7 +426,10 @@ func (t *tx) reindex(r ref) error {
 		}
 		t.SetNumber(metaDevices, n)
 	}
-	if err := cmp.Or(t.reindexKey(id, keyOf(was), keyOf(is)), t.reindexName(id, was, is)); err != nil {
+	if err := t.reindexKey(id, keyOf(was), keyOf(is)); err != nil {
+		return err
+	}
+	if err := t.reindexName(id, was, is); err != nil {
 		return err
 	}
 	if err := t.reindexAddresses(id, addressesOf(was), addressesOf(is)); err != nil {

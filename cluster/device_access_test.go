@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -51,8 +50,10 @@ func (s *Store) deviceAt(a netip.Addr) (Device, error) {
 		owner = keyOf(must(txn.Entity(id.ref())))
 		return err
 	})
-	d, missing := s.Device(owner)
-	return d, cmp.Or(err, missing)
+	if err != nil {
+		return Device{}, err
+	}
+	return s.Device(owner)
 }
 
 // A store that is opened again has the table that it had built commit by commit.

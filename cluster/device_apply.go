@@ -265,9 +265,18 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 	}
 	fields := w.addressCells(e)
 	fields[fieldName] = []byte(w.Name)
-	switch err := cmp.Or(t.PutChanged(r, fields), t.putPresharedKey(r, w.PresharedKey), t.putDetails(r, w.Details)); {
-	case err != nil || !w.ChangesEnabled(old):
+	if err := t.PutChanged(r, fields); err != nil {
 		return err
+	}
+	if err := t.putPresharedKey(r, w.PresharedKey); err != nil {
+		return err
+	}
+	if err := t.putDetails(r, w.Details); err != nil {
+		return err
+	}
+	switch {
+	case !w.ChangesEnabled(old):
+		return nil
 	case w.Enabled:
 		return t.enable(r)
 	}

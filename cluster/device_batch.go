@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net/netip"
@@ -78,7 +77,10 @@ func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 		t := s.newTx(s.NewTx(txn))
 		t.reserved = reserved
 		for i, w := range want {
-			if err := cmp.Or(batch.claim(w.Name, w.Key, w.Addresses), t.chooseAddresses(&want[i])); err != nil {
+			if err := batch.claim(w.Name, w.Key, w.Addresses); err != nil {
+				return &BatchError{i, err}
+			}
+			if err := t.chooseAddresses(&want[i]); err != nil {
 				return &BatchError{i, err}
 			}
 		}
@@ -98,7 +100,10 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 	if err := CheckDeviceName(w.Name); err != nil {
 		return err
 	}
-	if err := cmp.Or(t.checkNameFree(w.Name, w.Key), t.checkKeyFree(w.Key)); err != nil {
+	if err := t.checkNameFree(w.Name, w.Key); err != nil {
+		return err
+	}
+	if err := t.checkKeyFree(w.Key); err != nil {
 		return err
 	}
 	given := w.Addresses

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -94,9 +93,12 @@ func (t *tx) saveContact(k Key, c Contact, committed *deviceTable, now time.Time
 	exists, known := committed.byKey[k] != nil, committed.received[k]
 	committed.mu.RUnlock()
 	if t.Uncommitted(keyIndexKey(k)) || t.Uncommitted(timestampKey(k)) {
-		ids, err1 := t.Get(keyIndexKey(k))
-		b, err2 := t.Get(timestampKey(k))
-		if err := cmp.Or(err1, err2); err != nil {
+		ids, err := t.Get(keyIndexKey(k))
+		if err != nil {
+			return err
+		}
+		b, err := t.Get(timestampKey(k))
+		if err != nil {
 			return err
 		}
 		exists, known = ids != nil, decodeReceived(b)

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,11 +120,15 @@ func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey GrantID)
 		}
 		r := a.Identity.ID.ref()
 		if keyOf(e) != a.Key { // equal if concurrent returns have left the key of one and the preshared key of the other
-			err = t.replaceKey(r, a.Key)
+			if err := t.replaceKey(r, a.Key); err != nil {
+				return err
+			}
 		}
-		if err == nil && enrolKey != (GrantID{}) && !hasUsed(e, enrolKey) {
-			err = t.Add(r, fieldEnrolKeys, enrolKey.String())
+		if enrolKey != (GrantID{}) && !hasUsed(e, enrolKey) {
+			if err := t.Add(r, fieldEnrolKeys, enrolKey.String()); err != nil {
+				return err
+			}
 		}
-		return cmp.Or(err, t.putPresharedKey(r, &a.PresharedKey))
+		return t.putPresharedKey(r, &a.PresharedKey)
 	})
 }

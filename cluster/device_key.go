@@ -185,7 +185,10 @@ func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key,
 		if err != nil {
 			return Device{}, err
 		}
-		if err := cmp.Or(t.rekeyDevice(r, key, f.ClusterKey), t.putPresharedKey(r, psk)); err != nil {
+		if err := t.rekeyDevice(r, key, f.ClusterKey); err != nil {
+			return Device{}, err
+		}
+		if err := t.putPresharedKey(r, psk); err != nil {
 			return Device{}, err
 		}
 		return deviceOf(t, r, e)
@@ -218,10 +221,19 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
 // replaceKey writes the key of a device that the transaction has read.
 func (t *tx) replaceKey(r ref, key Key) error {
 	old := keyOf(t.Stored(r))
-	if err := cmp.Or(t.checkKeyUnshared(old), t.checkKeyFree(key)); err != nil {
+	if err := t.checkKeyUnshared(old); err != nil {
 		return err
 	}
-	return cmp.Or(t.Put(r, fieldKey, key[:]), t.putReplacedKey(r, old, key), t.reindexKey(DeviceID(r.ID()), old, key))
+	if err := t.checkKeyFree(key); err != nil {
+		return err
+	}
+	if err := t.Put(r, fieldKey, key[:]); err != nil {
+		return err
+	}
+	if err := t.putReplacedKey(r, old, key); err != nil {
+		return err
+	}
+	return t.reindexKey(DeviceID(r.ID()), old, key)
 }
 
 // putReplacedKey records that a device has got a key in place of the old one.
@@ -286,9 +298,12 @@ func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 	if other {
 		chosen, rejected = rejected, chosen
 	}
-	kept, err1 := t.Entity(chosen)
-	gone, err2 := t.Entity(rejected)
-	if err := cmp.Or(err1, err2); err != nil {
+	kept, err := t.Entity(chosen)
+	if err != nil {
+		return err
+	}
+	gone, err := t.Entity(rejected)
+	if err != nil {
 		return err
 	}
 	if KeyString(keyOf(kept)) != c.Ref.ID || keyOf(gone) != keyOf(kept) {

@@ -101,13 +101,18 @@ func (s *Store) DiscardDevice(ctx context.Context, key Key) error {
 // discardHolders discards every device that has a key. If there is none, the error wraps ErrNotFound.
 func (t *tx) discardHolders(key Key) error {
 	ids, err := readIndex(t, keyIndexKey(key))
-	if err == nil && len(ids) == 0 {
+	if err != nil {
+		return err
+	}
+	if len(ids) == 0 {
 		return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 	}
 	for _, id := range ids {
-		err = cmp.Or(err, t.discardDevice(id.ref()))
+		if err := t.discardDevice(id.ref()); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 func (t *tx) discardDevice(r ref) error {
@@ -115,7 +120,13 @@ func (t *tx) discardDevice(r ref) error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}), t.Delete(r), t.forgetRemoval(DeviceID(r.ID())))
+	if err := t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}); err != nil {
+		return err
+	}
+	if err := t.Delete(r); err != nil {
+		return err
+	}
+	return t.forgetRemoval(DeviceID(r.ID()))
 }
 
 // isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
@@ -146,8 +157,16 @@ func (t *tx) removeDevice(key Key) error {
 	if !isWritable(record) || len(value) > MaxValue || t.checkKeyUnshared(key) != nil {
 		return t.discardHolders(key)
 	}
-	return cmp.Or(t.reindexKey(d.ID, key, Key{}), t.DeleteSuspending(r),
-		t.Write(at, cell{Generation: record.NextGeneration(t.Time)}), t.Put(at, fieldValue, value))
+	if err := t.reindexKey(d.ID, key, Key{}); err != nil {
+		return err
+	}
+	if err := t.DeleteSuspending(r); err != nil {
+		return err
+	}
+	if err := t.Write(at, cell{Generation: record.NextGeneration(t.Time)}); err != nil {
+		return err
+	}
+	return t.Put(at, fieldValue, value)
 }
 
 // forgetRemoval deletes what was kept for a restore of a device.
@@ -156,7 +175,10 @@ func (t *tx) forgetRemoval(id DeviceID) error {
 	if record, err := t.Entity(at); err != nil || !isWritable(record) {
 		return err
 	}
-	return cmp.Or(t.DropSuspended(id.ref()), t.Delete(at))
+	if err := t.DropSuspended(id.ref()); err != nil {
+		return err
+	}
+	return t.Delete(at)
 }
 
 // ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.
@@ -301,10 +323,16 @@ func restoreSteps(removed []RemovedDevice) ([]step, error) {
 
 // checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with the given keys.
 func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
-	e, err1 := t.Entity(d.ID.ref())
-	record, err2 := t.Entity(removalKind.ref(d.ID[:]))
-	holders, err3 := keysAt(t, nameKey(d.Name))
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	e, err := t.Entity(d.ID.ref())
+	if err != nil {
+		return err
+	}
+	record, err := t.Entity(removalKind.ref(d.ID[:]))
+	if err != nil {
+		return err
+	}
+	holders, err := keysAt(t, nameKey(d.Name))
+	if err != nil {
 		return err
 	}
 	if state, _ := decodeRemoval(record); state.Removed != d.state.Removed || (e.Alive() && !d.state.hasEnrolledAgain(e)) {
@@ -317,7 +345,10 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
 	if e.Alive() {
 		return t.checkAddressesFree(wanted)
 	}
-	return cmp.Or(t.checkKeyFree(d.Key), t.checkAddressesFree(wanted))
+	if err := t.checkKeyFree(d.Key); err != nil {
+		return err
+	}
+	return t.checkAddressesFree(wanted)
 }
 
 // restoreDevice writes a device that has passed checkRestore.
@@ -335,22 +366,37 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	} else {
 		_, err = t.createDevice(d.ID, d.Key, maps.Clone(d.state.Fields))
 	}
-	err = cmp.Or(err, t.Resume(r, DetailTags), t.PutElements(r, DetailTags, sets[DetailTags]...))
+	if err != nil {
+		return err
+	}
+	if err := t.Resume(r, DetailTags); err != nil {
+		return err
+	}
+	if err := t.PutElements(r, DetailTags, sets[DetailTags]...); err != nil {
+		return err
+	}
 	delete(sets, DetailTags)
 	for _, set := range sortedKeys(sets) {
 		for _, element := range sets[set] { // a restriction must stay even if another gateway has replaced it, and then removed the device too
-			err = cmp.Or(err, t.Add(r, set, element))
+			if err := t.Add(r, set, element); err != nil {
+				return err
+			}
 		}
 	}
-	owner, failed := readOwner(t, d.OwnerID)
+	owner, err := readOwner(t, d.OwnerID)
+	if err != nil {
+		return err
+	}
 	if owner.Disabled { // the owner may have left since the removal
-		err = cmp.Or(err, t.Add(r, fieldOff, offOwner))
+		if err := t.Add(r, fieldOff, offOwner); err != nil {
+			return err
+		}
 	}
 	if t.restored == nil {
 		t.restored = map[ref]bool{}
 	}
 	t.restored[r] = true
-	return cmp.Or(err, failed, t.forgetRemoval(d.ID))
+	return t.forgetRemoval(d.ID)
 }
 
 // restoreOnto gives an existing device the fields of state s that administrators write. Its keys and its enrolment stay.
@@ -366,5 +412,11 @@ func (t *tx) restoreOnto(r ref, s deviceState) error {
 			fields[name] = value
 		}
 	}
-	return cmp.Or(t.PutChanged(r, fields), t.Put(r, fieldName, s.Fields[fieldName]), t.Put(r, fieldNamedBy, s.Fields[fieldNamedBy]))
+	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	if err := t.Put(r, fieldName, s.Fields[fieldName]); err != nil {
+		return err
+	}
+	return t.Put(r, fieldNamedBy, s.Fields[fieldNamedBy])
 }

@@ -94,11 +94,20 @@ func (s *Store) loadDevices(txn snapshot) error {
 		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
 		return nil
 	})
-	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
+	if err != nil {
+		return err
+	}
+	mtu, _, err := readSetting(txn, SettingDeviceMTU)
+	if err != nil {
+		return err
+	}
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
-	down, downErr := crdt.ReadEntity(txn, settingRef(SettingDownloadLimits))
-	up, upErr := crdt.ReadEntity(txn, settingRef(SettingUploadLimits))
-	if err := cmp.Or(downErr, upErr); err != nil {
+	down, err := crdt.ReadEntity(txn, settingRef(SettingDownloadLimits))
+	if err != nil {
+		return err
+	}
+	up, err := crdt.ReadEntity(txn, settingRef(SettingUploadLimits))
+	if err != nil {
 		return err
 	}
 	x.downloadLimits, x.uploadLimits = tagLimitsOf(SettingDownloadLimits, down), tagLimitsOf(SettingUploadLimits, up)
@@ -108,7 +117,7 @@ func (s *Store) loadDevices(txn snapshot) error {
 	for it.Rewind(); it.Valid() && err == nil; it.Next() {
 		err = it.Item().Value(func(b []byte) error { x.noteTimestamp(string(it.Item().Key()), b); return nil })
 	}
-	return cmp.Or(err, mtuErr)
+	return err
 }
 
 // updateDevices applies a commit to the table. Readers see all of it or nothing. It returns the keys whose devices have changed,

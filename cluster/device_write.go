@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -45,9 +44,14 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 			return d, err
 		}
 		r := d.ID.ref()
-		err = cmp.Or(t.PutChanged(r, w.addressCells(nil)), t.putDetails(r, details))
+		if err := t.PutChanged(r, w.addressCells(nil)); err != nil {
+			return d, err
+		}
+		if err := t.putDetails(r, details); err != nil {
+			return d, err
+		}
 		d.Details, d.Networks = detailsOf(t.Stored(r)), networks
-		return d, err
+		return d, nil
 	}
 	err = s.claiming(ctx, Change{Devices: []DeviceEdit{{New: &w}}}, func() (err error) {
 		d, err = s.updateDevice(ctx, f, add)
@@ -130,12 +134,18 @@ func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (De
 // createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
 func (t *tx) createDevice(wanted DeviceID, key Key, fields map[string][]byte) (Device, error) {
 	id, err := t.freeID(wanted)
-	if err := cmp.Or(err, t.allocateMissing(key, fields)); err != nil {
+	if err != nil {
+		return Device{}, err
+	}
+	if err := t.allocateMissing(key, fields); err != nil {
 		return Device{}, err
 	}
 	fields[fieldKey] = key[:]
 	r := id.ref()
-	if err := cmp.Or(t.Create(r), t.reindexKey(id, Key{}, key)); err != nil {
+	if err := t.Create(r); err != nil {
+		return Device{}, err
+	}
+	if err := t.reindexKey(id, Key{}, key); err != nil {
 		return Device{}, err
 	}
 	for _, f := range sortedKeys(fields) {
@@ -259,7 +269,10 @@ func (t *tx) enable(r ref) error {
 
 // lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.
 func (t *tx) lift(r ref, reasons ...string) error {
-	if err := cmp.Or(t.checkOwnerEnabled(t.Stored(r)), t.checkKeyUnshared(keyOf(t.Stored(r)))); err != nil {
+	if err := t.checkOwnerEnabled(t.Stored(r)); err != nil {
+		return err
+	}
+	if err := t.checkKeyUnshared(keyOf(t.Stored(r))); err != nil {
 		return err
 	}
 	return t.Remove(r, fieldOff, reasons...)
@@ -344,33 +357,53 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 	}
 	fields := (&DesiredDevice{Networks: c.Networks}).addressCells(e)
 	if c.Name != nil {
-		if err := cmp.Or(CheckDeviceName(*c.Name), t.checkNameFree(*c.Name, key)); err != nil {
-			return err
-		}
-		if err := t.Put(r, fieldName, []byte(*c.Name)); err != nil {
+		if err := t.renameDevice(r, key, *c.Name); err != nil {
 			return err
 		}
 	}
-	err = cmp.Or(t.PutChanged(r, fields), t.putDetails(r, c.Details))
-	if err == nil && len(c.Tag)+len(c.Untag) > 0 {
-		var tags Tags
-		if tags, err = tagsOf(e).With(c.Tag, c.Untag); err == nil {
-			err = t.PutElements(r, DetailTags, tags.List()...)
+	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	if err := t.putDetails(r, c.Details); err != nil {
+		return err
+	}
+	if len(c.Tag)+len(c.Untag) > 0 {
+		tags, err := tagsOf(e).With(c.Tag, c.Untag)
+		if err != nil {
+			return err
+		}
+		if err := t.PutElements(r, DetailTags, tags.List()...); err != nil {
+			return err
 		}
 	}
-	if err == nil && c.ResetClock {
-		err = t.resetClock(r, e, now)
+	if c.ResetClock {
+		if err := t.resetClock(r, e, now); err != nil {
+			return err
+		}
 	}
-	if err == nil && c.Approve {
-		err = t.lift(r, offUnapproved)
+	if c.Approve {
+		if err := t.lift(r, offUnapproved); err != nil {
+			return err
+		}
 	}
 	switch {
-	case err != nil || c.Enabled == nil:
-		return err
+	case c.Enabled == nil:
+		return nil
 	case *c.Enabled:
 		return t.enable(r)
 	}
 	return t.disable(r)
+}
+
+// renameDevice gives the device with a key another name, which must be valid and free.
+func (t *tx) renameDevice(r ref, key Key, name string) error {
+	if err := CheckDeviceName(name); err != nil {
+		return err
+	}
+	if err := t.checkNameFree(name, key); err != nil {
+		return err
+	}
+	return t.Put(r, fieldName, []byte(name))
 }
 
 // updateEach runs a change for each device, atomically like Apply.
@@ -380,9 +413,12 @@ func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key
 
 // checkAddressesFree returns an *AddressError unless the addresses of the new or removed device d are available.
 func (t *tx) checkAddressesFree(d Device) error {
-	pool, err1 := t.pool()
-	hosts, err2 := t.reservations()
-	if err := cmp.Or(err1, err2); err != nil {
+	pool, err := t.pool()
+	if err != nil {
+		return err
+	}
+	hosts, err := t.reservations()
+	if err != nil {
 		return err
 	}
 	for _, a := range d.Addresses {

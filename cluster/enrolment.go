@@ -107,13 +107,31 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}
-		err = cmp.Or(t.Put(r, fieldEnrolment, []byte(enrolment)), t.Put(r, fieldClient, client), t.Put(r, fieldNamedBy, NamedByDevice.cellValue()),
-			t.putDetails(r, map[string]string{DetailTags: string(terms.Tags)}))
-		if err == nil && terms.Approve {
-			err = t.Add(r, fieldOff, offUnapproved)
+		if err := t.putEnrolment(r, enrolment, client, terms); err != nil {
+			return Device{}, err
 		}
-		return claimedDevice(r, t.Stored(r)), err
+		return claimedDevice(r, t.Stored(r)), nil
 	})
+}
+
+// putEnrolment records how a new device has enrolled, and applies the terms of its enrol key.
+func (t *tx) putEnrolment(r ref, enrolment string, client []byte, terms EnrolTerms) error {
+	if err := t.Put(r, fieldEnrolment, []byte(enrolment)); err != nil {
+		return err
+	}
+	if err := t.Put(r, fieldClient, client); err != nil {
+		return err
+	}
+	if err := t.Put(r, fieldNamedBy, NamedByDevice.cellValue()); err != nil {
+		return err
+	}
+	if err := t.putDetails(r, map[string]string{DetailTags: string(terms.Tags)}); err != nil {
+		return err
+	}
+	if terms.Approve {
+		return t.Add(r, fieldOff, offUnapproved)
+	}
+	return nil
 }
 
 // addApplicant adds a device, with its identity if it has one.
@@ -140,7 +158,10 @@ func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
 		return EnrolTerms{}, err
 	}
 	g, err := evictions.readGrant(t, GrantEnrolKey, id)
-	if err := cmp.Or(err, g.CheckEnrolment(now)); err != nil {
+	if err != nil {
+		return EnrolTerms{}, err
+	}
+	if err := g.CheckEnrolment(now); err != nil {
 		return EnrolTerms{}, err
 	}
 	r := grantRef(GrantEnrolKey, id)
@@ -230,7 +251,10 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if err != nil {
 				return err
 			}
-			return cmp.Or(t.Put(id.ref(), fieldName, []byte(free)), t.Put(id.ref(), fieldNamedBy, nameSourceOf(e).cellValue()))
+			if err := t.Put(id.ref(), fieldName, []byte(free)); err != nil {
+				return err
+			}
+			return t.Put(id.ref(), fieldNamedBy, nameSourceOf(e).cellValue())
 		})
 		if err != nil {
 			return err

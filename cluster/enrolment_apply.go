@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -39,7 +38,10 @@ func (e EnrolKeyEdits) steps() []step {
 // addEnrolKey adds a key whose secret the caller has chosen, and may therefore have used before.
 func (t *tx) addEnrolKey(g Grant) error {
 	e, err := t.Entity(grantRef(GrantEnrolKey, g.ID))
-	if err := cmp.Or(err, checkName(g.Name)); err != nil {
+	if err != nil {
+		return err
+	}
+	if err := checkName(g.Name); err != nil {
 		return err
 	}
 	if e.Generation() > 0 && !e.Alive() {
@@ -61,9 +63,11 @@ func (t *tx) changeEnrolKey(g Grant) error {
 		return fmt.Errorf("enrol key %q: %w", g.Name, ErrNotFound)
 	}
 	if g.FromFile {
-		err = t.PutChanged(r, map[string][]byte{fieldFromFile: []byte(flagText(true))})
+		if err := t.PutChanged(r, map[string][]byte{fieldFromFile: []byte(flagText(true))}); err != nil {
+			return err
+		}
 	}
-	return cmp.Or(err, t.putTerms(r, g))
+	return t.putTerms(r, g)
 }
 
 // Fields of an enrol key. Those that can change are separate from fieldTerms, so that concurrent changes all stay.
@@ -87,13 +91,22 @@ var termFields = []field{
 
 // putTerms writes the expiry and the terms of an enrol key, where they differ from the stored ones.
 func (t *tx) putTerms(r ref, g Grant) error {
-	return cmp.Or(
-		t.PutOnly(r, fieldApproval, flagText(g.Enrol.Approve)),
-		t.PutOnly(r, fieldExpiries, strconv.FormatInt(g.Expires.UnixMilli(), 10)),
-		t.PutOnly(r, fieldUseLimits, strconv.Itoa(g.Enrol.Uses)),
-		t.PutElements(r, DetailTags, g.Enrol.Tags.List()...),
-		t.PutChanged(r, map[string][]byte{fieldEphemeral: []byte(flagText(g.Enrol.Ephemeral)), fieldStateless: []byte(flagText(g.Enrol.Stateless))}),
-	)
+	if err := t.PutOnly(r, fieldApproval, flagText(g.Enrol.Approve)); err != nil {
+		return err
+	}
+	if err := t.PutOnly(r, fieldExpiries, strconv.FormatInt(g.Expires.UnixMilli(), 10)); err != nil {
+		return err
+	}
+	if err := t.PutOnly(r, fieldUseLimits, strconv.Itoa(g.Enrol.Uses)); err != nil {
+		return err
+	}
+	if err := t.PutElements(r, DetailTags, g.Enrol.Tags.List()...); err != nil {
+		return err
+	}
+	return t.PutChanged(r, map[string][]byte{
+		fieldEphemeral: []byte(flagText(g.Enrol.Ephemeral)),
+		fieldStateless: []byte(flagText(g.Enrol.Stateless)),
+	})
 }
 
 // applyChanges completes the terms of a grant with what putTerms has written.

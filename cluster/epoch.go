@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -184,8 +183,12 @@ func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSee
 // cells the base of all others. So it may only renew the keys, which is the way out if no base can arrive any more. Not even
 // that is allowed once it has begun to replace its cells, because its vector may then cover cells that it has dropped.
 func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
-	if _, member, err := v.memberAdmission(from, s.node); err != nil || !member || v.Chain.IsZero() {
-		return cmp.Or(err, ErrNotMember)
+	_, member, err := v.memberAdmission(from, s.node)
+	if err != nil {
+		return err
+	}
+	if !member || v.Chain.IsZero() {
+		return ErrNotMember
 	}
 	onlyRenews := r.Renew && r.Evict.IsZero()
 	twoKeys := v.Chain.OfflineKeys() != nil && len(v.Chain.SigningEpochs()) > 1
@@ -204,8 +207,12 @@ func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 	if _, evicted := v.evicted[r.Evict]; evicted {
 		return ErrEvicted
 	}
-	if a, _, err := v.admissionOf(from, r.Evict); err != nil || (a.Key == nil && !v.isForgotten(r.Evict)) || r.Evict == s.node {
-		return cmp.Or(err, fmt.Errorf("gateway %s: %w", r.Evict, ErrNotFound))
+	a, _, err := v.admissionOf(from, r.Evict)
+	if err != nil {
+		return err
+	}
+	if (a.Key == nil && !v.isForgotten(r.Evict)) || r.Evict == s.node {
+		return fmt.Errorf("gateway %s: %w", r.Evict, ErrNotFound)
 	}
 	return nil
 }
@@ -222,9 +229,13 @@ func (s *Store) Staying(r EpochRequest) (others []gateway.ID, err error) {
 // staying returns the members of a renewal.
 func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []gateway.ID, err error) {
 	for _, n := range admissionNodes(from) {
-		a, valid, err1 := v.memberAdmission(from, n)
-		seen, err2 := crdt.ReadNumber(from, crdt.KeyAt(atFirstSeen, n[:])) // own record of when it joined; a.At may be forged
-		if err := cmp.Or(err1, err2); err != nil {
+		a, valid, err := v.memberAdmission(from, n)
+		if err != nil {
+			return nil, err
+		}
+		// This gateway's own record of when the member joined. The time a.At may be forged.
+		seen, err := crdt.ReadNumber(from, crdt.KeyAt(atFirstSeen, n[:]))
+		if err != nil {
 			return nil, err
 		}
 		recent := !r.Since.IsZero() && max(a.At.UnixMilli(), int64(seen)) >= r.Since.UnixMilli() && n != s.node
@@ -299,7 +310,10 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 	if err := t.Begin(next, seed.renewal()); err != nil {
 		return nil, explainEpoch(err, len(r.Signatures) > 0)
 	}
-	if err := cmp.Or(t.PutChanged(epochRef(next.ID), fields), t.noteEviction(next)); err != nil {
+	if err := t.PutChanged(epochRef(next.ID), fields); err != nil {
+		return nil, err
+	}
+	if err := t.noteEviction(next); err != nil {
 		return nil, err
 	}
 	return s.keysOfEpoch(t, next, seed.wireGuard())
@@ -335,8 +349,11 @@ func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []
 	}
 	if e.WireGuard != (epoch.Key{}) {
 		k, err := s.newKey(&v, &r, WireGuardKey, e.Renews())
+		if err != nil {
+			return nil, err
+		}
 		k.Secret, k.ID = wireGuard, KeyIDOf(WireGuardKey, wireGuard)
-		if err := cmp.Or(err, t.addKey(&k)); err != nil {
+		if err := t.addKey(&k); err != nil {
 			return nil, err
 		}
 	}

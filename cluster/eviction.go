@@ -145,12 +145,18 @@ func isUndone(value []byte) bool {
 
 // suspectCells returns the cells that FinishEpoch has yet to undo for an epoch.
 func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCell, err error) {
-	vector, err1 := t.firstBaseVector(e)
-	joined, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, self[:]))
+	vector, err := t.firstBaseVector(e)
+	if err != nil {
+		return nil, err
+	}
+	joined, err := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, self[:]))
+	if err != nil {
+		return nil, err
+	}
 	inBase := func(c *cell) bool { return vector.Has(c) || vector.MayOmit(c.Stamp.Replica) }
 	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && inBase(c) }
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
-	users := crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {
+	err = crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {
 		for _, c := range user.Cells {
 			if _, ok := groupOf(&c); !ok || !user.Alive() || !open(&c) {
 				continue
@@ -166,7 +172,10 @@ func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCel
 		}
 		return nil
 	})
-	settings := crdt.EachIn(t, kindSetting, func(name []byte, setting *entity) error {
+	if err != nil {
+		return nil, err
+	}
+	err = crdt.EachIn(t, kindSetting, func(name []byte, setting *entity) error {
 		c := setting.Get(fieldValue)
 		if !bytes.HasPrefix(name, []byte(AlertPrefix)) || c == nil || !open(c) {
 			return nil
@@ -176,7 +185,7 @@ func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCel
 		}
 		return nil
 	})
-	return all, cmp.Or(err1, err2, users, settings)
+	return all, err
 }
 
 func arrivalKey(r ref, field string) []byte { return append(crdt.KeyAt(atFirstSeen, r), field...) }

@@ -141,7 +141,12 @@ func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) erro
 	if err := checkName(g.Name); err != nil && !g.Kind.IsLogin() {
 		return err
 	}
-	return s.update(ctx, func(t *tx) error { return cmp.Or(t.addGrant(g), t.deleteGrants(g.Kind, replaces)) })
+	return s.update(ctx, func(t *tx) error {
+		if err := t.addGrant(g); err != nil {
+			return err
+		}
+		return t.deleteGrants(g.Kind, replaces)
+	})
 }
 
 func (t *tx) addGrant(g Grant) error {
@@ -161,9 +166,14 @@ func (t *tx) addGrant(g Grant) error {
 		return err
 	}
 	if g.Kind == GrantEnrolKey {
-		err = t.putTerms(r, g)
+		if err := t.putTerms(r, g); err != nil {
+			return err
+		}
 	}
-	return cmp.Or(err, t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
+	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	return grantTables[g.Kind].put(t, g.ID[:], g.GrantState)
 }
 
 // ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
@@ -198,10 +208,13 @@ func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 
 func (t *tx) deleteGrant(r ref) error {
 	e, err := t.Entity(r)
-	if err == nil && e.Get(fieldFromFile) != nil {
+	if err != nil {
+		return err
+	}
+	if e.Get(fieldFromFile) != nil {
 		return t.DeleteForGood(r)
 	}
-	return cmp.Or(err, t.Delete(r))
+	return t.Delete(r)
 }
 
 // PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It deletes only grants that this

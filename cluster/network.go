@@ -227,7 +227,9 @@ func (v *membership) networkOf(s source, name string, e *entity) (n Network, err
 	n = decodeNetwork(name, e.Value)
 	n.Via = filter(n.Via, func(via gateway.ID) bool {
 		gone, failed := v.departed(s, via)
-		err = cmp.Or(err, failed)
+		if err == nil {
+			err = failed
+		}
 		return !gone
 	})
 	return n, err
@@ -369,7 +371,10 @@ func (n Network) Check() error {
 			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
 		}
 	}
-	return cmp.Or(n.checkNAT(), checkName(n.Name))
+	if err := n.checkNAT(); err != nil {
+		return err
+	}
+	return checkName(n.Name)
 }
 
 func (n Network) checkNAT() error {
@@ -391,8 +396,12 @@ func (n Network) checkNAT() error {
 // AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError.
 func (s *Store) AddNetwork(ctx context.Context, n Network) error {
 	return s.update(ctx, func(t *tx) error {
-		if _, err := t.network(n.Name); !errors.Is(err, ErrNotFound) {
-			return cmp.Or[error](err, &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name})
+		_, err := t.network(n.Name)
+		if err == nil {
+			return &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name}
+		}
+		if !errors.Is(err, ErrNotFound) {
+			return err
 		}
 		return s.editNetworks(t, NetworkEdits{Put: []Network{n}})
 	})
@@ -514,7 +523,10 @@ func (t *tx) putNetwork(n Network) (was Network, err error) {
 	if e.Alive() {
 		was = decodeNetwork(n.Name, e.Value)
 	}
-	return was, cmp.Or(t.Create(r), t.PutChanged(r, n.encode()))
+	if err := t.Create(r); err != nil {
+		return was, err
+	}
+	return was, t.PutChanged(r, n.encode())
 }
 
 func (t *tx) network(name string) (Network, error) {

@@ -101,7 +101,7 @@ func (all People) Selector(p Person) Selector {
 func (s *Store) People() (People, error) {
 	all := People{}
 	return all, s.View(func(txn snapshot) error {
-		users := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
+		err := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
@@ -109,14 +109,17 @@ func (s *Store) People() (People, error) {
 			all[id] = Person{ID: id, Source: SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e)}
 			return nil
 		})
-		return cmp.Or(users, crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
+		if err != nil {
+			return err
+		}
+		return crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
 			if (o.Method != SourceLDAP && o.Method != SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
 				return nil
 			}
 			all[o.ID] = o.AsPerson()
 			return nil
-		}))
+		})
 	})
 }
 

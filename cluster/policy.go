@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -63,7 +62,10 @@ type Preference struct {
 // NewPreference reads a target, which is GATEWAY or site:SITE.
 func NewPreference(tag, target string) (Preference, error) {
 	if site, ok := strings.CutPrefix(target, sitePrefix); ok {
-		return Preference{Tag: tag, Site: site}, cmp.Or(CheckTag(tag), CheckSite(site))
+		if err := CheckTag(tag); err != nil {
+			return Preference{}, err
+		}
+		return Preference{Tag: tag, Site: site}, CheckSite(site)
 	}
 	if !gatewayNameText.MatchString(target) {
 		return Preference{}, fmt.Errorf("%.80q is neither a gateway's name nor site:SITE", target)

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -243,8 +242,12 @@ func (t *tx) growPool(value string) error {
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
 		return &PoolError{value, fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes)}
 	}
-	if o, found, err := t.overlappingNetwork(prefix); err != nil || found {
-		return cmp.Or[error](err, &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)})
+	o, found, err := t.overlappingNetwork(prefix)
+	if err != nil {
+		return err
+	}
+	if found {
+		return &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)}
 	}
 	if b, network, found := t.branches.find(func(q netip.Prefix) bool { return Covers(prefix, q) }); found {
 		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}

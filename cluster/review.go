@@ -41,9 +41,12 @@ type Review struct {
 // Review returns the changes around an eviction or another result of Renewals. Review.Written begins at the given time.
 func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		vector, err1 := readBaseVector(txn, v.Chain.Find(x.Epoch))
-		details, err2 := txn.Entity(epochRef(x.Epoch))
-		if err := cmp.Or(err1, err2); err != nil {
+		vector, err := readBaseVector(txn, v.Chain.Find(x.Epoch))
+		if err != nil {
+			return err
+		}
+		details, err := txn.Entity(epochRef(x.Epoch))
+		if err != nil {
 			return err
 		}
 		if r.Written, err = writesBy(txn, x.Node, nil, func(c *cell) bool { return !c.Stamp.WallTime().Before(since) }); err != nil {

@@ -154,7 +154,13 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 			})
 		}
 		b.Defaults, err = readDefaults(txn)
-		return cmp.Or(err, read(KindRule, &b.Rules), read(KindExpectation, &b.Expectations))
+		if err != nil {
+			return err
+		}
+		if err := read(KindRule, &b.Rules); err != nil {
+			return err
+		}
+		return read(KindExpectation, &b.Expectations)
 	})
 	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
 		slices.SortStableFunc(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
@@ -168,11 +174,20 @@ func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
 		return Rule{}, false
 	}
 	a, b, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
-	from, err1 := ParseSelector(a)
-	to, err2 := ParseSelector(b)
-	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
+	from, err := ParseSelector(a)
+	if err != nil {
+		return Rule{}, false
+	}
+	to, err := ParseSelector(b)
+	if err != nil {
+		return Rule{}, false
+	}
+	r, err := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
+	if err != nil {
+		return Rule{}, false
+	}
 	r.Disabled = e.Elements(fieldRuleDisabled) != nil
-	return r, cmp.Or(err1, err2, err3) == nil && r.kind() == kind && r.ID == hex.EncodeToString(id)
+	return r, r.kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
 // RuleChange is a change of the Rulebook.
@@ -255,7 +270,10 @@ func (t *tx) removeRule(text string) error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(t.Delete(crdt.RefOf(KindRule, id)), t.Delete(crdt.RefOf(KindExpectation, id)))
+	if err := t.Delete(crdt.RefOf(KindRule, id)); err != nil {
+		return err
+	}
+	return t.Delete(crdt.RefOf(KindExpectation, id))
 }
 
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
@@ -302,29 +320,38 @@ func (s *Store) DefaultsAfterImport() Defaults {
 
 func readDefaults(r reader) (Defaults, error) {
 	_, imported, err := readSetting(r, SettingImport)
-	first := FirstDefaults
-	if imported {
-		first = Defaults{}
+	if err != nil {
+		return Defaults{}, err
 	}
-	d, failed := readDefaultsOver(r, first)
-	return d, cmp.Or(err, failed)
+	if imported {
+		return readDefaultsOver(r, Defaults{})
+	}
+	return readDefaultsOver(r, FirstDefaults)
 }
 
 // readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.
-func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
-	read := func(name string) (v Verdict) {
-		value, ok, failed := readSetting(r, name)
-		err = cmp.Or(err, failed)
-		switch {
-		case !ok:
-			return ""
-		case Verdict(value) == Allow:
-			return Allow
-		}
-		return Deny
+func readDefaultsOver(r reader, d Defaults) (Defaults, error) {
+	devices, err := readDefault(r, settingDefaultDevices)
+	if err != nil {
+		return Defaults{}, err
 	}
-	d = d.with(Defaults{read(settingDefaultDevices), read(settingDefaultNetworks)})
-	return d, err
+	networks, err := readDefault(r, settingDefaultNetworks)
+	if err != nil {
+		return Defaults{}, err
+	}
+	return d.with(Defaults{devices, networks}), nil
+}
+
+// readDefault returns the verdict that a setting stores, or "" if the setting is absent.
+func readDefault(r reader, name string) (Verdict, error) {
+	value, ok, err := readSetting(r, name)
+	switch {
+	case err != nil || !ok:
+		return "", err
+	case Verdict(value) == Allow:
+		return Allow, nil
+	}
+	return Deny, nil
 }
 
 // putDefaults stores both defaults, so that a later import changes neither. A Deny wins over a concurrent Allow;

@@ -174,7 +174,10 @@ func (t *tx) resolveEntries(c Conflict, other bool) error {
 	if other {
 		chosen, rejected = rejected, chosen
 	}
-	return cmp.Or(t.Remove(r, fieldValue, string(rejected.Value)), t.Add(r, fieldValue, string(chosen.Value)))
+	if err := t.Remove(r, fieldValue, string(rejected.Value)); err != nil {
+		return err
+	}
+	return t.Add(r, fieldValue, string(chosen.Value))
 }
 
 // settingText formats a cell of the field "value" of a setting.

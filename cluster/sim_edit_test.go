@@ -82,14 +82,17 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevices(ctx, []Key{k}) }
 	case 13:
 		return fmt.Sprint("removes ", i, ", and restores it and ", j), nil, func() error {
-			err1 := s.RemoveDevices(ctx, []Key{k})
-			removed, err2 := s.RemovedDevices()
+			refusal := s.RemoveDevices(ctx, []Key{k})
+			removed, err := s.RemovedDevices()
+			if err != nil {
+				return err
+			}
 			for _, d := range removed {
 				if d.Key == k || d.Key == other {
 					_ = s.RestoreDevices(ctx, []RemovedDevice{d}) // another device may have the name or an address too
 				}
 			}
-			return cmp.Or(err2, err1)
+			return refusal
 		}
 	case 5:
 		return fmt.Sprint("renames ", i, " to ", name), []want{has(fieldName, []byte(name))}, func() error { return s.RenameDevice(ctx, k, name) }

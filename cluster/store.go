@@ -194,9 +194,18 @@ func (s *Store) load() error {
 		}
 		s.config.Store(config)
 		s.addressConflicts.load(txn)
-		return cmp.Or(s.loadDevices(txn), s.idempotency.load(txn))
+		if err := s.loadDevices(txn); err != nil {
+			return err
+		}
+		return s.idempotency.load(txn)
 	})
-	return cmp.Or(err, s.loadBranches(), s.loadRuleIndex())
+	if err != nil {
+		return err
+	}
+	if err := s.loadBranches(); err != nil {
+		return err
+	}
+	return s.loadRuleIndex()
 }
 
 // updateIndexes runs the index function of each changed entity, at the end of a transaction.

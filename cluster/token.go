@@ -105,7 +105,10 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	if uses < 1 || uses > MaxUses {
 		return Token{}, &LimitError{What: "number of uses", Got: uses, Min: 1, Max: MaxUses}
 	}
-	if err := cmp.Or(checkLength("purpose", len(purpose), maxNote), checkLength("note", len(note), maxNote)); err != nil {
+	if err := checkLength("purpose", len(purpose), maxNote); err != nil {
+		return Token{}, err
+	}
+	if err := checkLength("note", len(note), maxNote); err != nil {
 		return Token{}, err
 	}
 	var id TokenID

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
@@ -82,7 +81,10 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups
 	if err := checkName(name); err != nil {
 		return err
 	}
-	if err := cmp.Or(checkLength("role", len(role), maxNote), checkLength("password", len(verifier), maxVerifier)); err != nil {
+	if err := checkLength("role", len(role), maxNote); err != nil {
+		return err
+	}
+	if err := checkLength("password", len(verifier), maxVerifier); err != nil {
 		return err
 	}
 	created := s.now()
@@ -99,12 +101,16 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups
 		if err != nil {
 			return err
 		}
-		return cmp.Or(
-			t.createUser(r, e.NextGeneration(t.Time)),
-			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: password}),
-			t.changeGroups(r, GroupChange{Groups: groups}),
-			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),
-		)
+		if err := t.createUser(r, e.NextGeneration(t.Time)); err != nil {
+			return err
+		}
+		if err := userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: password}); err != nil {
+			return err
+		}
+		if err := t.changeGroups(r, GroupChange{Groups: groups}); err != nil {
+			return err
+		}
+		return t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name})
 	})
 }
 
@@ -174,7 +180,10 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 		}
 	}
 	if c.TOTP != nil && (*c.TOTP != "" || e.Get(fieldTOTP) != nil) {
-		if err := cmp.Or(t.Put(r, fieldTOTP, []byte(*c.TOTP)), t.PutElements(r, fieldUsedTOTP)); err != nil {
+		if err := t.Put(r, fieldTOTP, []byte(*c.TOTP)); err != nil {
+			return err
+		}
+		if err := t.PutElements(r, fieldUsedTOTP); err != nil {
 			return err
 		}
 	}

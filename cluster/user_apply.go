@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -49,17 +48,21 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	case edit.generation != 0 && (e.Alive() || e.Generation() >= edit.generation):
 		return &ExistsError{Field: "user", Value: edit.Name, ID: edit.Name}
 	case edit.generation != 0:
-		err = cmp.Or(
-			t.createUser(r, edit.generation),
-			t.Put(r, fieldCreated, []byte(formatTime(now))),
-			t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}),
-		)
+		if err := t.createUser(r, edit.generation); err != nil {
+			return err
+		}
+		if err := t.Put(r, fieldCreated, []byte(formatTime(now))); err != nil {
+			return err
+		}
+		if err := t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}); err != nil {
+			return err
+		}
 	case !e.Alive() || userID(edit.Name, e) != edit.ID:
 		return fmt.Errorf("user %q: %w", edit.Name, ErrNotFound)
 	case edit.Remove:
 		return t.Delete(r)
 	}
-	return cmp.Or(err, t.changeUser(r, e, edit.UserChange))
+	return t.changeUser(r, e, edit.UserChange)
 }
 
 // Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables the

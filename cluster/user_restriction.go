@@ -35,9 +35,14 @@ func userRole(e *entity) string {
 }
 
 func (t *tx) putRole(r ref, role string) error {
-	err := cmp.Or(t.Put(r, fieldRole, []byte(role)), t.PutElements(r, fieldRoleLimits))
-	if err != nil || role == RoleAdmin {
+	if err := t.Put(r, fieldRole, []byte(role)); err != nil {
 		return err
+	}
+	if err := t.PutElements(r, fieldRoleLimits); err != nil {
+		return err
+	}
+	if role == RoleAdmin {
+		return nil
 	}
 	return t.Add(r, fieldRoleLimits, role)
 }
@@ -63,9 +68,15 @@ func (t *tx) createUser(r ref, generation uint64) error {
 func (t *tx) putDisabled(r ref, disabled bool) error {
 	switch {
 	case disabled:
-		return cmp.Or(t.Put(r, fieldDisabled, []byte(flagText(true))), t.Add(r, fieldOff, offDisabled))
+		if err := t.Put(r, fieldDisabled, []byte(flagText(true))); err != nil {
+			return err
+		}
+		return t.Add(r, fieldOff, offDisabled)
 	case userDisabled(t.Stored(r)):
-		return cmp.Or(t.Put(r, fieldDisabled, nil), t.PutElements(r, fieldOff))
+		if err := t.Put(r, fieldDisabled, nil); err != nil {
+			return err
+		}
+		return t.PutElements(r, fieldOff)
 	}
 	return nil
 }

@@ -1,7 +1,6 @@
 package crdt
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -334,7 +333,9 @@ func (p *pipeline) apply(r *request) {
 	t.read, t.group, t.Replica = p.reader(), g.writes, *s.replica.Load()
 	err = s.perform(r, t)
 	size, tooLarge := t.size()
-	err = cmp.Or(err, tooLarge)
+	if err == nil {
+		err = tooLarge
+	}
 	if err == nil && len(g.done) > 0 && (len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes) {
 		p.deferred = r
 		return
@@ -387,7 +388,10 @@ func (p *pipeline) commit() error {
 	if len(g.done) == 0 {
 		return err
 	}
-	err = cmp.Or(err, p.openBase()) // open the snapshot now; opening it later would block until this commit ends
+	// Open the snapshot now, even after an error. Opening it later would block until this commit ends.
+	if failure := p.openBase(); err == nil {
+		err = failure
+	}
 	g.ceiling = s.clock.save(g.writes)
 	if err == nil && full != nil && !s.unsaved.add(g) {
 		p.refuse(g, full)

@@ -1,7 +1,6 @@
 package crdt
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -41,13 +40,19 @@ type fullDelta struct {
 
 // load reads the reasons for a full sync that outlast a restart. It must precede all other calls.
 func (w *fullSync) load(r Reader) error {
-	restored, err1 := r.Get(MetaRestored)
-	advancing, err2 := r.Get(metaAdvancing)
+	restored, err := r.Get(MetaRestored)
+	if err != nil {
+		return err
+	}
+	advancing, err := r.Get(metaAdvancing)
+	if err != nil {
+		return err
+	}
 	w.restoredFromBackup = restored != nil
 	if advancing != nil {
 		w.request()
 	}
-	return cmp.Or(err1, err2)
+	return nil
 }
 
 // requestIfMarked requests a full sync if the store is marked as restored.

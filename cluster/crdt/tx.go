@@ -289,7 +289,12 @@ func (t *Tx) DeleteForGood(r Ref) error { return t.delete(r, []byte("for good"),
 
 // DeleteSuspending is like Delete, but suspends the elements of the entity's lasting sets. They take the place of any elements that were
 // suspended before. The caller must call DropSuspended some day.
-func (t *Tx) DeleteSuspending(r Ref) error { return cmp.Or(t.DropSuspended(r), t.delete(r, nil, true)) }
+func (t *Tx) DeleteSuspending(r Ref) error {
+	if err := t.DropSuspended(r); err != nil {
+		return err
+	}
+	return t.delete(r, nil, true)
+}
 
 // delete writes a deletion. A tombstone whose deletion has a value is kept.
 func (t *Tx) delete(r Ref, value []byte, suspend bool) error {
