@@ -216,7 +216,10 @@ func (a *Agent) Run(ctx context.Context) error {
 		stop()
 		a.tunnel.device.Close()
 		a.tcp.wait()
-		return cmp.Or(a.options.Network.Close(), err)
+		if err := a.options.Network.Close(); err != nil {
+			return err
+		}
+		return err
 	})
 	return group.Wait()
 }

@@ -226,7 +226,10 @@ func (a *Agent) openPort(ctx context.Context, address string) portConnection {
 	if state := a.store.State(); state.needsKeys() {
 		err := a.askForKeys(ctx, address)
 		if state = a.store.State(); state.needsKeys() {
-			return portConnection{err: cmp.Or(err, errOldEpoch)}
+			if err == nil {
+				err = errOldEpoch
+			}
+			return portConnection{err: err}
 		}
 	}
 	old := a.openPinnedPort(ctx, address)

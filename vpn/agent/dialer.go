@@ -87,7 +87,11 @@ func (u *uplink) connectThrough(ctx context.Context, proxy *url.URL, address str
 		if err := guard.admit(ctx, address); err != nil {
 			return nil, 0, err
 		}
-		defer func() { err = cmp.Or(guard.record(address, sent, code), err) }()
+		defer func() {
+			if refusal := guard.record(address, sent, code); refusal != nil {
+				err = refusal
+			}
+		}()
 	}
 	port := cmp.Or(proxy.Port(), map[string]string{"http": "80", "https": "443"}[proxy.Scheme])
 	raw, err := u.dial(ctx, net.JoinHostPort(proxy.Hostname(), port))

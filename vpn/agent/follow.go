@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -163,7 +162,10 @@ func (a *Agent) syncBackupPeers(ctx context.Context) error {
 			backupPeers[g.PublicKey] = addrs[max(0, sameFamily)]
 		}
 	}
-	return cmp.Or(a.tunnel.setBackupPeers(backupPeers), unresolved)
+	if err := a.tunnel.setBackupPeers(backupPeers); err != nil {
+		return err
+	}
+	return unresolved
 }
 
 // adoptKey switches to the cluster's new WireGuard key, if there is one. The old key carries traffic until a handshake with the

@@ -188,7 +188,11 @@ func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 		return
 	}
 	r.mu.Lock()
-	r.reachedByTCP, r.tcpErr = r.reachedByTCP || err == nil, cmp.Or(r.tcpErr, err)
+	if err == nil {
+		r.reachedByTCP = true
+	} else if r.tcpErr == nil {
+		r.tcpErr = err
+	}
 	r.mu.Unlock()
 	if err != nil {
 		return

@@ -2,7 +2,6 @@ package agent
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -228,7 +227,10 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	case !missing:
 		return State{}, err
 	case !unanswered.enrolling():
-		return State{}, cmp.Or(unansweredErr, err)
+		if unansweredErr != nil {
+			return State{}, unansweredErr
+		}
+		return State{}, err
 	}
 	if s.written, s.damaged = text, errors.Is(err, errDamaged); s.damaged {
 		s.keepAs = damagedFile

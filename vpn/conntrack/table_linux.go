@@ -99,11 +99,15 @@ func (Table) Dump(address netip.Addr, takeOver bool) (all []Mapping, err error) 
 		return true
 	})
 	for _, m := range strict {
-		err = cmp.Or(err, ignoreMissing(c.makeLiberal(m)))
+		if failure := c.makeLiberal(m); err == nil {
+			err = ignoreMissing(failure)
+		}
 	}
 	lifetime := establishedLifetime()
 	for _, m := range copies {
-		err = cmp.Or(err, ignoreMissing(c.renew(m, lifetime)))
+		if failure := c.renew(m, lifetime); err == nil {
+			err = ignoreMissing(failure)
+		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read the connections of %s: %w", address, err)
@@ -207,7 +211,9 @@ func (Table) DeleteTranslated() error {
 		return true
 	})
 	for _, t := range all {
-		err = cmp.Or(err, c.delete(ctaTupleOrig, t))
+		if failure := c.delete(ctaTupleOrig, t); err == nil {
+			err = failure
+		}
 	}
 	if err != nil {
 		return fmt.Errorf("delete tracked connections: %w", err)
@@ -303,8 +309,11 @@ func (c conn) answer() (payload []byte, err error) {
 		return nil, err
 	}
 	var n int
-	if failure := raw.Control(func(fd uintptr) { n, err = unix.Read(int(fd), c.buffer) }); cmp.Or(failure, err) != nil {
-		return nil, fmt.Errorf("read the kernel's answer: %w", cmp.Or(failure, err))
+	if failure := raw.Control(func(fd uintptr) { n, err = unix.Read(int(fd), c.buffer) }); failure != nil {
+		err = failure
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the kernel's answer: %w", err)
 	}
 	messages, err := syscall.ParseNetlinkMessage(c.buffer[:n])
 	if err != nil || len(messages) == 0 || len(messages[0].Data) < headerSize {
@@ -360,7 +369,13 @@ func (c conn) replace(m Mapping) error {
 	if err := c.create(m, CopyLifetime); !errors.Is(err, unix.EEXIST) {
 		return err
 	}
-	return cmp.Or(c.delete(ctaTupleOrig, m.original()), c.delete(ctaTupleReply, m.reply()), c.create(m, CopyLifetime))
+	if err := c.delete(ctaTupleOrig, m.original()); err != nil {
+		return err
+	}
+	if err := c.delete(ctaTupleReply, m.reply()); err != nil {
+		return err
+	}
+	return c.create(m, CopyLifetime)
 }
 
 // delete removes the entry with the given tuple, if there is one.

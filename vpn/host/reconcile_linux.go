@@ -34,7 +34,9 @@ func (h *Host) reconcile() (repaired []Part, err error) {
 			repaired = append(repaired, part)
 		}
 		if !slices.Contains(p.Optional, part) {
-			err = cmp.Or(err, failure)
+			if err == nil {
+				err = failure
+			}
 		}
 	}
 	note(PartInterface, linkChanged, nil)
@@ -154,7 +156,10 @@ func (h *Host) setGuarded(s State, p Plan, note func(Part, bool, error)) {
 	damaged, err := h.setTable(withSaved(p.Table, h.c.Table, sysctls.hold), p)
 	if p.Guarded && damaged && (err != nil || h.result.Fault != nil) {
 		s.changes, s.shared = sysctls.hold, nil
-		note(PartTable, true, cmp.Or(err, revertChanges(s.planSysctls(Plan{Lasting: p.Lasting}).revert)))
+		if failure := revertChanges(s.planSysctls(Plan{Lasting: p.Lasting}).revert); err == nil {
+			err = failure
+		}
+		note(PartTable, true, err)
 		return
 	}
 	note(PartTable, damaged, err)
@@ -315,10 +320,14 @@ func (r *repairs) add(now time.Time, changed []Part, err error) (pause time.Dura
 	r.failures++
 	if err == nil {
 		r.failures = 0
-	} else if r.failures < failureLimit && cmp.Or(r.fault, contention) == nil {
+	} else if r.failures < failureLimit && r.fault == nil && contention == nil {
 		return retryPause, shouldLog
 	}
-	if r.fault = cmp.Or(contention, err); r.fault != nil {
+	r.fault = contention
+	if r.fault == nil {
+		r.fault = err
+	}
+	if r.fault != nil {
 		return faultPause, shouldLog
 	}
 	return 0, shouldLog

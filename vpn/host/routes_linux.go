@@ -1,7 +1,6 @@
 package host
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -27,8 +26,8 @@ func (h *Host) setAddresses(s State, want, last []netip.Prefix) (added bool, err
 	}
 	remove := func(p netip.Prefix) {
 		failure := netlink.AddrDel(h.link(), &netlink.Addr{IPNet: netipx.PrefixIPNet(p)})
-		if failure != nil && !errors.Is(failure, unix.EADDRNOTAVAIL) {
-			err = cmp.Or(err, fmt.Errorf("remove address %s from %s: %w", p, s.Interface, failure))
+		if err == nil && failure != nil && !errors.Is(failure, unix.EADDRNOTAVAIL) {
+			err = fmt.Errorf("remove address %s from %s: %w", p, s.Interface, failure)
 		}
 	}
 	for _, p := range last {
@@ -45,8 +44,8 @@ func (h *Host) setAddresses(s State, want, last []netip.Prefix) (added bool, err
 			continue
 		}
 		a := addressOf(p)
-		if failure := netlink.AddrAdd(h.link(), a); failure != nil {
-			err = cmp.Or(err, fmt.Errorf("add address %s to %s: %w", p, s.Interface, failure))
+		if failure := netlink.AddrAdd(h.link(), a); failure != nil && err == nil {
+			err = fmt.Errorf("add address %s to %s: %w", p, s.Interface, failure)
 		}
 		added = true
 	}
@@ -107,12 +106,15 @@ func setPolicy(owned []PolicyRule, p Plan, s State) error {
 		return err // add no routes: a kernel without policy routing would put them into the main table
 	}
 	for _, table := range tables {
-		_, failure := setRoutes(table, p, Plan{}, s)
-		err = cmp.Or(err, failure)
+		if _, failure := setRoutes(table, p, Plan{}, s); err == nil {
+			err = failure
+		}
 	}
 	own := LinkKey("ipv4", s.Interface, "rp_filter")
 	if p.LoosePathFilter && max(s.Sysctls[LinkKey("ipv4", "all", "rp_filter")], s.Sysctls[own]) == "1" { // the greater value counts
-		err = cmp.Or(err, writeSysctl(own, "2"))
+		if failure := writeSysctl(own, "2"); err == nil {
+			err = failure
+		}
 	}
 	return err
 }
@@ -243,15 +245,16 @@ func setRoutes(table int, p, last Plan, s State) (added bool, err error) {
 		switch failure := add(&r.Route); {
 		case failure == nil:
 			added = true
+		case err != nil: // keep the first error
 		case !errors.Is(failure, unix.EEXIST):
-			err = cmp.Or(err, fmt.Errorf("add route %s to table %d: %w", r.Dst, table, failure))
+			err = fmt.Errorf("add route %s to table %d: %w", r.Dst, table, failure)
 		case !r.Yields:
-			err = cmp.Or(err, fmt.Errorf("another route to %s has replaced the route of %s", r.Dst, s.Interface))
+			err = fmt.Errorf("another route to %s has replaced the route of %s", r.Dst, s.Interface)
 		}
 	}
 	for _, r := range stale {
-		if failure := netlink.RouteDel(&r); failure != nil && !errors.Is(failure, unix.ESRCH) {
-			err = cmp.Or(err, fmt.Errorf("remove route %s from table %d: %w", r.Dst, table, failure))
+		if failure := netlink.RouteDel(&r); err == nil && failure != nil && !errors.Is(failure, unix.ESRCH) {
+			err = fmt.Errorf("remove route %s from table %d: %w", r.Dst, table, failure)
 		}
 	}
 	return added, err

@@ -3,7 +3,6 @@ package kernel
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -159,7 +158,11 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		x := h.tuns[o.ID]
 		x.host.Check()
 		x.updateStatus()
-		return tunAnswer{Text: fmt.Sprint(cmp.Or(x.Status().Fault, x.Status().BypassErr))}, nil
+		fault := x.Status().Fault
+		if fault == nil {
+			fault = x.Status().BypassErr
+		}
+		return tunAnswer{Text: fmt.Sprint(fault)}, nil
 	case "shared on":
 		x := h.tuns[o.ID]
 		x.host.Check()

@@ -1,7 +1,6 @@
 package kernel
 
 import (
-	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
@@ -218,7 +217,9 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
 		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
 			sockets, failure := host.Dump("connections", func() ([]*netlink.Socket, error) { return list(family) })
-			err = cmp.Or(err, failure)
+			if err == nil {
+				err = failure
+			}
 			for _, s := range sockets {
 				peer := s.ID.Destination
 				if s.State == netlink.TCP_ESTABLISHED && netipx.PrefixIPNet(within).Contains(peer) && !peer.Equal(s.ID.Source) {

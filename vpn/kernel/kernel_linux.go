@@ -1,7 +1,6 @@
 package kernel
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -190,7 +189,9 @@ func (t *Dataplane) updateStatus() {
 		h.Blocking4, _ = blocking(first(nft.IPv4.Select(c.Addresses)), false)
 		h.Blocking6, _ = blocking(first(nft.IPv6.Select(c.Addresses)), false)
 	}
-	h.FirewallErr = cmp.Or(h.FirewallErr, r.Errors[host.PartFirewall])
+	if h.FirewallErr == nil {
+		h.FirewallErr = r.Errors[host.PartFirewall]
+	}
 	routes := routes6(r.State.Network)
 	h.NoIPv6Route = routes != nil
 	t.routes6.Store(routes)

@@ -176,7 +176,11 @@ func New(c Config) (*Stack, error) {
 		},
 	})
 	u.own.Store(new([]netip.Addr))
-	if err := cmp.Or(u.configure(), u.SetAddresses(c.Addresses)); err != nil {
+	err := u.configure()
+	if err == nil {
+		err = u.SetAddresses(c.Addresses)
+	}
+	if err != nil {
 		u.cancel()
 		u.stack.Destroy()
 		return nil, fmt.Errorf("new userspace stack: %w", err)

@@ -3,7 +3,6 @@
 package netstack
 
 import (
-	"cmp"
 	"errors"
 	"math"
 	"math/rand/v2"
@@ -38,7 +37,10 @@ func awaitReadable(raw syscall.RawConn) (err error) {
 		}
 		return err != unix.EAGAIN
 	})
-	return cmp.Or(failed, err)
+	if failed != nil {
+		return failed
+	}
+	return err
 }
 
 // descriptorLimit returns how many files this process may open.
@@ -93,7 +95,10 @@ func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error)
 		}
 		return true
 	})
-	return routeError(cmp.Or(failed, err))
+	if failed != nil {
+		err = failed
+	}
+	return routeError(err)
 }
 
 // port returns the local port, or 0 if the socket is closed or has not sent yet.

@@ -1,7 +1,6 @@
 package offload
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -72,17 +71,27 @@ type host struct {
 
 func openHost(p *programs) (*host, error) {
 	h := &host{programs: p, attached: map[hook]link.Link{}, obstacle: errNoTunnel}
-	var errs [4]error
-	h.network, errs[0] = netmon.Subscribe(netmon.Forwarding)
-	h.neighbourChanges, errs[1] = netmon.Subscribe(netmon.Neighbours)
-	h.rules, errs[2] = netmon.Subscribe(netmon.Nftables)
-	if h.ipsec, errs[3] = netmon.Subscribe(netmon.IPsec); errors.Is(errs[3], unix.EPROTONOSUPPORT) {
-		errs[3] = nil
-	}
-	if err := cmp.Or(errs[:]...); err != nil {
+	if err := h.subscribe(); err != nil {
 		return nil, errors.Join(err, h.Close())
 	}
 	return h, nil
+}
+
+// subscribe opens the subscriptions to the kernel's changes. After an error, the caller must close h.
+func (h *host) subscribe() (err error) {
+	if h.network, err = netmon.Subscribe(netmon.Forwarding); err != nil {
+		return err
+	}
+	if h.neighbourChanges, err = netmon.Subscribe(netmon.Neighbours); err != nil {
+		return err
+	}
+	if h.rules, err = netmon.Subscribe(netmon.Nftables); err != nil {
+		return err
+	}
+	if h.ipsec, err = netmon.Subscribe(netmon.IPsec); !errors.Is(err, unix.EPROTONOSUPPORT) {
+		return err
+	}
+	return nil
 }
 
 func (h *host) Close() error {
@@ -181,16 +190,22 @@ func (h *host) survey(tunnel *string, now time.Duration) {
 
 // readInterfaces sets h.tunnel and h.cards, or returns the obstacle.
 func (h *host) readInterfaces() error {
-	links, err1 := netlink.LinkList()
-	addresses, err2 := netlink.AddrList(nil, netlink.FAMILY_ALL)
-	if err := cmp.Or(err1, err2); err != nil {
+	links, err := netlink.LinkList()
+	if err != nil {
+		return fmt.Errorf("read the interfaces: %w", err)
+	}
+	addresses, err := netlink.AddrList(nil, netlink.FAMILY_ALL)
+	if err != nil {
 		return fmt.Errorf("read the interfaces: %w", err)
 	}
 	i := slices.IndexFunc(links, func(l netlink.Link) bool { return h.tunnelName != nil && l.Attrs().Name == *h.tunnelName })
 	if i < 0 {
 		return errNoTunnel
 	}
-	if err := cmp.Or(checkQueues(links[i]), h.checkIPsec()); err != nil {
+	if err := checkQueues(links[i]); err != nil {
+		return err
+	}
+	if err := h.checkIPsec(); err != nil {
 		return err
 	}
 	addressed := map[int]bool{}

@@ -2,7 +2,6 @@ package offload
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -87,8 +86,11 @@ func newRig(t *testing.T) *rig {
 	r := &rig{T: t, batch: udp.NewSegments(), buffer: make([]byte, largeSize)}
 	r.check(unix.Unshare(unix.CLONE_NEWNET))
 	r.pin()
-	if err := cmp.Or(probeTCX(), os.WriteFile("/proc/sys/net/ipv6/conf/all/forwarding", []byte("1"), 0)); err != nil {
-		testenv.Missing(t, "this test needs tcx, IPv6 and a writable /proc/sys: %v", err)
+	if err := probeTCX(); err != nil {
+		testenv.Missing(t, "this test needs tcx: %v", err)
+	}
+	if err := os.WriteFile("/proc/sys/net/ipv6/conf/all/forwarding", []byte("1"), 0); err != nil {
+		testenv.Missing(t, "this test needs IPv6 and a writable /proc/sys: %v", err)
 	}
 	log := slog.New(slog.DiscardHandler)
 	device, err := tun.Create("tun0", tun.DefaultMTU, log)

@@ -97,16 +97,23 @@ func openRing(flows *flowTable, slots int) (*ring, error) {
 // setUp makes a ring for the packets with that mark.
 func (r *ring) setUp(mark uint32) (err error) {
 	fd := r.fd
-	err = cmp.Or(
-		attachFilter(fd, mark),
-		unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VERSION, unix.TPACKET_V2),
-		unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1),
-		unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_COPY_THRESH, 1),
-		unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, socketBuffer),
-		unix.SetsockoptTpacketReq(fd, unix.SOL_PACKET, unix.PACKET_RX_RING, &unix.TpacketReq{
-			Block_size: slotsPerBlock * slotSize, Block_nr: uint32(r.slots / slotsPerBlock), Frame_size: slotSize, Frame_nr: uint32(r.slots),
-		}),
-	)
+	if err := attachFilter(fd, mark); err != nil {
+		return err
+	}
+	for _, o := range []struct{ level, name, value int }{
+		{unix.SOL_PACKET, unix.PACKET_VERSION, unix.TPACKET_V2},
+		{unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1},
+		{unix.SOL_PACKET, unix.PACKET_COPY_THRESH, 1},
+		{unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, socketBuffer},
+	} {
+		if err := unix.SetsockoptInt(fd, o.level, o.name, o.value); err != nil {
+			return err
+		}
+	}
+	err = unix.SetsockoptTpacketReq(fd, unix.SOL_PACKET, unix.PACKET_RX_RING, &unix.TpacketReq{
+		Block_size: slotsPerBlock * slotSize, Block_nr: uint32(r.slots / slotsPerBlock),
+		Frame_size: slotSize, Frame_nr: uint32(r.slots),
+	})
 	if err != nil {
 		return err
 	}

@@ -1,7 +1,6 @@
 package offload
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -39,9 +38,14 @@ func openSendSocket() (*sendSocket, error) {
 	}
 	s := &sendSocket{file: os.NewFile(uintptr(fd), "packet socket")}
 	s.raw, err = s.file.SyscallConn()
-	// As for forwarded packets, only the cards' queues limit the waiting frames. A slow card would otherwise stop the other cards.
-	err = cmp.Or(err, unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1),
-		unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, 1<<29))
+	if err == nil {
+		err = unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1)
+	}
+	if err == nil {
+		// As for forwarded packets, only the cards' queues limit the waiting frames. A slow card would otherwise stop
+		// the other cards.
+		err = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, 1<<29)
+	}
 	if err != nil {
 		return nil, errors.Join(err, s.file.Close())
 	}

@@ -1,7 +1,6 @@
 package host
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -36,7 +35,13 @@ func (h *Host) Check(ctx context.Context) error {
 	}
 	s := settings.effective(state)
 	routes := planRoutes(s, localPrefixes(s, networkOf(state.Network, h.name), h.dns.outsideServers(), strictReversePath(state.Sysctls)))
-	if err := cmp.Or(checkHidden(s, routes.local()), checkRouted(s, dns), checkKillSwitch(s, routes, h.dns.outsideServers())); err != nil {
+	if err := checkHidden(s, routes.local()); err != nil {
+		return err
+	}
+	if err := checkRouted(s, dns); err != nil {
+		return err
+	}
+	if err := checkKillSwitch(s, routes, h.dns.outsideServers()); err != nil {
 		return err
 	}
 	for _, to := range slices.Concat(hostPrefixes(dns.servers), s.Routes[:min(len(s.Routes), maxLookups)]) {
@@ -68,8 +73,10 @@ func (p routePlan) sample(route netip.Prefix) (netip.Addr, bool) {
 func lookUpRoute(a netip.Addr, tunnel int, links map[int]string) error {
 	found, err := netlink.RouteGet(a.AsSlice())
 	switch {
-	case err != nil || len(found) == 0:
-		return fmt.Errorf("has no route: %w", cmp.Or[error](err, unix.ENETUNREACH))
+	case err != nil:
+		return fmt.Errorf("has no route: %w", err)
+	case len(found) == 0:
+		return fmt.Errorf("has no route: %w", unix.ENETUNREACH)
 	case found[0].LinkIndex != tunnel && found[0].Type != unix.RTN_LOCAL:
 		return fmt.Errorf("leaves through %s instead of the tunnel; see `ip rule` for another VPN", links[found[0].LinkIndex])
 	}

@@ -100,7 +100,10 @@ func (h *Host) createLink() (err error) {
 
 // record returns the path of the file that lists the changes to the host, or "" if runDir is not writable.
 func (h *Host) record() string {
-	if h.noRecord = cmp.Or(os.MkdirAll(runDir, 0o700), unix.Access(runDir, unix.W_OK)); h.noRecord != nil {
+	if h.noRecord = os.MkdirAll(runDir, 0o700); h.noRecord != nil {
+		return ""
+	}
+	if h.noRecord = unix.Access(runDir, unix.W_OK); h.noRecord != nil {
 		return ""
 	}
 	return recordPath()
@@ -206,11 +209,17 @@ func (h *Host) follow(r host.Result, failure error) error {
 	_, missing := planBranch(s.Networks, s.Claimed, n)
 	h.warn("a network of this branch router is not reachable on any interface; its traffic is dropped", len(missing) > 0, "networks", missing)
 	h.warn("cannot save the host's kernel settings in "+runDir, h.noRecord != nil && len(r.Changes) > 0, "error", h.noRecord)
-	firewallErr := cmp.Or(r.Errors[host.PartTable], r.Errors[host.PartSysctls])
+	firewallErr := r.Errors[host.PartTable]
+	if firewallErr == nil {
+		firewallErr = r.Errors[host.PartSysctls]
+	}
 	h.warn("cannot install the firewall rules", firewallErr != nil && len(r.Plan.Optional) > 0, "error", firewallErr)
 	if r.Withdrawn {
+		if firewallErr == nil {
+			firewallErr = errors.ErrUnsupported
+		}
 		failure = fmt.Errorf("a default route under strict rp_filter needs nftables and src_valid_mark; "+
-			"load the module nf_tables, or set net.ipv4.conf.all.rp_filter=2: %w", cmp.Or(firewallErr, errors.ErrUnsupported))
+			"load the module nf_tables, or set net.ipv4.conf.all.rp_filter=2: %w", firewallErr)
 		s.Routes = nil
 	}
 	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(s.Networks, p) })

@@ -180,7 +180,10 @@ func (h *sharedHost) Changed() <-chan struct{} { return h.changed }
 // answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
 func (h *sharedHost) Check(ctx context.Context) error {
 	h.mu.Lock()
-	dns, fault := h.dns, cmp.Or(h.fault, h.lacking)
+	dns, fault := h.dns, h.fault
+	if fault == nil {
+		fault = h.lacking
+	}
 	h.mu.Unlock()
 	if dns == nil || fault != nil {
 		return fault
@@ -299,7 +302,9 @@ func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[ne
 		case err == nil:
 			h.routes[to] = true
 		case s.hasFamilyOf(to.Addr()):
-			failure = cmp.Or(failure, fmt.Errorf("add route %s: %w", to, err))
+			if failure == nil {
+				failure = fmt.Errorf("add route %s: %w", to, err)
+			}
 		default:
 			familyErr = err
 		}
@@ -311,7 +316,9 @@ func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[ne
 		}
 		if present[to] {
 			if err := h.system.setRoute(to, false); err != nil {
-				failure = cmp.Or(failure, fmt.Errorf("delete a route: %w", err))
+				if failure == nil {
+					failure = fmt.Errorf("delete a route: %w", err)
+				}
 				continue
 			}
 		}

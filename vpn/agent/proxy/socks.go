@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -99,7 +98,10 @@ func readSOCKSRequest(conn io.ReadWriter) (target, error) {
 	case addressName:
 		to.host = string(r.bytes(int(r.byte())))
 	default:
-		return target{}, cmp.Or[error](r.err, replyBadAddressType)
+		if r.err != nil {
+			return target{}, r.err
+		}
+		return target{}, replyBadAddressType
 	}
 	to.port = binary.BigEndian.Uint16(r.bytes(2))
 	switch {

@@ -1,7 +1,6 @@
 package nft
 
 import (
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"slices"
@@ -42,7 +41,9 @@ func (b *batch) add(kind netlink.HeaderType, flags netlink.HeaderFlags, encode f
 	a.String(unix.NFTA_TABLE_NAME, b.table)
 	encode(a)
 	data, err := a.Encode()
-	b.err = cmp.Or(b.err, err)
+	if b.err == nil {
+		b.err = err
+	}
 	b.messages = append(b.messages, netlink.Message{
 		Header: netlink.Header{Type: unix.NFNL_SUBSYS_NFTABLES<<8 | kind, Flags: netlink.Request | flags},
 		Data:   append([]byte{unix.NFPROTO_INET, unix.NFNETLINK_V0, 0, 0}, data...),
@@ -131,7 +132,9 @@ func (b *batch) addRule(r Rule) {
 	var exprs []expr.Any
 	var checked byte // address family that the rule already matches on
 	for _, t := range r.terms {
-		b.err = cmp.Or(b.err, t.err)
+		if b.err == nil {
+			b.err = t.err
+		}
 		if t.family != 0 && (t.family != checked || len(t.exprs) == 0) {
 			exprs, checked = append(exprs, loadMeta(expr.MetaKeyNFPROTO), Is.compare([]byte{t.family})), t.family
 		}

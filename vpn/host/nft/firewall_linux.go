@@ -1,7 +1,6 @@
 package nft
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -72,10 +71,16 @@ func (o Opening) Open(tunnel Port) (changed bool, err error) {
 				pools = o.Untracked
 			}
 			opened, failure := s.openChain(c, p, pools)
-			changed, err = changed || (opened && failure == nil), cmp.Or(err, failure)
+			changed = changed || (opened && failure == nil)
+			if err == nil {
+				err = failure
+			}
 		}
 	}
-	return changed, cmp.Or(err, s.err)
+	if err != nil {
+		return changed, err
+	}
+	return changed, s.err
 }
 
 // directions returns a probe for each rule that Opening.Open may add to a chain.
@@ -131,10 +136,15 @@ func CloseFirewall(name string) error {
 	defer s.close()
 	for _, c := range s.forwardChains() {
 		for _, p := range directions(Port{Name: name}) {
-			err = cmp.Or(err, s.remove(c, p.comment()))
+			if failure := s.remove(c, p.comment()); err == nil {
+				err = failure
+			}
 		}
 	}
-	return cmp.Or(err, s.err)
+	if err != nil {
+		return err
+	}
+	return s.err
 }
 
 // comment returns the comment of the accept rule for p's direction.
@@ -203,7 +213,11 @@ func (s *ruleset) remove(c *nftables.Chain, comment string) error {
 		if !hasComment(r, comment) {
 			continue
 		}
-		if err := cmp.Or(s.conn.DelRule(r), s.commit(c)); err != nil && !errors.Is(err, unix.ENOENT) {
+		err := s.conn.DelRule(r)
+		if err == nil {
+			err = s.commit(c)
+		}
+		if err != nil && !errors.Is(err, unix.ENOENT) {
 			return err
 		}
 	}
