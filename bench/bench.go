@@ -234,11 +234,16 @@ func inParallel(ctx context.Context, n int, f func(i int) error) error {
 	g, ctx := errgroup.WithContext(ctx)
 	cores := runtime.GOMAXPROCS(0)
 	for first := range cores {
-		g.Go(func() (err error) {
-			for i := first; i < n && err == nil; i += cores {
-				err = cmp.Or(ctx.Err(), f(i))
+		g.Go(func() error {
+			for i := first; i < n; i += cores {
+				if err := ctx.Err(); err != nil {
+					return err
+				}
+				if err := f(i); err != nil {
+					return err
+				}
 			}
-			return err
+			return nil
 		})
 	}
 	return g.Wait()
@@ -313,7 +318,10 @@ func (r *run) check(ctx context.Context) (err error) {
 		}
 		r.Ping = pool.Addr().Next()
 	}
-	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
+	if err := checkRoom(r.Config, r.members); err != nil {
+		return err
+	}
+	return r.checkNotOnlyServer(r.Target)
 }
 
 // checkNotOnlyServer returns an error if the user must stop target, and target is the only gateway whose API is available.

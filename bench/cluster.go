@@ -2,7 +2,6 @@ package bench
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -118,7 +117,9 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 			c.current.CompareAndSwap(int32(from), int32(server))
 			return err
 		}
-		first = cmp.Or(first, err)
+		if first == nil {
+			first = err
+		}
 		if ctx.Err() != nil {
 			break
 		}

@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/binary"
@@ -396,9 +395,18 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 		if n := min(int(removed.Load()), most); n > done {
 			advanced, done = time.Now(), n
 		}
-		if denied(cmp.Or(failure, err)) || time.Since(advanced) > retryFor || loop.Sleep(ctx, retryGap) != nil {
-			return int(removed.Load()), fmt.Errorf("up to %s of %s could not be removed: %w", count(len(ids), "device"), r.name,
-				cmp.Or(failure, err, ctx.Err(), errListed))
+		if failure == nil {
+			failure = err
+		}
+		if denied(failure) || time.Since(advanced) > retryFor || loop.Sleep(ctx, retryGap) != nil {
+			if failure == nil {
+				failure = ctx.Err()
+			}
+			if failure == nil {
+				failure = errListed
+			}
+			left := count(len(ids), "device")
+			return int(removed.Load()), fmt.Errorf("up to %s of %s could not be removed: %w", left, r.name, failure)
 		}
 	}
 }

@@ -48,8 +48,12 @@ func (r *run) failover(ctx context.Context) error {
 		r.result.Summary += fmt.Sprintf(": the median outage was %s, the longest %s", ms(o.gaps.Median), ms(o.gaps.Max))
 	}
 	r.result.Summary += "."
-	gateways, _ := r.api.gateways(ctx) // on error, checkFailover skips its state checks
-	return cmp.Or(r.checkRecovery(o), r.checkFailover(o, gateways))
+	gateways, _ := r.api.gateways(ctx)         // on error, checkFailover skips its state checks
+	unmeasured := r.checkFailover(o, gateways) // may add a note, also to the result of a failed run
+	if err := r.checkRecovery(o); err != nil {
+		return err
+	}
+	return unmeasured
 }
 
 // checkFailover returns an error if what the run measured was not a failover.
@@ -85,7 +89,11 @@ func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error)
 		target.Name, target.Hostname)
 	r.Progress.show(func() string { return "waiting for you to stop gateway " + target.Name })
 	if !until(ctx, forPerson, func() bool { return r.lastDown() != "" }) {
-		return "", cmp.Or(ctx.Err(), error(api.Hintf("run it again, and stop a gateway when prompted", "no gateway has stopped within %s", span(forPerson))))
+		if err := ctx.Err(); err != nil {
+			return "", err
+		}
+		return "", api.Hintf("run it again, and stop a gateway when prompted",
+			"no gateway has stopped within %s", span(forPerson))
 	}
 	return r.lastDown(), nil
 }
@@ -207,7 +215,10 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 		return o, err
 	}
 	target, err := chooseTarget(gateways, before, r.Target, r.cluster.asked())
-	if err := cmp.Or(err, r.checkNotOnlyServer(target.Name)); err != nil {
+	if err != nil {
+		return o, err
+	}
+	if err := r.checkNotOnlyServer(target.Name); err != nil {
 		return o, err
 	}
 	if o.gateway, err = cause(ctx, target); err != nil {

@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -153,10 +152,12 @@ func (r *run) shortfall(format string, args ...any) error {
 
 // connectAll connects the devices for a run that does not measure handshakes, and returns the served devices.
 func (r *run) connectAll(ctx context.Context) ([]*fleetDevice, error) {
-	err := r.burst(ctx, time.Duration(r.Devices)*gentleGap)
+	if err := r.burst(ctx, time.Duration(r.Devices)*gentleGap); err != nil {
+		return nil, err
+	}
 	served := filterDevices(r.fleet.devices, func(d record) bool { return d.served > 0 })
-	if err != nil || len(served) == 0 {
-		return nil, cmp.Or(err, r.unserved())
+	if len(served) == 0 {
+		return nil, r.unserved()
 	}
 	if len(served) < r.Devices {
 		r.note("%v; the run continues without them", r.unserved())
@@ -253,7 +254,10 @@ func (r *run) traffic(ctx context.Context) error {
 	if gone := r.probe(ctx, devices, max(p.from, stopped-linger)); gone > 0 && ctx.Err() == nil {
 		return r.shortfall("%s still without answers %s after the load", share(gone, r.Devices, "device"), span(r.Timeout))
 	}
-	return cmp.Or(ctx.Err(), r.unserved())
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	return r.unserved()
 }
 
 // probe pings the devices that have had no reply since the given time, and returns how many stay silent. This extra check is needed
@@ -373,7 +377,10 @@ func (r *run) writes(ctx context.Context) error {
 	if last := w.lastFailure.Load(); last != nil {
 		return r.shortfall("%s failed, the last with: %v", count(int(w.failed.Load()), "change"), *last)
 	}
-	return cmp.Or(ctx.Err(), copyErr)
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	return copyErr
 }
 
 func (r *run) mayWrite(ctx context.Context) bool { return ctx.Err() == nil && r.full.Load() == nil }

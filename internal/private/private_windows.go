@@ -1,7 +1,6 @@
 package private
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -52,7 +51,10 @@ func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
 		return err
 	}
 	defer windows.CloseHandle(h)
-	if err := cmp.Or(checkOwner(h), checkNoLink(dir)); err != nil {
+	if err := checkOwner(h); err != nil {
+		return err
+	}
+	if err := checkNoLink(dir); err != nil {
 		return err
 	}
 	if isEmpty(dir) {
@@ -66,7 +68,13 @@ func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
 		}
 	}
 	// Check again: before the access list was set, another user could have made the directory a junction or put a file into it.
-	return cmp.Or(checkNoLink(dir), checkAccessList(h), checkEntries(dir))
+	if err := checkNoLink(dir); err != nil {
+		return err
+	}
+	if err := checkAccessList(h); err != nil {
+		return err
+	}
+	return checkEntries(dir)
 }
 
 // openSecurity opens a file or directory for reading its owner and access list. It follows no link.

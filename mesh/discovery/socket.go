@@ -1,7 +1,6 @@
 package discovery
 
 import (
-	"cmp"
 	"errors"
 	"net"
 	"net/netip"
@@ -61,7 +60,10 @@ func openSocket(group netip.Addr, port uint16, links []link) (*socket, error) {
 		_ = p.SetControlMessage(ipv6.FlagInterface|ipv6.FlagDst, true)
 		s.options, err = p, p.SetHopLimit(1)
 	}
-	if err = cmp.Or(err, restrictTo(s.options, links)); err == nil && port != 0 {
+	if err == nil {
+		err = restrictTo(s.options, links)
+	}
+	if err == nil && port != 0 {
 		err = s.join(links)
 	}
 	if err != nil {
