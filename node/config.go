@@ -372,7 +372,14 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return cmp.Or(c.chooseLAN(), c.validateVirtual(), c.validateAdmin(), c.validateDNS(), c.validateHealth(), c.validateTCP())
+	for _, check := range []func() error{
+		c.chooseLAN, c.validateVirtual, c.validateAdmin, c.validateDNS, c.validateHealth, c.validateTCP,
+	} {
+		if err := check(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // chooseLAN sets LAN according to MDNS and Mesh.

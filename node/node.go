@@ -270,10 +270,13 @@ func (n *Node) Run(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return nil
 	}
-	if n.restarts.Load() {
-		err = ErrRestart
+	if outcome := n.membership.Outcome(); outcome != nil {
+		return outcome
 	}
-	return cmp.Or(n.membership.Outcome(), err)
+	if n.restarts.Load() {
+		return ErrRestart
+	}
+	return err
 }
 
 // run wires up the components and starts them.

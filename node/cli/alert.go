@@ -27,7 +27,10 @@ func alertCommand() *cli.Command {
 				Name: "test", Usage: "send a test alert and its resolution from this gateway", ArgsUsage: "[RECEIVER]",
 				Description: "The exit status is 1 if delivery to a receiver fails.",
 			}, nil, func(o *output, checks []api.Check) error {
-				return cmp.Or(o.printf("%s", checksText(checks)), failedChecks(checks, "follow the hints above and run it again"))
+				if err := o.printf("%s", checksText(checks)); err != nil {
+					return err
+				}
+				return failedChecks(checks, "follow the hints above and run it again")
 			}),
 			derive(api.AddSilence, cli.Command{
 				Name: "silence", Usage: "suppress notifications for a time", ArgsUsage: "DURATION",

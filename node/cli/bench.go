@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -164,7 +163,7 @@ func checkWritable(path string) error {
 	}
 	err = f.Close()
 	if missing != nil {
-		err = cmp.Or(err, os.Remove(path))
+		err = errors.Join(err, os.Remove(path))
 	}
 	return err
 }

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -62,7 +61,10 @@ func readSecretIn(dir, path string) (string, error) {
 	}
 	f, err := os.OpenInRoot(dir, path)
 	if err != nil {
-		return "", api.Hintf(hint, "read %.200q in %s: %w", path, dir, cmp.Or(errors.Unwrap(err), err))
+		if cause := errors.Unwrap(err); cause != nil { // omit the repeated path
+			err = cause
+		}
+		return "", api.Hintf(hint, "read %.200q in %s: %w", path, dir, err)
 	}
 	defer f.Close()
 	return readSecret(f)

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -356,7 +355,10 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 		return api.Hintf("set --out to the directory of the interrupted command", "there is no interrupted run to resume in %s", dir)
 	}
 	var b api.DeviceBatch
-	if err := cmp.Or(err, json.Unmarshal(text, &b)); err != nil {
+	if err == nil {
+		err = json.Unmarshal(text, &b)
+	}
+	if err != nil {
 		return api.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
 	}
 	for _, d := range b.Devices {

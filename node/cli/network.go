@@ -92,7 +92,10 @@ func printNetworks(o *output, networks []api.Network) error {
 	if err != nil || len(branches) == 0 {
 		return err
 	}
-	return cmp.Or(o.printf("\n"), printBranchTable(o, branches))
+	if err := o.printf("\n"); err != nil {
+		return err
+	}
+	return printBranchTable(o, branches)
 }
 
 var printBranchTable = asTable("No branches.", table.Row{"branch", "prefixes", "state"}, func(d api.Device) table.Row {

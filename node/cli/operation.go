@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -284,7 +283,9 @@ func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, 
 				err = show(o, out)
 			}
 			if o.json != nil {
-				err = cmp.Or(encode(c.App.Writer, o.json), err)
+				if err := encode(c.App.Writer, o.json); err != nil {
+					return err
+				}
 			}
 			return err
 		}

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -71,21 +70,36 @@ type deployment struct {
 
 // readDeployment fills in all fields but those about the boot. It needs the role admin.
 func readDeployment(ctx context.Context, s *rpc.Client, now time.Time) (deployment, error) {
-	overview, err1 := api.ShowOverview.Call(ctx, s, "", nil)
-	receivers, err2 := api.ListReceivers.Call(ctx, s, "", nil)
-	rules, err3 := api.ListRules.Call(ctx, s, "", nil)
-	users, err4 := api.ListUsers.Call(ctx, s, "", nil)
-	settings, err5 := api.ListSettings.Call(ctx, s, "", nil)
-	keys, err6 := api.ShowKeyRing.Call(ctx, s, "", nil)
-	audit, err7 := api.ListAudit.Call(ctx, s, "", api.AuditQuery{Since: now.Add(-backupAge), Level: "security"})
-	d := deployment{
-		now: now, overview: overview, receivers: receivers, defaults: rules.Defaults, users: users,
-		settings: map[string]string{}, signing: keys.Signing, audit: audit,
+	d := deployment{now: now, settings: map[string]string{}}
+	var err error
+	if d.overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
+		return d, err
+	}
+	if d.receivers, err = api.ListReceivers.Call(ctx, s, "", nil); err != nil {
+		return d, err
+	}
+	rules, err := api.ListRules.Call(ctx, s, "", nil)
+	if err != nil {
+		return d, err
+	}
+	d.defaults = rules.Defaults
+	if d.users, err = api.ListUsers.Call(ctx, s, "", nil); err != nil {
+		return d, err
+	}
+	settings, err := api.ListSettings.Call(ctx, s, "", nil)
+	if err != nil {
+		return d, err
 	}
 	for _, x := range settings {
 		d.settings[x.Name] = x.Value
 	}
-	return d, cmp.Or(err1, err2, err3, err4, err5, err6, err7)
+	keys, err := api.ShowKeyRing.Call(ctx, s, "", nil)
+	if err != nil {
+		return d, err
+	}
+	d.signing = keys.Signing
+	d.audit, err = api.ListAudit.Call(ctx, s, "", api.AuditQuery{Since: now.Add(-backupAge), Level: "security"})
+	return d, err
 }
 
 // checklist returns one check for each item. It omits the item "boot" if that is unknown.

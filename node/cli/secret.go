@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -66,7 +65,9 @@ func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
 	case path != "":
 		text, err := readSecretFile(path)
 		if err != nil { // omit the path, which may be the secret itself
-			err = cmp.Or(errors.Unwrap(err), err)
+			if cause := errors.Unwrap(err); cause != nil {
+				err = cause
+			}
 			return "", api.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
 		}
 		return s.check(text, path)

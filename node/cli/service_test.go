@@ -69,7 +69,11 @@ func TestServiceSettings(t *testing.T) {
 	if _, err := read("--dataplane", "paper"); err == nil {
 		t.Error("a bad flag is accepted")
 	}
-	if err := cmp.Or(os.Mkdir(data, 0o700), savedFlags{"health": ":8080", "virtual-address": "192.0.2.1/24", "virtual-address-hook": program}.save(data)); err != nil {
+	if err := os.Mkdir(data, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	earlier := savedFlags{"health": ":8080", "virtual-address": "192.0.2.1/24", "virtual-address-hook": program}
+	if err := earlier.save(data); err != nil {
 		t.Fatal(err)
 	}
 	got, err = read("--health-metrics")

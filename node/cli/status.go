@@ -257,7 +257,10 @@ func countPassed(checks []api.Check) []api.Check {
 
 // printChecks prints the checks. If a check fails, it returns an error with the given hint.
 func printChecks(c *cli.Context, checks []api.Check, hint string) error {
-	return cmp.Or(writeChecks(c, checks), failedChecks(checks, hint))
+	if err := writeChecks(c, checks); err != nil {
+		return err
+	}
+	return failedChecks(checks, hint)
 }
 
 func writeChecks(c *cli.Context, checks []api.Check) error {

@@ -3,7 +3,6 @@
 package lab_test
 
 import (
-	"cmp"
 	"fmt"
 	"net/netip"
 	"os"
@@ -257,7 +256,10 @@ func TestLabDNSResolved(t *testing.T) {
 		zonefile: %s/zone
 		for-downstream: no
 		`, provider.Addr, dir)
-	if err := cmp.Or(os.WriteFile(dir+"/zone", []byte(zone), 0o600), os.WriteFile(dir+"/conf", []byte(config), 0o600)); err != nil {
+	if err := os.WriteFile(dir+"/zone", []byte(zone), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(dir+"/conf", []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	provider.Start("unbound", env, root+"/usr/sbin/unbound", "-dd", "-c", dir+"/conf")

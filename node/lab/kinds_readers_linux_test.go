@@ -70,7 +70,10 @@ func writeTemp(t *testing.T, name, text string) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
 	path := filepath.Join(dir, name)
-	if err := cmp.Or(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text), 0o600)); err != nil {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	return dir

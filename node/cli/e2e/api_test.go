@@ -38,9 +38,7 @@ type httpsGateway struct {
 
 func startHTTPS(t *testing.T) *httpsGateway {
 	data := t.TempDir()
-	listen, err1 := freePort()
-	mesh, err2 := freePort()
-	admin, err3 := freePort()
+	listen, mesh, admin := mustFreePort(t), mustFreePort(t), mustFreePort(t)
 	g := &httpsGateway{t: t, socket: filepath.Join(data, "s"), url: "https://127.0.0.1:" + admin, client: &http.Client{
 		Transport:     &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -48,7 +46,7 @@ func startHTTPS(t *testing.T) *httpsGateway {
 	}}
 	up := exec.Command("gatemesh", "up", "--name", "gwa", "--data", data, "--socket", g.socket, "--dataplane", "userspace",
 		"--listen", ":"+listen, "--mesh", "127.0.0.1:"+mesh, "--admin", "127.0.0.1:"+admin, "--allow-local-servers")
-	if err := cmp.Or(err1, err2, err3, up.Start()); err != nil {
+	if err := up.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = up.Process.Kill(); _ = up.Wait() })
@@ -409,10 +407,16 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	socket, ctx, me := rpc.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
 	defer socket.Close()
 	var backup bytes.Buffer
-	_, err1 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-kept", PublicKey: randomKey()})
-	_, err2 := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: me + "-gone", PublicKey: randomKey()})
-	token, err3 := api.CreateToken.Call(ctx, socket, "", api.NewToken{})
-	if err := cmp.Or(err1, err2, err3, rpc.Download(ctx, socket, api.Backup, nil, &backup)); err != nil {
+	for _, name := range []string{me + "-kept", me + "-gone"} {
+		if _, err := api.AddDevice.Call(ctx, socket, "", api.NewDevice{Name: name, PublicKey: randomKey()}); err != nil {
+			g.t.Fatal(err)
+		}
+	}
+	token, err := api.CreateToken.Call(ctx, socket, "", api.NewToken{})
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	if err := rpc.Download(ctx, socket, api.Backup, nil, &backup); err != nil {
 		g.t.Fatal(err)
 	}
 	if err := api.ChangeSettings.Do(ctx, socket, "", map[string]string{"flow-log-roles": "operator,viewer"}); err != nil {
@@ -568,4 +572,14 @@ func checkAPIPage(t *testing.T, all []*operation) {
 	if old, err := os.ReadFile("docs/api.md"); err != nil || !bytes.Equal(old, page.Bytes()) {
 		t.Errorf("docs/api.md differs from the OpenAPI document; if that is right, run the test with -update (%v)", err)
 	}
+}
+
+// mustFreePort is like freePort, but ends the test on an error.
+func mustFreePort(t testing.TB) string {
+	t.Helper()
+	port, err := freePort()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return port
 }

@@ -3,7 +3,6 @@ package e2e
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/base64"
@@ -285,7 +284,10 @@ func importedPeers(t *testing.T, path string) (lines []string) {
 	}
 	var config struct{ Device []map[string]any }
 	out, err := exec.Command("gatemesh", "--socket", socket, "config", "export", "--secrets").Output()
-	if err := cmp.Or(err, toml.Unmarshal(out, &config)); err != nil {
+	if err != nil {
+		t.Fatalf("%s: %v", path, err)
+	}
+	if err := toml.Unmarshal(out, &config); err != nil {
 		t.Fatalf("%s: %v", path, err)
 	}
 	for _, d := range config.Device {

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"bytes"
-	"cmp"
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/json"
@@ -117,12 +116,11 @@ func (b *timedBuild) atThree(file string) {
 
 // up starts a gateway, and returns its mesh address once it answers.
 func (b *timedBuild) up(data string, flags ...string) (mesh string, stop func()) {
-	port, err := freePort()
-	meshPort, err2 := freePort()
-	mesh = "127.0.0.1:" + meshPort
+	port := mustFreePort(b)
+	mesh = "127.0.0.1:" + mustFreePort(b)
 	up := b.command(data, append([]string{"up", "--data", data, "--listen", ":" + port, "--mesh", mesh}, flags...)...)
 	up.Env = append(os.Environ(), "GATEMESH_DATAPLANE=userspace", "GATEMESH_ADMIN=off")
-	if err := cmp.Or(err, err2, up.Start()); err != nil {
+	if err := up.Start(); err != nil {
 		b.Fatal(err)
 	}
 	stop = func() { _, _ = up.Process.Kill(), up.Wait() }
@@ -166,9 +164,12 @@ func (b *timedBuild) time(step string, records int, data string, args ...string)
 	began := time.Now()
 	err = cmd.Run()
 	b.note(step, time.Since(began))
-	text, err2 := os.ReadFile(out.Name())
-	if n := countRecords(text); err != nil || err2 != nil || n != records {
-		b.Fatalf("%s: %d records, want %d: %v", step, n, records, cmp.Or(err, err2))
+	if err != nil {
+		b.Fatalf("%s: %v", step, err)
+	}
+	text, err := os.ReadFile(out.Name())
+	if n := countRecords(text); err != nil || n != records {
+		b.Fatalf("%s: %d records, want %d: %v", step, n, records, err)
 	}
 }
 

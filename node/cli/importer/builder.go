@@ -114,7 +114,10 @@ func unreadable(path string, err error) error {
 	if errors.Is(err, fs.ErrPermission) {
 		hint = "usually only root may read a server's files: use sudo"
 	}
-	return api.Hintf(hint, "reading %s: %w", printable.Text(path), cmp.Or(errors.Unwrap(err), err))
+	if cause := errors.Unwrap(err); cause != nil { // omit the repeated path
+		err = cause
+	}
+	return api.Hintf(hint, "reading %s: %w", printable.Text(path), err)
 }
 
 // choose returns the index of the interface to import, and records its name.

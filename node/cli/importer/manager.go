@@ -54,7 +54,10 @@ func readManager(b *builder, path string) (found bool, err error) {
 	if err = m.readDatabase(); errors.Is(err, errOtherServer) {
 		return false, nil
 	}
-	if err = cmp.Or(confErr, err); err != nil {
+	if confErr != nil {
+		return true, confErr
+	}
+	if err != nil {
 		return true, err
 	}
 	if err = m.crossCheck(); err == nil && isDir(path) {

@@ -298,8 +298,13 @@ func (m *manager) readWireGuardUI() error {
 	if !isDir(dir) {
 		return refusef(dir, "copy the whole db directory", "the directory of the clients is missing")
 	}
+	for _, r := range []*record{keys, iface, global} {
+		if r.err != nil {
+			return r.err
+		}
+	}
 	clients, err := filesIn([]string{dir}, ".json")
-	if err := cmp.Or(keys.err, iface.err, global.err, err); err != nil {
+	if err != nil {
 		return err
 	}
 	name := strings.TrimSuffix(filepath.Base(cmp.Or(s.Conf, "wg0")), ".conf")
@@ -316,8 +321,10 @@ func (m *manager) readWireGuardUI() error {
 	m.setPublicAddress(s.Public)
 	m.Server.Defaults = global.client(s.DNS, s.MTU)
 	keepalive := global.keepalive(s.Keepalive)
-	if err := cmp.Or(keys.err, iface.err, global.err); err != nil {
-		return err
+	for _, r := range []*record{keys, iface, global} {
+		if r.err != nil {
+			return r.err
+		}
 	}
 	for _, path := range clients {
 		if err := m.addUIClient(path, keepalive); err != nil {

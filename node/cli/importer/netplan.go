@@ -1,7 +1,6 @@
 package importer
 
 import (
-	"cmp"
 	"maps"
 	"path/filepath"
 	"regexp"
@@ -115,7 +114,8 @@ func (b *builder) netplanKey(tree configTree, text string) (key, lacks string) {
 
 func (b *builder) addNetplanPeer(tree configTree, n yamlNode) error {
 	r := b.record(n.where())
-	r.check(cmp.Or(onlyKeys(n, "keys", "allowed-ips", "endpoint", "keepalive"), onlyKeys(n.get("keys"), "public", "shared")))
+	r.check(onlyKeys(n, "keys", "allowed-ips", "endpoint", "keepalive"))
+	r.check(onlyKeys(n.get("keys"), "public", "shared"))
 	p := peer{where: r.where, allowed: r.allowed(n.get("allowed-ips").text())}
 	p.Name, p.Note = nameInComments(yamlComments(n.Node))
 	p.PublicKey, p.Endpoint, p.Keepalive = n.get("keys.public").text(), n.get("endpoint").text(), r.keepalive(n.get("keepalive").text())

@@ -49,7 +49,13 @@ func readNetworkd(b *builder, path string) (found bool, err error) {
 		return true, err
 	}
 	b.Server.Kind = "systemd-networkd"
-	return true, cmp.Or(b.addNetdev(tree, paths[i]), b.addNetwork(tree), b.refuseClient())
+	if err := b.addNetdev(tree, paths[i]); err != nil {
+		return true, err
+	}
+	if err := b.addNetwork(tree); err != nil {
+		return true, err
+	}
+	return true, b.refuseClient()
 }
 
 // readUnit reads a file and its drop-ins.

@@ -48,7 +48,10 @@ func readNetworkManager(b *builder, path string) (found bool, err error) {
 		return true, err
 	}
 	b.Server.Kind, b.Files = "NetworkManager", []string{printable.Text(fileName(files[i]))}
-	return true, cmp.Or(b.addConnection(fileName(files[i]), connections[i]), b.refuseClient())
+	if err := b.addConnection(fileName(files[i]), connections[i]); err != nil {
+		return true, err
+	}
+	return true, b.refuseClient()
 }
 
 func (b *builder) addConnection(file string, c ini) error {

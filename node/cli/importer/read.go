@@ -6,7 +6,6 @@
 package importer
 
 import (
-	"cmp"
 	"errors"
 	"io"
 	"io/fs"
@@ -165,8 +164,11 @@ func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).read
 // readText is like readFile, but requires plain text.
 func (b *builder) readText(path string) (string, error) {
 	data, err := b.readFile(path)
+	if err != nil {
+		return "", err
+	}
 	text := string(data)
-	return text, cmp.Or(err, checkText(fileName(path), text))
+	return text, checkText(fileName(path), text)
 }
 
 // configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied directory.

@@ -261,7 +261,11 @@ type record struct {
 
 func (b *builder) record(where string) *record { return &record{b: b, where: where} }
 
-func (r *record) check(err error) { r.err = cmp.Or(r.err, err) }
+func (r *record) check(err error) {
+	if r.err == nil {
+		r.err = err
+	}
+}
 
 func (r *record) refusef(format string, args ...any) {
 	r.check(refusef(r.where, "correct it, or "+hintShowconf, format, args...))

@@ -4,7 +4,6 @@ package access
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -255,7 +254,10 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
 		c.Role = m.directoryRole(m.usableDirectory(), g)
 		codes, err := m.store.Codes(cluster.Account{Name: c.Name, Person: c.ID})
-		if err := cmp.Or(err, m.applyCodes(&c, g.Seal, codes)); err != nil {
+		if err != nil {
+			return c, err
+		}
+		if err := m.applyCodes(&c, g.Seal, codes); err != nil {
 			return c, err
 		}
 	case g.Method == api.ByInvitation:

@@ -140,10 +140,13 @@ type recheckQuery struct {
 // recheckQueries returns the queries of a round, one per directory reference.
 func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheckQuery, error) {
 	logins, err := m.store.Grants(cluster.GrantLogin)
+	if err != nil {
+		return nil, err
+	}
 	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
 		return g.Method != r.method || g.Void || m.expired(g) || directoryStatusOf(g).Source != r.source
 	})
-	if err := cmp.Or(err, m.adoptLatestLogins(ctx, logins)); err != nil {
+	if err := m.adoptLatestLogins(ctx, logins); err != nil {
 		return nil, err
 	}
 	byLogin := map[cluster.GrantID]recheckQuery{}
@@ -258,12 +261,20 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error
 	err := m.updateLogin(storing, r, q, next, v)
 	if v == unconfirmed && q.verify {
 		isOwn := func(g cluster.Grant) bool { return g.Method == q.method && g.Person == q.person }
-		err = cmp.Or(err, m.revokeDeviceLogins(storing, isOwn))
+		if failure := m.revokeDeviceLogins(storing, isOwn); err == nil {
+			err = failure
+		}
 	}
 	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
 		v = denied
 	}
-	return cmp.Or(err, m.recordAnswer(storing, r, q, next, v), fault)
+	if failure := m.recordAnswer(storing, r, q, next, v); err == nil {
+		err = failure
+	}
+	if err != nil {
+		return err
+	}
+	return fault
 }
 
 // updateLogin applies a recheck result to the login, if the login still exists.

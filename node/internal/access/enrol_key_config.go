@@ -1,7 +1,6 @@
 package access
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -194,8 +193,11 @@ func (m *Manager) SetParents(ctx context.Context, keys []cluster.Grant) error {
 // EnrolKeyWithSecret returns the open enrol key that ref names. It fails unless secret is the key's secret.
 func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
-	g, notFound := find(all, ref, "enrol key", "`gatemesh enrol-key list`")
-	if err := cmp.Or(err, notFound); err != nil {
+	if err != nil {
+		return key, err
+	}
+	g, err := find(all, ref, "enrol key", "`gatemesh enrol-key list`")
+	if err != nil {
 		return key, err
 	}
 	if g.ID != cluster.GrantIDOf(secret) {

@@ -1,7 +1,6 @@
 package access
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"regexp"
@@ -170,6 +169,9 @@ func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 		}
 	}
 	invitations, err := m.store.Grants(cluster.GrantInvitation)
+	if err != nil {
+		return nil, err
+	}
 	for _, g := range invitations {
 		if g.Parent.Person != "" && g.Added == "" && (g.SpentBy != "" || !m.expired(g)) {
 			h := all[g.Parent.Person]
@@ -177,7 +179,10 @@ func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 			all[g.Parent.Person] = h
 		}
 	}
-	tokens, failed := m.store.Grants(cluster.GrantAPIToken)
+	tokens, err := m.store.Grants(cluster.GrantAPIToken)
+	if err != nil {
+		return nil, err
+	}
 	for _, g := range tokens {
 		if g.Parent.Person != "" && m.isOpen(g) {
 			h := all[g.Parent.Person]
@@ -185,8 +190,10 @@ func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 			all[g.Parent.Person] = h
 		}
 	}
-	err = cmp.Or(err, failed)
-	keys, failed := m.store.Grants(cluster.GrantEnrolKey)
+	keys, err := m.store.Grants(cluster.GrantEnrolKey)
+	if err != nil {
+		return nil, err
+	}
 	for _, g := range keys {
 		if g.Parent.Person != "" && m.isOpen(g) {
 			h := all[g.Parent.Person]
@@ -194,7 +201,7 @@ func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 			all[g.Parent.Person] = h
 		}
 	}
-	return all, cmp.Or(err, failed, m.addJoinTokens(all))
+	return all, m.addJoinTokens(all)
 }
 
 // addJoinTokens adds the usable join tokens to their creators' owned resources.

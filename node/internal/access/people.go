@@ -1,7 +1,6 @@
 package access
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -14,8 +13,14 @@ import (
 
 // People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are logged in.
 func (m *Manager) People() (cluster.People, error) {
-	people, err1 := m.store.People()
-	logins, err2 := m.store.Grants(cluster.GrantLogin)
+	people, err := m.store.People()
+	if err != nil {
+		return nil, err
+	}
+	logins, err := m.store.Grants(cluster.GrantLogin)
+	if err != nil {
+		return nil, err
+	}
 	d := m.usableDirectory()
 	for _, g := range slices.Backward(logins) { // the latest login first
 		id := cluster.PersonID(g.Method, g.Person)
@@ -23,7 +28,7 @@ func (m *Manager) People() (cluster.People, error) {
 			people[id] = cluster.Owner{ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups}.AsPerson()
 		}
 	}
-	return people, cmp.Or(err1, err2)
+	return people, nil
 }
 
 // RegisterAssignedOwners is called after devices were assigned to the people with the given IDs, which may repeat or be "". For each
@@ -47,7 +52,10 @@ func (m *Manager) RegisterAssignedOwners(ctx context.Context, ids ...string) {
 	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
 		return !unregistered[cluster.PersonID(g.Method, g.Person)] || !m.isDirectoryLogin(d, g)
 	})
-	if err := cmp.Or(err, m.adoptLatestLogins(context.WithoutCancel(ctx), logins)); err != nil {
+	if err == nil {
+		err = m.adoptLatestLogins(context.WithoutCancel(ctx), logins)
+	}
+	if err != nil {
 		m.cfg.Log.Error("cannot register the owner of a device", "err", err)
 	}
 }

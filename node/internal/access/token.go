@@ -90,7 +90,9 @@ func (m *Manager) isOpen(g cluster.Grant) bool {
 func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
 	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
 		all, failed := m.store.Grants(kind)
-		err = cmp.Or(err, failed)
+		if err == nil {
+			err = failed
+		}
 		out := []string{}
 		for _, g := range all {
 			if g.Void && counts(g) {
@@ -103,10 +105,16 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
 	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
 	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != "" })
-	owners, failed := m.ownersWithExposedTokens()
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	owners, err := m.ownersWithExposedTokens()
+	if err != nil {
+		return nil, nil, nil, err
+	}
 	people = append(people, owners...)
 	slices.Sort(people)
-	return tokens, invitations, slices.Compact(people), cmp.Or(err, failed)
+	return tokens, invitations, slices.Compact(people), nil
 }
 
 // ListAPITokens implements [api.ListAPITokens].
@@ -192,7 +200,10 @@ func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 	if _, suspended := errors.AsType[suspension](err); suspended {
 		return "", cluster.ErrRevoked
 	}
-	return role, cmp.Or(err, g.CheckEnrolment(m.cfg.Now()))
+	if err != nil {
+		return role, err
+	}
+	return role, g.CheckEnrolment(m.cfg.Now())
 }
 
 func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {

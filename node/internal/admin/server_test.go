@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"io"
@@ -86,7 +85,10 @@ func TestFailedServeLeavesNoConnection(t *testing.T) {
 		_, err = io.Copy(io.Discard, resp.Body) // so that the connection is kept
 		return err
 	}
-	if err := cmp.Or(ask(), l.Close()); err != nil {
+	if err := ask(); err != nil {
+		t.Fatal(err)
+	}
+	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if <-served == nil {

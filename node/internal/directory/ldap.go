@@ -308,7 +308,10 @@ func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 // ldapFault converts err to a Fault. If ctx is done, it reports ctx's error instead, because err then only says that the
 // connection was closed.
 func ldapFault(ctx context.Context, err error) *Fault {
-	return explain(ldapServer, cmp.Or(ctx.Err(), err))
+	if ctx.Err() != nil {
+		err = ctx.Err()
+	}
+	return explain(ldapServer, err)
 }
 
 // errSeveral means that more than one entry matches.

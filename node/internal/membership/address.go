@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -64,7 +63,9 @@ func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.Add
 		if _, malformed := errors.AsType[*api.Error](err); malformed {
 			return nil, err
 		}
-		first = cmp.Or(first, err)
+		if first == nil {
+			first = err
+		}
 		for _, a := range addrs {
 			if len(all) < MaxJoinAddresses && !slices.Contains(all, a) {
 				all = append(all, a)

@@ -101,8 +101,12 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if err := m.checkInstanceLimit(limit); err != nil { // check again, because other gateways may have joined meanwhile
 		return err
 	}
-	if valid, err := m.Secrets(c.Kind, c.ID); err != nil || !slices.Contains(valid, c.Secret) {
-		return cmp.Or(err, errors.New("the cluster key was replaced during the join"))
+	valid, err := m.Secrets(c.Kind, c.ID)
+	if err != nil {
+		return err
+	}
+	if !slices.Contains(valid, c.Secret) {
+		return errors.New("the cluster key was replaced during the join")
 	}
 	if err := m.admit(ctx, cluster.Admission{Key: c.Key, Name: c.Name, Limit: limit, Ephemeral: c.Ephemeral}); err != nil {
 		return fmt.Errorf("record admission: %w", err)

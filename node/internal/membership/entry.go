@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -95,8 +94,9 @@ func (e entry) try(ctx context.Context) round {
 	r.targets, r.err = e.members(ctx)
 	if len(r.targets) > 0 {
 		var err error
-		r.results, err = e.ask(ctx, r.targets)
-		r.err = cmp.Or(err, r.err)
+		if r.results, err = e.ask(ctx, r.targets); err != nil {
+			r.err = err
+		}
 	}
 	return r
 }

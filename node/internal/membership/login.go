@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -35,7 +34,10 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	log := m.log.With("from", c.Addr, "gateway", c.Name, "user", user)
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: user, Source: "login from " + from.String()})
 	token, err := m.issueTokenFor(ctx, c.Key, parent, "login of "+user)
-	if err := cmp.Or(err, sameEpoch()); err != nil {
+	if err == nil {
+		err = sameEpoch()
+	}
+	if err != nil {
 		log.Error("cannot create the token for a login", "err", err)
 		return nil, &mesh.RefusedError{Reason: "cannot create a join token", Hint: "the log of that gateway says why"}
 	}

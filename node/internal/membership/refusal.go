@@ -63,7 +63,10 @@ func (r round) failure(token *JoinToken) error {
 			"create another join token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
 			"the gateway at %v is not the one that issued the join token", api.NameFew(at)), mismatch}
 	}
-	worst := cmp.Or(r.err, errNoMember)
+	worst := r.err
+	if worst == nil {
+		worst = errNoMember
+	}
 	for i, result := range slices.Backward(r.results) {
 		if err := explainRefusal(r.targets[i].addr, result, token); severityOf(err) >= severityOf(worst) {
 			worst = err

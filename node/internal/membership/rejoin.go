@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -77,7 +76,13 @@ func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []jo
 // Rejoin implements [api.JoinCluster]. If the result has Accepted set, the caller must stop the gateway. Otherwise nothing has
 // changed.
 func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
-	if err := cmp.Or(checkJoin(j), m.checkNothingToLose(ctx), m.store.Refusal()); err != nil {
+	if err := checkJoin(j); err != nil {
+		return api.Joining{}, err
+	}
+	if err := m.checkNothingToLose(ctx); err != nil {
+		return api.Joining{}, err
+	}
+	if err := m.store.Refusal(); err != nil {
 		return api.Joining{}, err
 	}
 	out, err := m.rejoin(ctx, j)

@@ -1,7 +1,6 @@
 package network
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -123,20 +122,24 @@ func (h *Host) update(starting bool) {
 }
 
 func (h *Host) replan(starting bool) (hostPlan, error) {
-	networks, err1 := h.store.Networks()
-	own, err2 := h.store.Gateway(h.self)
-	if errors.Is(err2, cluster.ErrNotFound) { // at the first start
-		err2 = nil
+	networks, err := h.store.Networks()
+	if err != nil {
+		return hostPlan{}, err
+	}
+	own, err := h.store.Gateway(h.self)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found at the first start
+		return hostPlan{}, err
 	}
 	var use kernel.HostUse
-	var err3 error
 	branches := h.store.Branches()
 	if len(branches) > 0 {
 		var networks []netip.Prefix
 		for _, b := range branches {
 			networks = append(networks, b.Networks...)
 		}
-		use, err3 = kernel.ReadHostUse(h.kernel.Status().Interface, networks...)
+		if use, err = kernel.ReadHostUse(h.kernel.Status().Interface, networks...); err != nil {
+			return hostPlan{}, err
+		}
 	}
 	if starting {
 		use.Peers = nil
@@ -148,7 +151,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	plan.addAnnounced(own, balancer, returns, h.announcement.routes.Load())
 	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
 	plan.NameServer = h.names
-	return plan, cmp.Or(err1, err2, err3)
+	return plan, nil
 }
 
 // Check reports networks that this host cannot route. It does not block.

@@ -54,6 +54,26 @@ type Plan struct {
 	Change             cluster.RuleChange
 }
 
+// AddChange adds all parts of a request to the plan, and checks the limits.
+func (p *Plan) AddChange(want api.RuleChange) error {
+	if err := p.SetDefaults(want.Defaults); err != nil {
+		return err
+	}
+	if err := p.Add(want.Add); err != nil {
+		return err
+	}
+	if err := p.Remove(want.Remove); err != nil {
+		return err
+	}
+	if err := p.SetDisabled(want.Enable, false); err != nil {
+		return err
+	}
+	if err := p.SetDisabled(want.Disable, true); err != nil {
+		return err
+	}
+	return p.CheckLimits()
+}
+
 // SetDefaults plans to change the defaults. An empty field leaves its default as it is.
 func (p *Plan) SetDefaults(d api.RuleDefaults) error {
 	for _, v := range []string{d.Devices, d.Networks} {
@@ -74,13 +94,15 @@ func (p *Plan) Add(rules []api.NewRule) error {
 		}
 		known := len(p.Named)
 		from, to, err := parse(w.From, w.To)
-		for _, d := range p.Named[known:] {
-			if w.Expect == "" { // an expectation gives no access
-				err = cmp.Or(err, p.Trust.Check(d))
-			}
-		}
 		if err != nil {
 			return err
+		}
+		if w.Expect == "" { // an expectation gives no access
+			for _, d := range p.Named[known:] {
+				if err := p.Trust.Check(d); err != nil {
+					return err
+				}
+			}
 		}
 		r, err := cluster.NewRule(from, to, w.Note, cluster.Verdict(w.Expect))
 		if err != nil {
@@ -91,11 +113,10 @@ func (p *Plan) Add(rules []api.NewRule) error {
 		}
 		for _, end := range []cluster.Selector{from, to} {
 			if ((end.Kind == cluster.SelectTag || end.Kind == cluster.SelectGroup) && !p.AnyTag) || (end.Kind == cluster.SelectNetwork && !p.AnyNetwork) {
-				err = cmp.Or(err, p.CheckExists(end, ", or add --force"))
+				if err := p.CheckExists(end, ", or add --force"); err != nil {
+					return err
+				}
 			}
-		}
-		if err != nil {
-			return err
 		}
 		p.Change.Put = append(p.Change.Put, r)
 	}

@@ -1,7 +1,6 @@
 package rules
 
 import (
-	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -74,7 +73,10 @@ func (p *Privileges) MayWrite(was, is cluster.Device) error {
 			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted", p.Role, was.Name)
 	}
 	is.Name = was.Name // for the messages
-	return cmp.Or(p.MayHaveMade("change", is), p.mayKeepLogin(was, is))
+	if err := p.MayHaveMade("change", is); err != nil {
+		return err
+	}
+	return p.mayKeepLogin(was, is)
 }
 
 // MayHaveMade returns an error unless the role could have made device d. The action is a verb for the message.

@@ -75,18 +75,24 @@ func (s *Service) ClientConfigs() *ClientConfigs {
 // Refresh reloads the settings common to all configurations and reports whether they changed.
 func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	s := c.service
-	files, err1 := s.fileSettings()
-	key, err2 := s.currentKey()
+	loginURL, err := c.refreshLogins() // first, so that ChangedLogins is current even after an error
+	if err != nil {
+		return false, err
+	}
+	files, err := s.fileSettings()
+	if err != nil {
+		return false, err
+	}
+	key, err := s.currentKey()
+	if err != nil {
+		return false, err
+	}
 	balancers := s.store.AdminSetting(cluster.SettingClientBalancers)
 	mtu := s.store.AdminSetting(cluster.SettingGatewayMTU)
 	keys := s.store.WireGuardKeys()
 	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
-	loginURL, err3 := c.refreshLogins()
-	epochs := s.store.Epochs() // after the key, so that the chain announces it
+	epochs := s.store.Epochs()     // after the key, so that the chain announces it
 	killSwitch := s.store.AdminSetting(cluster.SettingClientKillSwitch)
-	if err := cmp.Or(err1, err2, err3); err != nil {
-		return false, err
-	}
 	files.Gateways = gateways
 	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
 	if r := s.running.Load(); r != nil {

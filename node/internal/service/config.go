@@ -141,8 +141,17 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	if a.Config.EnrolKeys != nil {
 		defer s.cfg.Access.LockGrants()()
 	}
-	if err := cmp.Or(s.addRules(ctx, &p, a, users, people), s.addReceivers(&p, a), s.addEnrolKeys(ctx, &p, a)); err != nil || a.DryRun {
+	if err := s.addRules(ctx, &p, a, users, people); err != nil {
 		return p, err
+	}
+	if err := s.addReceivers(&p, a); err != nil {
+		return p, err
+	}
+	if err := s.addEnrolKeys(ctx, &p, a); err != nil {
+		return p, err
+	}
+	if a.DryRun {
+		return p, nil
 	}
 	if err := s.cfg.Access.SetParents(ctx, p.change.EnrolKeys.Add); err != nil {
 		return p, err
@@ -293,7 +302,10 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 			return nil, err
 		}
 		d, err := parseDesired(w)
-		if err := cmp.Or(err, api.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key))); err != nil {
+		if err != nil {
+			return nil, err
+		}
+		if err := api.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key)); err != nil {
 			return nil, err
 		}
 		d.Created = now // a rule identifies a new device by its key and creation time

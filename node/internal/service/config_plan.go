@@ -208,7 +208,10 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 		return nil, api.Errorf(api.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
 	}
 	p.Find, p.People = findAfter(edits, s.deviceCalled), people
-	if err := cmp.Or(p.SetDefaults(want.Defaults), p.Add(want.Rules)); err != nil {
+	if err := p.SetDefaults(want.Defaults); err != nil {
+		return nil, err
+	}
+	if err := p.Add(want.Rules); err != nil {
 		return nil, err
 	}
 	have, wanted := map[string]cluster.Rule{}, map[string]bool{}

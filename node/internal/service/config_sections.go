@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -19,11 +18,13 @@ const maxSection = 10_000
 
 // checkSections refuses a document with too many users, receivers or enrol keys, or with a name twice.
 func checkSections(c api.Config) error {
-	return cmp.Or(
-		checkSection("user", c.Users, func(u api.ConfigUser) string { return u.Name }),
-		checkSection("receiver", c.Receivers, func(r api.ConfigReceiver) string { return r.Name }),
-		checkSection("enrol key", c.EnrolKeys, func(k api.ConfigEnrolKey) string { return k.Name }),
-	)
+	if err := checkSection("user", c.Users, func(u api.ConfigUser) string { return u.Name }); err != nil {
+		return err
+	}
+	if err := checkSection("receiver", c.Receivers, func(r api.ConfigReceiver) string { return r.Name }); err != nil {
+		return err
+	}
+	return checkSection("enrol key", c.EnrolKeys, func(k api.ConfigEnrolKey) string { return k.Name })
 }
 
 func checkSection[T any](noun string, all []T, name func(T) string) error {
@@ -42,11 +43,15 @@ func checkSection[T any](noun string, all []T, name func(T) string) error {
 
 // exportSections sets the users, receivers and enrol keys of c, without their secrets.
 func (s *Service) exportSections(c *api.Config) error {
-	var err1, err2, err3 error
-	c.Users, err1 = s.configUsers()
-	c.Receivers, err2 = s.running.Load().Alerts.ConfigReceivers()
-	c.EnrolKeys, err3 = s.cfg.Access.ConfigEnrolKeys()
-	return cmp.Or(err1, err2, err3)
+	var err error
+	if c.Users, err = s.configUsers(); err != nil {
+		return err
+	}
+	if c.Receivers, err = s.running.Load().Alerts.ConfigReceivers(); err != nil {
+		return err
+	}
+	c.EnrolKeys, err = s.cfg.Access.ConfigEnrolKeys()
+	return err
 }
 
 // addReceivers adds a document's receivers to p.
@@ -55,8 +60,11 @@ func (s *Service) addReceivers(p *configPlan, a api.ConfigApply) error {
 		return nil
 	}
 	plan, err := s.running.Load().Alerts.PlanReceivers(a.Config.Receivers, a.Merge, s.cfg.Outbound.CheckURL)
+	if err != nil {
+		return err
+	}
 	p.change.Alerts, p.Changes = plan.Settings, append(p.Changes, plan.Changes...)
-	return cmp.Or(err, checkRemovals(a, "receivers", plan.Removed))
+	return checkRemovals(a, "receivers", plan.Removed)
 }
 
 // addEnrolKeys adds a document's enrol keys to p.
@@ -69,6 +77,9 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a api.ConfigA
 		want[i].Secret = enrolSecret(want[i].Secret)
 	}
 	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge)
+	if err != nil {
+		return configError(err)
+	}
 	p.change.EnrolKeys, p.Changes, p.Warnings = plan.EnrolKeyEdits, append(p.Changes, plan.Changes...), append(p.Warnings, plan.Warnings...)
 	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
 		for _, g := range plan.Add {
@@ -76,7 +87,7 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a api.ConfigA
 				g.Name, c.Name, c.Expires.Format(time.DateOnly)))
 		}
 	}
-	return cmp.Or(configError(err), checkRemovals(a, "enrol keys", plan.Removed))
+	return checkRemovals(a, "enrol keys", plan.Removed)
 }
 
 // enrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.

@@ -2,7 +2,6 @@ package service
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -116,7 +115,13 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		if err == nil && len(w.Networks) > 0 {
 			w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
 		}
-		if err := cmp.Or(err, own.check(w.Key), p.MayHaveMade("add", rules.PlannedDevice(w))); err != nil { // before the caller writes files
+		if err == nil {
+			err = own.check(w.Key)
+		}
+		if err == nil {
+			err = p.MayHaveMade("add", rules.PlannedDevice(w)) // before the caller writes files
+		}
+		if err != nil {
 			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
 		w.File.Backups = gateways.Backups(w.Key, w.File)

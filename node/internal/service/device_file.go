@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -172,12 +171,15 @@ func (s *Service) renewedEnrolment(d cluster.Device) (api.Enrolment, error) {
 
 func (s *Service) fileSettings() (devicefile.Settings, error) {
 	gateways := s.fileGateways()
-	routes, err1 := s.clusterRoutes(gateways)
+	routes, err := s.clusterRoutes(gateways)
+	if err != nil {
+		return devicefile.Settings{}, err
+	}
 	dns := s.store.AdminSetting(cluster.SettingDeviceDNS)
 	mtuText := s.store.AdminSetting(cluster.SettingDeviceMTU)
 	names := s.store.DNS(nil)
-	pool, err2 := s.store.PoolInUse()
-	if err := cmp.Or(err1, err2); err != nil {
+	pool, err := s.store.PoolInUse()
+	if err != nil {
 		return devicefile.Settings{}, err
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
@@ -394,8 +396,14 @@ func (s *Service) fileNotes(settings devicefile.Settings, f cluster.DeviceFile, 
 // clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added, which are
 // included in the result.
 func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Prefix) (r devicefile.Routes, err error) {
-	pool, err1 := s.store.PoolInUse()
-	networks, err2 := s.store.NetworksWithoutRoutes()
+	pool, err := s.store.PoolInUse()
+	if err != nil {
+		return r, err
+	}
+	networks, err := s.store.NetworksWithoutRoutes()
+	if err != nil {
+		return r, err
+	}
 	setting := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
 	summaryText := s.store.AdminSetting(cluster.SettingBranchSummary)
 	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
@@ -412,5 +420,5 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	r.Ranges = cluster.NewRanges(r.Pool, r.Networks, branches, reserved)
 	r.Networks = append(r.Networks, summary...)
 	r.AddBranches(branches)
-	return r, cmp.Or(err1, err2)
+	return r, nil
 }

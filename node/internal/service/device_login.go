@@ -111,11 +111,13 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	if described := describeRequirement(c, r); described.Ownerless > 0 {
 		return r, api.Errorf(api.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
 	}
-	page := s.loginURL(c)
-	if page == "" {
-		err = api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
+	if err := ends.CheckExists(devices, ", or add --force"); err != nil {
+		return r, err
 	}
-	return r, cmp.Or(ends.CheckExists(devices, ", or add --force"), err)
+	if s.loginURL(c) == "" {
+		return r, api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
+	}
+	return r, nil
 }
 
 const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -76,9 +75,12 @@ func (s *Service) onPing(ctx context.Context, _ gateway.ID, k cluster.Key) (ping
 		return pingResult{}, errors.New("too many devices are being pinged")
 	}
 	engine := s.running.Load().Engine
-	d, err1 := s.store.Device(k)
-	pool, err2 := s.store.PoolInUse()
-	if err := cmp.Or(err1, err2); err != nil {
+	d, err := s.store.Device(k)
+	if err != nil {
+		return pingResult{}, err
+	}
+	pool, err := s.store.PoolInUse()
+	if err != nil {
 		return pingResult{}, err
 	}
 	from, to := pingAddresses(pool, d.Addresses)

@@ -187,9 +187,12 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 		explicit[key] = true
 		return key, nil
 	}
-	named, err1 := resolveRefs(r.Devices, latest, "removed device", hintRemoved, find)
-	except, err2 := resolveRefs(r.Except, latest, "removed device", hintRemoved, find)
-	if err := cmp.Or(err1, err2); err != nil {
+	named, err := resolveRefs(r.Devices, latest, "removed device", hintRemoved, find)
+	if err != nil {
+		return nil, err
+	}
+	except, err := resolveRefs(r.Except, latest, "removed device", hintRemoved, find)
+	if err != nil {
 		return nil, err
 	}
 	var selected, matched []cluster.RemovedDevice

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"crypto/hmac"
 	"errors"
@@ -144,7 +143,10 @@ func (s *Service) readmit(
 // no use left, and its creator must still be an administrator.
 func (s *Service) checkStatelessKey(id cluster.GrantID, d cluster.KnownDevice) error {
 	g, err := s.store.Grant(cluster.GrantEnrolKey, id)
-	if err := cmp.Or(err, d.CheckEnrolKey(g)); err != nil || d.UsedEnrolKey {
+	if err != nil {
+		return err
+	}
+	if err := d.CheckEnrolKey(g); err != nil || d.UsedEnrolKey {
 		return err
 	}
 	role, err := s.cfg.Access.CheckEnrolKey(g)

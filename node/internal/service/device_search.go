@@ -53,10 +53,13 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if q.State+q.Gateway+q.Site+q.Seen+q.NotSeen != "" || order == "gateway" {
 		connected = s.cfg.SessionStats.Connected()
 	}
-	inState, err1 := s.stateFilter(ctx, q.State, v, connected)
+	inState, err := s.stateFilter(ctx, q.State, v, connected)
+	if err != nil {
+		return nil, v, err
+	}
 	atGateway := s.gatewayFilter(q, v, connected)
-	wasSeen, err2 := s.seenFilter(q, connected)
-	if err := cmp.Or(err1, err2); err != nil {
+	wasSeen, err := s.seenFilter(q, connected)
+	if err != nil {
 		return nil, v, err
 	}
 	for _, d := range s.store.Devices() {

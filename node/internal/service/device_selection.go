@@ -34,9 +34,11 @@ func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([
 			return d.Key, deviceError(ref, err)
 		})
 	}
-	named, err1 := resolve(sel.Devices)
-	except, err2 := resolve(sel.Except)
-	err := cmp.Or(err1, err2)
+	named, err := resolve(sel.Devices)
+	if err != nil {
+		return nil, err
+	}
+	except, err := resolve(sel.Except)
 	if err != nil {
 		return nil, err
 	}
@@ -212,25 +214,36 @@ func parseDevices(_ context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
 // CheckFiles implements [api.CheckFiles].
 func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected, error) {
 	devices, err := s.selectDevices(ctx, c.DeviceSelection)
-	if err == nil {
-		err = s.checkAhead(ctx, "change", devices...)
+	if err != nil {
+		return api.Affected{}, err
 	}
-	if err == nil && c.Rekey && len(devices) > 1 {
-		err = checkCallerStays(ctx, devices, "leave that device out, and rekey it separately")
+	if err := s.checkAhead(ctx, "change", devices...); err != nil {
+		return api.Affected{}, err
 	}
-	if err == nil && c.PublicKey != "" {
-		var key cluster.Key
-		if key, err = s.parseDeviceKey(c.PublicKey); err == nil {
-			_, err = s.store.RekeyDeviceWithFile(cluster.WithDryRun(ctx), devices[0].Key, key, nil, cluster.DeviceFile{})
-			err = deviceError(devices[0].Name, err)
+	if c.Rekey && len(devices) > 1 {
+		if err := checkCallerStays(ctx, devices, "leave that device out, and rekey it separately"); err != nil {
+			return api.Affected{}, err
 		}
 	}
-	for i := 0; err == nil && i < len(devices); i++ {
-		d := devices[i]
-		_, err = s.planFile(d.Key, d.Key, c.File, d.Networks)
-		err = cmp.Or(deviceError(d.Name, err), ctx.Err())
+	if c.PublicKey != "" {
+		key, err := s.parseDeviceKey(c.PublicKey)
+		if err != nil {
+			return api.Affected{}, err
+		}
+		_, err = s.store.RekeyDeviceWithFile(cluster.WithDryRun(ctx), devices[0].Key, key, nil, cluster.DeviceFile{})
+		if err != nil {
+			return api.Affected{}, deviceError(devices[0].Name, err)
+		}
 	}
-	return s.affected(devices, true), cmp.Or(err, s.store.Refusal())
+	for _, d := range devices {
+		if _, err := s.planFile(d.Key, d.Key, c.File, d.Networks); err != nil {
+			return api.Affected{}, deviceError(d.Name, err)
+		}
+		if err := ctx.Err(); err != nil {
+			return api.Affected{}, err
+		}
+	}
+	return s.affected(devices, true), s.store.Refusal()
 }
 
 // ShowDeviceFacets implements [api.ShowDeviceFacets].

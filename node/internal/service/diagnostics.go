@@ -138,15 +138,15 @@ func (s *Service) lastEvents(ctx context.Context) ([]api.HistoryEvent, error) {
 // lastAlerts returns the alerts that are firing or were resolved in the last day, with the changed alert rules, the receivers
 // and the silences.
 func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
-	alerts, err1 := s.ListAlerts(ctx, api.AlertQuery{All: true})
-	rules, err2 := s.ListAlertRules(ctx)
-	receivers, err3 := s.ListReceivers(ctx)
-	silences, err4 := s.ListSilences(ctx)
+	alerts, alertsErr := s.ListAlerts(ctx, api.AlertQuery{All: true})
+	rules, rulesErr := s.ListAlertRules(ctx)
+	receivers, receiversErr := s.ListReceivers(ctx)
+	silences, silencesErr := s.ListSilences(ctx)
 	return map[string]any{
 		"alerts":    slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool { return a.Resolved != nil && s.cfg.Now().Sub(*a.Resolved) > day }),
 		"rules":     slices.DeleteFunc(rules, func(r api.AlertRule) bool { return !r.Changed }),
 		"receivers": receivers, "silences": silences,
-	}, cmp.Or(err1, err2, err3, err4)
+	}, errors.Join(alertsErr, rulesErr, receiversErr, silencesErr)
 }
 
 func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {

@@ -43,7 +43,9 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	if want.Top > 0 && q.Device == nil {
 		var unread error
 		out.Busiest, unread = s.busiestDevices(ctx, want, q)
-		err = cmp.Or(err, unread)
+		if err == nil {
+			err = unread
+		}
 	}
 	if err != nil {
 		out.Warning = "part of the history cannot be read at this gateway; try another gateway: " + err.Error()

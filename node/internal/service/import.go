@@ -455,8 +455,11 @@ func (s *Service) checkNoNAT() []api.Check {
 	if errors.Is(err, cluster.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {
 		return nil
 	}
-	pool, err2 := s.store.PoolInUse()
-	if err = cmp.Or(err, err2); err != nil {
+	if err != nil {
+		return problem.Failed("routes", err)
+	}
+	pool, err := s.store.PoolInUse()
+	if err != nil {
 		return problem.Failed("routes", err)
 	}
 	_, plane := s.running.Load().Host()

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"net"
 	"net/netip"
@@ -18,10 +17,13 @@ import (
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	d := rules.PlannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
 	origin, err := s.pageOrigin(ctx)
-	if err == nil {
-		err = cmp.Or(deviceError(i.Device, cluster.CheckDeviceName(i.Device)), s.checkAhead(ctx, "add", d))
-	}
 	if err != nil {
+		return api.Link{}, err
+	}
+	if err := cluster.CheckDeviceName(i.Device); err != nil {
+		return api.Link{}, deviceError(i.Device, err)
+	}
+	if err := s.checkAhead(ctx, "add", d); err != nil {
 		return api.Link{}, err
 	}
 	policy, err := s.store.LoginPolicy()

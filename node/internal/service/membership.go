@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -145,8 +144,13 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
 	}
-	if err := cmp.Or(s.store.Refusal(), s.refuseIfCopied()); err != nil && !isCopy {
-		return out, err
+	if !isCopy {
+		if err := s.store.Refusal(); err != nil {
+			return out, err
+		}
+		if err := s.refuseIfCopied(); err != nil {
+			return out, err
+		}
 	}
 	if !s.resetting.TryLock() {
 		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -75,11 +74,15 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	for _, v := range s.cfg.Virtual.All() {
 		m.Virtual[v.Addr.String()] = v.Holder == s.self
 	}
-	var err1, err2 error
 	m.Store = s.storeMetrics()
-	m.Peers, err1 = s.peerMetrics(r, m.Sessions.Losses)
-	m.Networks, err2 = s.describeNetworks(r)
-	return m, cmp.Or(err1, err2)
+	var err error
+	if m.Peers, err = s.peerMetrics(r, m.Sessions.Losses); err != nil {
+		return nil, err
+	}
+	if m.Networks, err = s.describeNetworks(r); err != nil {
+		return nil, err
+	}
+	return m, nil
 }
 
 func (s *Service) storeMetrics() metrics.Store {

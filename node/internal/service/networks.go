@@ -25,17 +25,23 @@ func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
 // ShowNetwork implements [api.ShowNetwork].
 func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
 	all, err := s.ListNetworks(ctx)
+	if err != nil {
+		return api.Network{}, err
+	}
 	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
 		return all[i], nil
 	}
-	return api.Network{}, cmp.Or(err, networkError(name, cluster.ErrNotFound))
+	return api.Network{}, networkError(name, cluster.ErrNotFound)
 }
 
 // AddNetwork implements [api.AddNetwork].
 func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
 	gateways := s.store.Gateways()
 	n, err := parseNetwork(want, gateways)
-	if err = cmp.Or(err, checkModes(n, gateways)); err == nil {
+	if err == nil {
+		err = checkModes(n, gateways)
+	}
+	if err == nil {
 		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
 	}
 	if err != nil {

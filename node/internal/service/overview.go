@@ -40,10 +40,16 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	}
 	names := s.store.GatewayNames()
 	absent := s.absentGateways(living)
-	conflicts, err1 := s.indexConflicts(ctx)
-	devices, err2 := s.deviceNeeds(ctx, living)
-	in, err3 := s.infrastructure(r)
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	conflicts, err := s.indexConflicts(ctx)
+	if err != nil {
+		return o, err
+	}
+	devices, err := s.deviceNeeds(ctx, living)
+	if err != nil {
+		return o, err
+	}
+	in, err := s.infrastructure(r)
+	if err != nil {
 		return o, err
 	}
 	name := func(n gateway.ID) string { return gatewayName(n, names) }

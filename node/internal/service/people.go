@@ -15,9 +15,12 @@ import (
 
 // ListPeople implements [api.ListPeople].
 func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
-	people, err1 := s.cfg.Access.People()
-	owned, err2 := s.cfg.Access.OwnedResources()
-	if err := cmp.Or(err1, err2); err != nil {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return nil, err
+	}
+	owned, err := s.cfg.Access.OwnedResources()
+	if err != nil {
 		return nil, err
 	}
 	namesakes := map[string]cluster.People{} // avoids a search through all people for each selector
@@ -57,9 +60,12 @@ func (s *Service) describePerson(people cluster.People, p cluster.Person, device
 
 // ShowPerson implements [api.ShowPerson].
 func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDetails, err error) {
-	people, err1 := s.cfg.Access.People()
-	c, err2 := s.rules()
-	if err := cmp.Or(err1, err2); err != nil {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return out, err
+	}
+	c, err := s.rules()
+	if err != nil {
 		return out, err
 	}
 	p, err := rules.PersonByRef(people, ref)

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -125,7 +124,10 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 		return api.Policy{}, api.Errorf(api.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
 	}
 	if !want.Force {
-		if err := cmp.Or(checkPreferred(p, members), s.checkTagged(tag)); err != nil {
+		if err := checkPreferred(p, members); err != nil {
+			return api.Policy{}, err
+		}
+		if err := s.checkTagged(tag); err != nil {
 			return api.Policy{}, err
 		}
 	}

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -26,10 +25,13 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 	if rules.IsUnlimited(r.Role) {
 		return nil, nil
 	}
-	c, err1 := s.rules()
+	c, err := s.rules()
+	if err != nil {
+		return nil, err
+	}
 	text := s.store.AdminSetting(cluster.SettingTagRoles)
-	isNamed, err2 := s.store.NamedByRules()
-	if err := cmp.Or(err1, err2); err != nil {
+	isNamed, err := s.store.NamedByRules()
+	if err != nil {
 		return nil, err
 	}
 	tagRoles, err := cluster.ParseTagRoles(text)

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -52,9 +51,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 		return out, err
 	}
 	p := rules.Plan{Ends: s.ruleEnds(c), AnyTag: want.Force, Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)}}
-	err = cmp.Or(p.SetDefaults(want.Defaults), p.Add(want.Add), p.Remove(want.Remove),
-		p.SetDisabled(want.Enable, false), p.SetDisabled(want.Disable, true), p.CheckLimits())
-	if err != nil {
+	if err := p.AddChange(want); err != nil {
 		return out, err
 	}
 	if err := s.checkExpectations(ctx, want.Force, p.Simulate); err != nil {
@@ -165,7 +162,10 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	t.To = s.withGatewayAddress(t.To)
 	ends := s.ruleEnds(c)
 	from, to, err := ends.OfFlow(t.From, t.To)
-	if err = cmp.Or(err, ends.CheckExists(from, "")); err != nil {
+	if err != nil {
+		return v, err
+	}
+	if err := ends.CheckExists(from, ""); err != nil {
 		return v, err
 	}
 	if state, differs := c.WithDevices(ends.Named...); differs { // no rule names the added devices, so the verdicts stay the same

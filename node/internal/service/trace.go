@@ -114,11 +114,14 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
 		}
 	}
-	var errs [2]error
-	t.files, errs[0] = s.fileSettings()
-	t.rules, errs[1] = s.rules()
+	if t.files, err = s.fileSettings(); err != nil {
+		return nil, err
+	}
+	if t.rules, err = s.rules(); err != nil {
+		return nil, err
+	}
 	t.names = s.store.GatewayNames()
-	return t, cmp.Or(errs[:]...)
+	return t, nil
 }
 
 func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice, err error) {

@@ -100,7 +100,10 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	defer s.demoting.Unlock()
 	err := s.doOnce(ctx, func(ctx context.Context) error {
 		if c.Role != nil && *c.Role != api.RoleAdmin {
-			if err := cmp.Or(access.CheckRole(*c.Role), s.checkNotLastAdmin(ctx, name)); err != nil {
+			if err := access.CheckRole(*c.Role); err != nil {
+				return err
+			}
+			if err := s.checkNotLastAdmin(ctx, name); err != nil {
 				return err
 			}
 		}

@@ -1,7 +1,6 @@
 package session
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -107,7 +106,10 @@ func (m *Manager) resolve(ctx context.Context, endpoint string) (all []netip.Add
 	host, port, _ := net.SplitHostPort(endpoint) // the store has checked it
 	addrs, err := m.cfg.Resolve(ctx, "ip", host)
 	if len(addrs) == 0 {
-		return nil, cmp.Or(err, errors.New("no address"))
+		if err == nil {
+			err = errors.New("no address")
+		}
+		return nil, err
 	}
 	for _, a := range addrs {
 		at, err := netip.ParseAddrPort(net.JoinHostPort(a.Unmap().String(), port))

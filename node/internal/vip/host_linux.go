@@ -1,7 +1,6 @@
 package vip
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -44,7 +43,7 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 	h, s := systemHost{card.Name, addr}, &systemSegment{name: card.Name, addr: addr, source: source}
 	conn, err := s.open(card)
 	if err == nil {
-		err = cmp.Or(conn.Close(), h.Remove())
+		err = errors.Join(conn.Close(), h.Remove())
 	}
 	if errors.Is(err, os.ErrPermission) {
 		return Link{}, api.Hintf("run as root, or with CAP_NET_ADMIN and CAP_NET_RAW", "no permission to hold virtual address %s", addr)

@@ -14,7 +14,6 @@
 package vip
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -345,10 +344,14 @@ func (k *Keeper) perform(a *address, do actions) {
 		}
 	}
 	if do.announce {
-		err = cmp.Or(err, a.link.Send(Announcement))
+		if failure := a.link.Send(Announcement); err == nil {
+			err = failure
+		}
 	}
 	if do.probe {
-		err = cmp.Or(err, a.link.Send(Probe))
+		if failure := a.link.Send(Probe); err == nil {
+			err = failure
+		}
 	}
 	if err != nil { // the address expires by itself, and frames are repeated
 		k.cfg.Log.Debug("cannot update or announce a virtual address", "address", a.addr, "err", err)
@@ -372,8 +375,12 @@ func (k *Keeper) report(a *address, held bool) {
 func (a *address) diagnose(now time.Time) *api.Error {
 	switch e, hook := &a.election, a.hookFailure.Load(); {
 	case a.carrier != nil || a.refusal != nil:
+		cause := a.carrier
+		if cause == nil {
+			cause = a.refusal
+		}
 		return api.Hintf("see `ip address show "+a.link.Interface+"`; the gateway keeps trying",
-			"cannot hold virtual address %s on %s: %w", a.addr, a.link.Interface, cmp.Or(a.carrier, a.refusal))
+			"cannot hold virtual address %s on %s: %w", a.addr, a.link.Interface, cause)
 	case hook != nil:
 		return api.Hintf("run the command of --virtual-address-hook by hand, followed by "+a.addr.String()+" "+a.link.Interface,
 			"the hook for virtual address %s failed: %w", a.addr, hook.err)

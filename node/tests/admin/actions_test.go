@@ -126,7 +126,13 @@ func TestEncryptedBackup(t *testing.T) {
 		if err := a.EncryptedBackup(ctx, api.Passphrase{}, &made); !nodetest.Refused(err, "passphrase is empty") || made.Len() > 0 {
 			f.T.Errorf("without a passphrase: %v", err)
 		}
-		if err := cmp.Or(a.EncryptedBackup(ctx, api.Passphrase{Passphrase: "right"}, &made), a.Backup(ctx, &plain), other.Backup(ctx, &foreign)); err != nil {
+		if err := a.EncryptedBackup(ctx, api.Passphrase{Passphrase: "right"}, &made); err != nil {
+			f.T.Fatal(err)
+		}
+		if err := a.Backup(ctx, &plain); err != nil {
+			f.T.Fatal(err)
+		}
+		if err := other.Backup(ctx, &foreign); err != nil {
 			f.T.Fatal(err)
 		}
 		quick := nodetest.Must(agefile.PassphraseRecipient("right"))

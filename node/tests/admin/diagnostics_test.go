@@ -3,7 +3,6 @@ package admin
 import (
 	"archive/zip"
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/hex"
@@ -231,7 +230,10 @@ func (p *planted) misuse(g *nodetest.Gateway) {
 		_, err5 := g.ChangeSettings(ctx, map[string]string{"dns": secret})
 		_, err6 := g.RestoreEncrypted(ctx, api.EncryptedRestore{File: []byte("no backup"), Passphrase: secret})
 		for _, err := range []error{err, err2, err3, err4, err5, err6} {
-			log.Error("request", "err", cmp.Or(err, errors.New("accepted")))
+			if err == nil {
+				err = errors.New("accepted")
+			}
+			log.Error("request", "err", err)
 		}
 		log.Warn("careless", "value", secret, "user", secret, "url", "https://hooks.test/"+hex.EncodeToString([]byte(secret)))
 		if slices.Contains(p.typed, kind) || (kind == "hook" && g != p.Gateways[0]) {

@@ -28,7 +28,6 @@ package datadir
 
 import (
 	"bytes"
-	"cmp"
 	"crypto/ecdh"
 	"crypto/ed25519"
 	"crypto/hkdf"
@@ -118,12 +117,18 @@ func (c contents) loss() (l Loss) {
 // needs no lock.
 func Check(path string) (Loss, gateway.ID, error) {
 	// Read in the reverse order of creation, so that another process's first start does not look like a loss.
-	files, err1 := os.ReadDir(filepath.Join(path, StoreDir))
-	id, err2 := readID(path)
-	c := contents{store: len(files) > 0 || (err1 != nil && !errors.Is(err1, fs.ErrNotExist)), state: exists(filepath.Join(path, stateFile))}
 	s, err := readState(path)
-	if err := cmp.Or(err, err2); err != nil {
+	if err != nil {
 		return 0, gateway.ID{}, err
+	}
+	id, err := readID(path)
+	if err != nil {
+		return 0, gateway.ID{}, err
+	}
+	files, err := os.ReadDir(filepath.Join(path, StoreDir))
+	c := contents{
+		store: len(files) > 0 || (err != nil && !errors.Is(err, fs.ErrNotExist)),
+		state: exists(filepath.Join(path, stateFile)),
 	}
 	c.member = !s.Member.IsZero() && s.Reset == nil
 	c.key = !id.IsZero() && (!c.member || id == s.Member)

@@ -3,6 +3,7 @@ package replication
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -61,10 +62,13 @@ func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) (err er
 		}
 		if p.Behind > 0 {
 			d, failed := m.lackedBy(l.digest)
-			p.Lacks, err = d.describe(names), cmp.Or(err, failed)
+			p.Lacks = d.describe(names)
+			if err == nil {
+				err = failed
+			}
 		}
 	}
-	return cmp.Or(g.Wait(), err)
+	return errors.Join(err, g.Wait())
 }
 
 func (d differences) describe(names map[gateway.ID]string) *api.SyncObjects {

@@ -83,7 +83,10 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL 
 				continue
 			}
 		}
-		err := cmp.Or(checkReceiver(r.NewReceiver), checkKeptSecret(old.NewReceiver, r.NewReceiver, w))
+		err := checkReceiver(r.NewReceiver)
+		if err == nil {
+			err = checkKeptSecret(old.NewReceiver, r.NewReceiver, w)
+		}
 		if err == nil && r.URL != old.URL {
 			err = checkURL(r.URL)
 		}

@@ -97,7 +97,9 @@ func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *ala
 		tasks.Go(func() {
 			var err error
 			for _, msg := range all {
-				err = cmp.Or(err, m.send(ctx, r, msg))
+				if failure := m.send(ctx, r, msg); err == nil {
+					err = failure
+				}
 			}
 			if err == nil || ctx.Err() == nil {
 				m.onSent(r, o, all[0].Alerts, heard, err)

@@ -67,7 +67,10 @@ func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 	}
 	r.To = *cmp.Or(c.To, &r.To)
 	r.Categories = slices.Compact(slices.Sorted(slices.Values(*cmp.Or(c.Categories, &r.Categories))))
-	return r, cmp.Or(checkReceiver(r.NewReceiver), checkKeptSecrets(was, c))
+	if err := checkReceiver(r.NewReceiver); err != nil {
+		return r, err
+	}
+	return r, checkKeptSecrets(was, c)
 }
 
 // checkKeptSecrets returns an error if a change could send a stored secret to somebody else. Another path on the same host may
@@ -280,7 +283,10 @@ func checkReceiver(r api.NewReceiver) error {
 			return err
 		}
 	}
-	return cmp.Or(oneOf("severity", cmp.Or(r.Severity, warning), api.Severities, "use warning or critical"), notify.Check(r))
+	if err := oneOf("severity", cmp.Or(r.Severity, warning), api.Severities, "use warning or critical"); err != nil {
+		return err
+	}
+	return notify.Check(r)
 }
 
 // AddReceiver implements [api.AddReceiver].
@@ -374,13 +380,17 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
 	}
 	if n.Rule != "" {
-		err = checkRule(n.Rule)
+		if err := checkRule(n.Rule); err != nil {
+			return x, err
+		}
 	}
 	if n.Category != "" {
-		err = cmp.Or(err, checkCategory(n.Category))
+		if err := checkCategory(n.Category); err != nil {
+			return x, err
+		}
 	}
-	if is := s.rules.named(n.Rule).Category; err == nil && n.Rule != "" && n.Category != "" && is != n.Category {
-		err = api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
+	if is := s.rules.named(n.Rule).Category; n.Rule != "" && n.Category != "" && is != n.Category {
+		return x, api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
 		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: printable.Line(n.Comment, 200),
@@ -391,10 +401,11 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		}
 	}
 	if n.Gateway != x.Gateway && n.Gateway != x.GatewayID {
-		err = cmp.Or(err, notFound("gateway", n.Gateway, slices.Sorted(maps.Values(s.members)), "`gatemesh gateway list` lists them"))
+		names := slices.Sorted(maps.Values(s.members))
+		return x, notFound("gateway", n.Gateway, names, "`gatemesh gateway list` lists them")
 	}
 	x.ID = digest(x.Rule, x.Category, x.GatewayID)[:8]
-	return x, err
+	return x, nil
 }
 
 // RemoveSilence implements [api.RemoveSilence].

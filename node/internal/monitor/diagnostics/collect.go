@@ -347,7 +347,10 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 		}
 		taken[strings.ToLower(g.Name)] = true
 		files, err := decodeReport(r.report)
-		if err := cmp.Or(r.err, err); err != nil {
+		if r.err != nil {
+			err = r.err
+		}
+		if err != nil {
 			g.Problem = err.Error()
 		}
 		for _, f := range files {
@@ -362,7 +365,10 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 		a.Gateways = append(a.Gateways, g)
 	}
 	readme := fmt.Sprintf("Diagnostics of a gatemesh cluster, made %s. All times in logs are UTC.\n\n%s", a.Made.Format(time.RFC3339), a.Listing())
-	if err := cmp.Or(add("README.txt", readme), z.Close()); err != nil {
+	if err := add("README.txt", readme); err != nil {
+		return a, fmt.Errorf("write archive: %w", err)
+	}
+	if err := z.Close(); err != nil {
 		return a, fmt.Errorf("write archive: %w", err)
 	}
 	a.Zip = b.Bytes()

@@ -1,7 +1,6 @@
 package flowlog
 
 import (
-	"cmp"
 	"errors"
 	"io/fs"
 	"os"
@@ -89,7 +88,10 @@ func appendFile(path string, b []byte, flag int) error {
 		return err
 	}
 	n, err := file.Write(b)
-	if err = cmp.Or(err, file.Close()); err == nil {
+	if closeErr := file.Close(); err == nil {
+		err = closeErr
+	}
+	if err == nil {
 		return nil
 	}
 	if info, failure := os.Stat(path); failure == nil && info.Size() == int64(n) {
@@ -160,7 +162,9 @@ func (f *files) prune(oldest time.Time, limit int64) error {
 				f.segmentsSize += info.Size()
 			}
 		}
-		err = cmp.Or(err, ignoreMissing(failure))
+		if err == nil {
+			err = ignoreMissing(failure)
+		}
 	}
 	return err
 }

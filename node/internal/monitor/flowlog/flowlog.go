@@ -364,10 +364,16 @@ func (l *Log) write(final []Record, journal []byte, rewrite bool, now time.Time)
 	}
 	if l.files.size() > l.settings.Bytes || now.Sub(l.pruned).Abs() >= prunePeriod {
 		l.pruned = now
-		err = cmp.Or(err, l.files.prune(l.cfg.EarliestNow().Add(-l.settings.MaxAge), l.settings.Bytes))
+		oldest := l.cfg.EarliestNow().Add(-l.settings.MaxAge)
+		if failure := l.files.prune(oldest, l.settings.Bytes); err == nil {
+			err = failure
+		}
 	}
 	l.size.Store(l.files.size())
-	l.report(cmp.Or(err, unjournaled))
+	if err == nil {
+		err = unjournaled
+	}
+	l.report(err)
 }
 
 // store writes final records, or counts them as dropped.

@@ -114,7 +114,9 @@ func (l *Log) Search(ctx context.Context, q Query) (a Answer, err error) {
 		if s.begun.Add(segmentSpan).UnixMilli() < max(q.Since, found.last.Start) { // no flow in it is late enough
 			break
 		}
-		unread = cmp.Or(unread, ignoreMissing(l.searchSegment(s.path, &q, &found))) // it may have been pruned
+		if err := l.searchSegment(s.path, &q, &found); unread == nil {
+			unread = ignoreMissing(err) // the segment may have been pruned
+		}
 	}
 	l.forgetPruned(segments)
 	a.Frames = framesOf(found.trim())

@@ -1,7 +1,6 @@
 package history
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -282,7 +281,10 @@ func (a *archive) read(s series, gateway gateway.ID, first, last day) (rows []da
 	ids := a.within(gateway, first, last)
 	a.mu.RUnlock()
 	for _, id := range ids {
-		err = cmp.Or(err, a.scanDay(id, []series{s}, func(_ series, r dayRow) { rows = append(rows, r) }))
+		failure := a.scanDay(id, []series{s}, func(_ series, r dayRow) { rows = append(rows, r) })
+		if err == nil {
+			err = failure
+		}
 	}
 	return rows, err
 }

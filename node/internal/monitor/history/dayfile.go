@@ -112,16 +112,24 @@ func (b *dayFile) row(s series) (r row, err error) {
 	}
 	i, found := sort.Find(among, func(i int) int {
 		at, _, e := b.entry(i)
-		err = cmp.Or(err, e)
+		if err == nil {
+			err = e
+		}
 		return cmp.Compare(s, at)
 	})
 	if err != nil || !found {
 		return row{}, err
 	}
 	_, begin, err := b.entry(i - 1)
-	_, end, err2 := b.entry(i)
-	if err != nil || err2 != nil || end <= begin || end-begin > maxRow || end > b.Size {
-		return row{}, cmp.Or(err, err2, errMalformed)
+	if err != nil {
+		return row{}, err
+	}
+	_, end, err := b.entry(i)
+	if err != nil {
+		return row{}, err
+	}
+	if end <= begin || end-begin > maxRow || end > b.Size {
+		return row{}, errMalformed
 	}
 	encoded := make([]byte, end-begin)
 	if _, err := b.file.ReadAt(encoded, begin); err != nil {

@@ -53,17 +53,17 @@ func (h *History) Read(q Query) (Answer, error) {
 		return h.Read(q)
 	}
 	var traffic, connected []dayRow
-	var err2 error
+	var unread error
 	if q.Device != nil {
 		var keys []series
-		traffic, keys, err2 = h.readDevice(*q.Device, first)
+		traffic, keys, unread = h.readDevice(*q.Device, first)
 		a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool { return e.Device != 0 && !slices.Contains(keys, series(e.Device)) })
 		a.Sessions = joinSessions(traffic, a.Events)
 		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool { return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until) })
 		a.Events = append(concerning(a.Events, a.Sessions), joinEvents(traffic)...)
 		slices.SortStableFunc(a.Events, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
 	} else {
-		connected, err2 = h.archive.read(connectedSeries, q.Gateway, first, last)
+		connected, unread = h.archive.read(connectedSeries, q.Gateway, first, last)
 		traffic = gateways
 	}
 	if !q.Gateway.IsZero() {
@@ -76,7 +76,10 @@ func (h *History) Read(q Query) (Answer, error) {
 		return max(e.Time, e.Until) < q.Since.UnixMilli() || e.Time > q.Until.UnixMilli()
 	})
 	a.Traffic, a.Shares = sumIntervals(q, traffic, connected)
-	if err = cmp.Or(err, err2); err != nil {
+	if err == nil {
+		err = unread
+	}
+	if err != nil {
 		h.copies.damaged.Store(true)
 	}
 	return a, err
@@ -95,7 +98,10 @@ func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, keys []se
 				}
 			}
 		}
-		rows, err = append(rows, more...), cmp.Or(err, e)
+		rows = append(rows, more...)
+		if err == nil {
+			err = e
+		}
 	}
 	return rows, keys, err
 }

@@ -104,7 +104,9 @@ func (a *archive) scan(ctx context.Context, q Query, wanted []series, f func(ser
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		err = cmp.Or(err, a.scanDay(id, wanted, f))
+		if failure := a.scanDay(id, wanted, f); err == nil {
+			err = failure
+		}
 	}
 	return err
 }
@@ -125,7 +127,9 @@ func (a *archive) scanDay(id dayFileID, wanted []series, f func(series, dayRow))
 			}
 			r, e := stored.row(s)
 			f(s, dayRow{id, stored.intervals, recent.merge(r)})
-			err = cmp.Or(err, e)
+			if err == nil {
+				err = e
+			}
 		}
 		return err
 	}
@@ -146,5 +150,9 @@ func (a *archive) scanDay(id dayFileID, wanted []series, f func(series, dayRow))
 			return readErr
 		}
 	}
-	return cmp.Or(readErr, each(source{intervals: fineIntervals, row: func(series) (row, error) { return row{}, nil }}))
+	err := each(source{intervals: fineIntervals, row: func(series) (row, error) { return row{}, nil }})
+	if readErr != nil {
+		return readErr
+	}
+	return err
 }

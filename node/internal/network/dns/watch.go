@@ -2,7 +2,6 @@ package dns
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"net/netip"
@@ -180,7 +179,10 @@ func (s *Server) onForward(ctx context.Context, _ gateway.ID, query []byte) ([]b
 	}
 	m, err := v.forwarder.forward(ctx, netip.IPv4Unspecified(), r.question()) // other gateways share one quota
 	if m == nil {
-		return nil, cmp.Or(err, errNoAnswer)
+		if err == nil {
+			err = errNoAnswer
+		}
+		return nil, err
 	}
 	m = m.Copy()
 	m.Compress = true

@@ -31,7 +31,10 @@ func (d Dialer) DialContext(ctx context.Context, network, address string) (net.C
 	if !isProxy(address) {
 		dialer.Control = func(_, resolved string, _ syscall.RawConn) error {
 			to, err := netip.ParseAddrPort(resolved)
-			return cmp.Or(err, d.check(to.Addr()))
+			if err != nil {
+				return err
+			}
+			return d.check(to.Addr())
 		}
 	}
 	return dialer.DialContext(ctx, network, address)

@@ -2,7 +2,6 @@ package probe
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -171,7 +170,10 @@ func (p *Prober) probeLoop(ctx context.Context, t target, running *probe) {
 		}
 		p.mu.Lock()
 		was, is := running.History, running.History.after(rules, err == nil, began)
-		running.History, running.Err = is, cmp.Or(err, running.Err)
+		running.History = is
+		if err != nil {
+			running.Err = err
+		}
 		p.mu.Unlock()
 		if t.network == "" {
 			p.cfg.OnUplink()

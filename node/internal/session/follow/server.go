@@ -4,7 +4,6 @@
 package follow
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -291,7 +290,9 @@ func (s *Server) update(engine Engine) (err error) {
 		others, err = s.refresh()
 	}
 	for _, c := range unread {
-		err = cmp.Or(err, s.read(c, engine))
+		if failure := s.read(c, engine); err == nil {
+			err = failure
+		}
 	}
 	for _, c := range others {
 		if unread[c.key] == nil && c.device != nil { // no lock needed: only this goroutine writes c.device and c.file
@@ -309,7 +310,9 @@ func (s *Server) refresh() ([]*client, error) {
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	err = cmp.Or(err, poolErr)
+	if err == nil {
+		err = poolErr
+	}
 	if poolErr == nil {
 		s.pool = pool.All()
 	}

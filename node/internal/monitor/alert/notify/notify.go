@@ -55,7 +55,10 @@ func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	if err == nil {
 		return nil
 	}
-	return explain(cmp.Or(ctx.Err(), err), r, u)
+	if ctx.Err() != nil {
+		err = ctx.Err()
+	}
+	return explain(err, r, u)
 }
 
 // dial returns a connection that is closed when ctx ends. This is needed because go-mail honours the context only while

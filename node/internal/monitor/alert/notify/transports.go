@@ -2,7 +2,6 @@ package notify
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -77,7 +76,10 @@ func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
 		id = "resolved." + m.Alerts[0].ID + "." + id
 	}
 	msg.SetMessageIDWithValue(id)
-	return msg, cmp.Or(msg.From(r.From), msg.To(r.To...))
+	if err := msg.From(r.From); err != nil {
+		return msg, err
+	}
+	return msg, msg.To(r.To...)
 }
 
 func explainMail(err error) error {
@@ -116,7 +118,10 @@ func (s Sender) SendSyslog(ctx context.Context, r api.NewReceiver, lines []strin
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	if err := s.syslog(ctx, r, u, lines...); err != nil {
-		return explain(cmp.Or(ctx.Err(), err), r, u)
+		if ctx.Err() != nil {
+			err = ctx.Err()
+		}
+		return explain(err, r, u)
 	}
 	return nil
 }
