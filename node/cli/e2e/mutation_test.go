@@ -45,7 +45,7 @@ var mutations = []mutation{
 	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
-	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.Stopping:", "case false:"),
+	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.stopping():", "case false:"),
 	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(owner gateway.ID) bool {\n", "func (p *partition) holdsBack(owner gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
 	inFailover("a refused session stays paused", "transfer.go", "c.emit(Unpause(d.key))\n", ""),
 	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),

@@ -276,14 +276,11 @@ func (m *Manager) takeJobs() (jobs []func(context.Context)) {
 
 // world returns the state around the core.
 func (m *Manager) world() core.World {
-	own := core.Own{
-		Sessions: m.engine.Count(), Full: m.Has(full), Silenced: m.cfg.Silenced(),
-		Starting: m.Has(Starting), Unready: m.Has(unready &^ Isolated), Faulty: m.Has(UplinkDown | HostBroken | Outdated),
-		Draining: m.Has(Draining), Evacuating: m.Has(evacuating), Stopping: m.Has(Stopping), Closing: m.Has(closing),
-	}
+	own := m.conditions.load().own()
+	own.Sessions, own.Silenced = m.engine.Count(), m.cfg.Silenced()
 	own.Capacity, own.Standby = m.cfg.Offer()
 	own.Address, own.Source = m.publicAddress()
-	own.Relievable = own.Evacuating && m.cfg.Virtual.Relievable()
+	own.Relievable = own.Evacuates() && m.cfg.Virtual.Relievable()
 	return core.World{Wall: m.store.Now(), Own: own, Peers: m.peers.View(), Virtual: m.cfg.Virtual.All(), Settings: m.settings.Load()}
 }
 

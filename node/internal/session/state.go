@@ -34,6 +34,31 @@ const (
 	closing    = Stopping | DataplaneLost                                                           // the gateway cannot even stay on as a proxy
 )
 
+// own returns the part of the core's view of this gateway that follows from the conditions. It ignores Isolated, which the core
+// decides itself.
+func (c Condition) own() core.Own {
+	own := core.Own{Starting: c&Starting != 0, Full: c&full != 0}
+	switch {
+	case c&(UplinkDown|HostBroken|Outdated) != 0:
+		own.Health = core.Faulty
+	case c&(unready&^(Starting|Isolated)) != 0:
+		own.Health = core.Unready
+	}
+	switch {
+	case c&Draining != 0:
+		own.Duty = core.Draining
+	case c&evacuating != 0:
+		own.Duty = core.Evacuating
+	}
+	switch {
+	case c&Stopping != 0:
+		own.Lifecycle = core.Stopping
+	case c&DataplaneLost != 0:
+		own.Lifecycle = core.DataplaneLost
+	}
+	return own
+}
+
 // State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other members
 // refuse the gateway.
 //
@@ -141,7 +166,9 @@ func (m *Manager) SilencedChanged() {
 // conditions is a set of Condition.
 type conditions struct{ bits atomic.Uint32 }
 
-func (s *conditions) has(c Condition) bool { return Condition(s.bits.Load())&c != 0 }
+func (s *conditions) load() Condition { return Condition(s.bits.Load()) }
+
+func (s *conditions) has(c Condition) bool { return s.load()&c != 0 }
 
 func (s *conditions) set(c Condition, on bool) (changed bool) {
 	if on {

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/internal/session/core"
 )
 
 func TestState(t *testing.T) {
@@ -86,5 +87,27 @@ func TestAnnouncements(t *testing.T) {
 	}
 	if !slices.Equal(told, want) {
 		t.Errorf("events %q, want %q", told, want)
+	}
+}
+
+func TestConditionsAsTheCoreSeesThem(t *testing.T) {
+	for c, want := range map[Condition]core.Own{
+		0:                             {},
+		Isolated:                      {},
+		full:                          {Full: true},
+		Starting:                      {Starting: true},
+		Starting | HostBroken:         {Starting: true, Health: core.Faulty, Duty: core.Evacuating},
+		DataplaneDown:                 {Health: core.Unready},
+		DataplaneDown | DataplaneLost: {Health: core.Unready, Duty: core.Evacuating, Lifecycle: core.DataplaneLost},
+		Surplus:                       {Health: core.Unready, Duty: core.Evacuating},
+		Surplus | Outdated:            {Health: core.Faulty, Duty: core.Evacuating},
+		Draining:                      {Duty: core.Draining},
+		Draining | UplinkDown:         {Health: core.Faulty, Duty: core.Draining},
+		Stopping:                      {Lifecycle: core.Stopping},
+		Stopping | DataplaneLost:      {Duty: core.Evacuating, Lifecycle: core.Stopping},
+	} {
+		if got := c.own(); got != want {
+			t.Errorf("%011b: %+v, want %+v", c, got, want)
+		}
 	}
 }

@@ -281,7 +281,7 @@ func (c *Core) requestDial(initiator gateway.ID, k cluster.Key) {
 // dialMapping initiates a handshake through this gateway's NAT mapping for a device, on behalf of an arbiter.
 func (c *Core) dialMapping(k cluster.Key, arbiter gateway.ID) {
 	at, open := c.peek(k).paths.address(c.self)
-	if !open || !c.ready() || c.world.Own.Stopping {
+	if !open || !c.ready() || c.world.Own.stopping() {
 		return
 	}
 	d := c.device(k)

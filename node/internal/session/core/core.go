@@ -66,26 +66,6 @@ type World struct {
 	Settings *Settings    // not nil; a new pointer means that the settings have changed
 }
 
-// Own is the state of this gateway, as far as the Core does not decide it.
-type Own struct {
-	Sessions, Capacity int
-	Standby            bool
-	Full               bool // as in its heartbeats
-
-	Starting   bool // it does not know yet which gateway serves which device
-	Unready    bool // it is starting, or a fault keeps it from accepting devices
-	Faulty     bool // it must not decrypt the traffic of devices that it can proxy instead
-	Silenced   bool // the other members refuse it
-	Draining   bool // it accepts no devices
-	Evacuating bool // all its devices must move to other gateways
-	Relievable bool // it is evacuating, and holds a virtual address that another gateway is about to take
-	Stopping   bool // the process is exiting
-	Closing    bool // it is stopping or has lost its data plane, so it cannot stay on as a proxy
-
-	Address peers.AddressKind // of its public address
-	Source  netip.Addr        // its public address, if datagrams can be sent from there
-}
-
 // Core is the state of one gateway. It is not safe for concurrent use.
 type Core struct {
 	self  gateway.ID
@@ -169,10 +149,10 @@ func (c *Core) emit(e Effect) { c.out = append(c.out, e) }
 func (c *Core) stamp() uint64 { return uint64(c.world.Wall.UnixMilli()) << 16 }
 
 // ready reports whether this gateway is able to serve devices. It ignores capacity and draining.
-func (c *Core) ready() bool { return !c.world.Own.Unready && !c.partition.muted }
+func (c *Core) ready() bool { return c.world.Own.ready() && !c.partition.muted }
 
 // takes reports whether this gateway accepts devices.
-func (c *Core) takes() bool { return c.ready() && !c.world.Own.Draining }
+func (c *Core) takes() bool { return c.ready() && c.world.Own.Duty != Draining }
 
 // review reacts to the changes of the World since the last review.
 func (c *Core) review() {
@@ -202,7 +182,7 @@ func (c *Core) review() {
 	if w.Own.Standby != was.own.Standby {
 		c.moves.demoted = w.Own.Standby
 	}
-	if (w.Own.Standby && !was.own.Standby) || (w.Own.Evacuating && !was.own.Evacuating) {
+	if (w.Own.Standby && !was.own.Standby) || (w.Own.Evacuates() && !was.own.Evacuates()) {
 		c.planRound(0)
 	}
 }

@@ -241,7 +241,7 @@ func (c *Core) stillSilent(d *device) bool {
 	row, owned := c.table.Owner(d.key)
 	return owned && d.phase.tries() && (row.Owner == c.self || !c.lives(row.Owner)) &&
 		row.Handshake.Equal(d.dial.before.Handshake) && c.world.Wall.Sub(row.Handshake) < sessionLife &&
-		!c.heardWithin(d.key, responseWait) && !c.underWay(d) && !c.world.Own.Stopping
+		!c.heardWithin(d.key, responseWait) && !c.underWay(d) && !c.world.Own.stopping()
 }
 
 // dialUnserved sends one initiation to a device, unless a gateway serves the device or is about to.

@@ -110,7 +110,7 @@ func (c *Core) planFailover(dead gateway.ID) {
 	rows := slices.DeleteFunc(c.table.OwnedBy(dead), func(row placement.Session) bool { return answered[row.Device] })
 	c.log.Info("taking over", "from", dead, "devices", len(rows)+len(answered))
 	alive := c.failoverCandidates()
-	if c.world.Own.Evacuating && len(alive) > 1 {
+	if c.world.Own.Evacuates() && len(alive) > 1 {
 		alive = alive[1:] // omit this gateway, as the others do
 	}
 	for _, row := range rows {

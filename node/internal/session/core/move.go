@@ -59,7 +59,7 @@ func (d *device) allowTransfer() {
 
 // mustKeep reports whether a device must not be transferred yet, because no successor reached it last time.
 func (c *Core) mustKeep(d *device) bool {
-	return d.move != nil && !c.world.Own.Stopping && c.now.Before(d.move.keepUntil)
+	return d.move != nil && !c.world.Own.stopping() && c.now.Before(d.move.keepUntil)
 }
 
 // attempted reports whether a device has lately been given to a gateway, and has not stayed there.
@@ -81,7 +81,7 @@ func (c *Core) unsettle(d *device, within time.Duration) {
 // onArrival checks whether a device that this gateway has begun to serve must move on.
 func (c *Core) onArrival(d *device) {
 	c.checkPreferred(d)
-	if c.world.Own.Evacuating {
+	if c.world.Own.Evacuates() {
 		c.planRound(0)
 	} else if c.world.Own.Standby {
 		c.planRound(roundPause)
@@ -114,7 +114,7 @@ type round struct {
 func (c *Core) wantedOwner(d *device, own placement.Session, r *round) (Successor, Reason) {
 	switch {
 	case c.mustKeep(d):
-	case c.world.Own.Evacuating:
+	case c.world.Own.Evacuates():
 		return c.bestOf(d, own, r.linked), Evacuation
 	case c.mustLeaveProxy(own) || c.mustJoinEntry(own):
 		return c.bestOf(d, own, r.linked), LeavesProxy
@@ -195,7 +195,7 @@ func (c *Core) moveRound(balanced map[*device]Successor) {
 		}
 	}
 	r := c.newRound(balanced)
-	if own.Evacuating || len(r.standby) > 0 {
+	if own.Evacuates() || len(r.standby) > 0 {
 		devices = c.all
 	}
 	for _, d := range devices {
@@ -218,7 +218,7 @@ func (c *Core) endRound() {
 	switch own := &c.world.Own; {
 	case c.moves.again:
 		c.planRound(0)
-	case (own.Evacuating || own.Standby) && slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
+	case (own.Evacuates() || own.Standby) && slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
 		c.planRound(roundPause)
 	case len(c.moves.unsettled.devices) > 0:
 		c.planRound(rebalanceInterval)
@@ -247,7 +247,7 @@ func (c *Core) awaitsRelief() bool {
 // gateway. If so, it suspends the device's transfers for keepUnreachable.
 func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) bool {
 	follows := (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
-	if follows || c.entryOf(own) != c.self || c.canProxy(to) || c.world.Own.Stopping {
+	if follows || c.entryOf(own) != c.self || c.canProxy(to) || c.world.Own.stopping() {
 		return false
 	}
 	d.moving().keepUntil = c.now.Add(keepUnreachable)

@@ -114,7 +114,7 @@ func (c *Core) drop(d *device, why Reason, other gateway.ID) {
 // reclaim claims a device that another gateway has had, and replaces all its keys by a handshake. A stopping gateway has no time
 // for that, and resumes instead.
 func (c *Core) reclaim(d *device, why Reason, other gateway.ID) {
-	if c.world.Own.Stopping {
+	if c.world.Own.stopping() {
 		c.resume(d, why, other)
 	} else if own, ok := c.claimAgain(d, why, other); ok {
 		c.handshake(d, why, c.routeTo(own, false))
@@ -310,12 +310,12 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 func (c *Core) onStillHeard(d *device) {
 	own := &c.world.Own
 	switch {
-	case d.phase == Passive && !own.Stopping:
+	case d.phase == Passive && !own.stopping():
 		c.reclaim(d, StillHeard, gateway.ID{})
 	case d.phase != Transferred:
-	case c.becomesProxy(d) && own.Faulty: // without keys it only proxies, and never decrypts
+	case c.becomesProxy(d) && own.Health == Faulty: // without keys it only proxies, and never decrypts
 		c.drop(d, OnlyProxy, d.move.to)
-	case c.becomesProxy(d) || own.Stopping || c.now.Sub(d.move.since) < successorGrace:
+	case c.becomesProxy(d) || own.stopping() || c.now.Sub(d.move.since) < successorGrace:
 		c.emit(RequestKeepalive{d.move.to, []cluster.Key{d.key}, c.read.Activity(d.key).Route})
 	default:
 		c.noteMiss(d)

@@ -358,7 +358,7 @@ func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 
 // learnProxied is the part of learnRoute for a device that was heard through a proxy, on the route of the given row.
 func (c *Core) learnProxied(d *device, row, last placement.Session, known placement.Roaming) placement.Roaming {
-	if c.world.Own.Evacuating && c.virtualOf(last).Holder == row.Proxy { // the address moved first; the device did not fail to roam
+	if c.world.Own.Evacuates() && c.virtualOf(last).Holder == row.Proxy { // the address moved first; the device did not fail to roam
 		return known
 	}
 	if !c.maySendDirectly(c.self, row) { // the direct path is not tried

@@ -153,7 +153,7 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 // gateway will take over its address.
 func (c *Core) losesEntry(row placement.Session) bool {
 	entry := c.entryOf(row)
-	if g := c.world.Peers.Of(entry); (entry == c.self && !c.world.Own.Closing) || (g.Alive() && !g.Report.Stopping) {
+	if g := c.world.Peers.Of(entry); (entry == c.self && c.world.Own.Lifecycle == Running) || (g.Alive() && !g.Report.Stopping) {
 		return false
 	}
 	return len(c.virtualOf(row).Next) == 0

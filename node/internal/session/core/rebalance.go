@@ -83,7 +83,7 @@ func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
 // evening is false, and the moves lead to the devices' exits.
 func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, exact bool) (moves []placement.Transfer, evening bool) {
 	settings, own := c.world.Settings, &c.world.Own
-	if !settings.Rebalance || len(targets) == 0 || own.Evacuating || own.Silenced || !c.ready() {
+	if !settings.Rebalance || len(targets) == 0 || own.Evacuates() || own.Silenced || !c.ready() {
 		return nil, false
 	}
 	if c.partition.inMinority { // the other side may serve these devices by now, and a transfer would take them away

@@ -218,7 +218,7 @@ func (d *simDevice) receiverOf(to netip.Addr) *host {
 func (s *sim) checkHealth() {
 	s.schedule(time.Second, nil, s.checkHealth)
 	s.healthy = slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool {
-		return !h.runs() || h.deaf || h.noDevices || h.process.own.Unready || h.process.own.Draining
+		return !h.runs() || h.deaf || h.noDevices || !h.process.own.ready() || h.process.own.Duty == Draining
 	})
 	if g := s.holder; g != nil && s.now.Sub(g.held) > 2*time.Second {
 		s.holder, s.unheld = nil, s.now

@@ -83,7 +83,7 @@ func (s *sim) start(h *host) {
 	s.runs++
 	g := &simGateway{
 		sim: s, host: h, incarnation: s.runs, table: placement.NewTable(h.id, s.runs, discard), lastBeat: s.now,
-		own:   Own{Capacity: s.capacity, Standby: h.standby, Starting: true, Unready: true},
+		own:   Own{Capacity: s.capacity, Standby: h.standby, Starting: true},
 		links: make([]simLink, len(s.hosts)), devices: make([]engineDevice, len(s.devices)), forwarding: make([]forwarding, len(s.devices)),
 	}
 	g.virtual = vip.New(vip.Config{Self: h.id, StatusChanged: func() { g.notify(Changed{}) }})
@@ -110,7 +110,7 @@ func (s *sim) start(h *host) {
 
 func (g *simGateway) becomeReady() {
 	if g.own.Starting {
-		g.own.Starting, g.own.Unready = false, false
+		g.own.Starting = false
 		g.step(Changed{})
 		g.step(Started{g.savedRoutes()})
 	}
@@ -145,13 +145,13 @@ func (g *simGateway) wall() time.Time {
 }
 
 func (g *simGateway) fenced() bool { return g.partition.Isolated || !g.now.Before(g.lease) }
-func (g *simGateway) ready() bool  { return !g.own.Unready && !g.partition.Isolated }
+func (g *simGateway) ready() bool  { return g.own.ready() && !g.partition.Isolated }
 
 // step does what session.Manager.step does.
 func (g *simGateway) step(in Input) (answer Answer) {
 	var toDecrypt []Decrypt
 	for inputs := []Input{in}; len(inputs) > 0; inputs = inputs[1:] {
-		g.own.Sessions, g.own.Relievable = g.count(), g.own.Evacuating && g.virtual.Relievable()
+		g.own.Sessions, g.own.Relievable = g.count(), g.own.Evacuates() && g.virtual.Relievable()
 		g.effects = g.core.Step(g.now, World{g.wall(), g.own, g.view, g.virtual.All(), g.settings}, inputs[0], g.effects[:0])
 		g.afterStep(g, inputs[0], g.effects)
 		for _, e := range g.effects {
@@ -389,7 +389,7 @@ func (g *simGateway) onDatagram(from gateway.ID, in Misrouted) {
 // importAll returns the devices whose sessions this gateway has imported. An export may be nil.
 func (g *simGateway) importAll(keys []cluster.Key, exports []*export) (taken []cluster.Key) {
 	for i, k := range keys {
-		if exports[i] != nil && g.ready() && !g.own.Draining && g.importSession(g.deviceOf(k), exports[i]) {
+		if exports[i] != nil && g.ready() && g.own.Duty != Draining && g.importSession(g.deviceOf(k), exports[i]) {
 			taken = append(taken, k)
 		}
 	}
@@ -419,7 +419,7 @@ func (g *simGateway) transfer(e Transfer) (skipped NotExported) {
 			skipped = append(skipped, s.Device)
 		}
 	}
-	closing := g.own.Closing
+	closing := g.own.Lifecycle != Running
 	g.call(g.gateway(e.To.Node), func(p *simGateway) {
 		if closing {
 			p.view = p.view.After(p.now, peers.Stopping{ID: g.id})
@@ -472,14 +472,17 @@ func (g *simGateway) learnRevocation(d *simDevice) {
 
 // drain sets or clears the conditions of a drain.
 func (g *simGateway) drain(on bool) {
-	g.own.Draining, g.own.Evacuating = on, on
+	g.own.Duty = Serving
+	if on {
+		g.own.Duty = Draining
+	}
 	g.step(Changed{})
 	g.elect()
 }
 
 // stop is session.Manager.Shutdown.
 func (g *simGateway) stop() {
-	g.own.Stopping, g.own.Closing = true, true
+	g.own.Lifecycle = Stopping
 	g.drain(true)
 	var poll func()
 	deadline := g.now.Add(5 * time.Second)

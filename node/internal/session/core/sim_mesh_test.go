@@ -175,7 +175,7 @@ func (g *simGateway) sendReport() {
 	was := g.report
 	r := peers.Report{
 		Load:    peers.Load{Sessions: g.count(), Capacity: g.own.Capacity, Standby: g.own.Standby}.Following(was.Load),
-		Serving: g.ready(), Draining: g.own.Draining, Stopping: g.own.Closing, Full: g.count() >= g.own.Capacity,
+		Serving: g.ready(), Draining: g.own.Duty == Draining, Stopping: g.own.Lifecycle != Running, Full: g.count() >= g.own.Capacity,
 		Incarnation: g.incarnation, Port: wireGuardPort, Clock: int64(g.skew), Rx: was.Rx,
 	}
 	_, r.Overflow = g.core.ForHeartbeat()
@@ -409,7 +409,7 @@ func (g *simGateway) priority(needed bool) vip.Priority {
 	switch {
 	case g.own.Starting || (g.partition.Isolated && !needed):
 		return vip.Unfit
-	case g.own.Evacuating:
+	case g.own.Evacuates():
 		return vip.Leaving
 	case g.own.Standby:
 		return vip.Standby

@@ -372,7 +372,7 @@ func (s *sim) heal(h *host) {
 		h.noMesh[other.n], h.noWireGuard[other.n], other.noMesh[h.n], other.noWireGuard[h.n] = false, false, false, false
 	}
 	g := h.process
-	if g == nil || g.own.Stopping {
+	if g == nil || g.own.stopping() {
 		s.start(h)
 		return
 	}
@@ -380,7 +380,7 @@ func (s *sim) heal(h *host) {
 	for _, run := range g.waiting {
 		g.later(0, run)
 	}
-	if g.waiting = nil; g.own.Draining {
+	if g.waiting = nil; g.own.Duty == Draining {
 		g.drain(false)
 	}
 }

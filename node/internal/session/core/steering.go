@@ -155,7 +155,7 @@ func (c *Core) canServe(k cluster.Key) bool {
 		return false
 	}
 	own := &c.world.Own
-	return c.rowOf(k).Owner == c.self || (own.Sessions < own.Capacity && !own.Draining)
+	return c.rowOf(k).Owner == c.self || (own.Sessions < own.Capacity && own.Duty != Draining)
 }
 
 // startPending counts an unconfirmed handshake toward this gateway's load.

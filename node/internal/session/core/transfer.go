@@ -62,7 +62,7 @@ func (c *Core) nextBatch(p *peer) {
 	t, own := p.transfer, &c.world.Own
 	n := min(len(t.waiting), transferSize)
 	if t.batch, t.waiting = t.waiting[:n], t.waiting[n:]; n > 0 {
-		undone := (t.batch[0].why == Evacuation && !own.Evacuating) || (t.batch[0].why == LeavesStandby && !own.Standby)
+		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) || (t.batch[0].why == LeavesStandby && !own.Standby)
 		if !undone {
 			e := CopyFlows{To: t.to}
 			for _, d := range t.batch {
@@ -81,7 +81,7 @@ func (c *Core) nextBatch(p *peer) {
 // transferBatch stops sending to the devices of a batch, and offers their sessions to the successor.
 func (c *Core) transferBatch(p *peer) {
 	t := p.transfer
-	e := Transfer{To: t.to, Spread: !c.world.Own.Evacuating && !c.moves.demoted}
+	e := Transfer{To: t.to, Spread: !c.world.Own.Evacuates() && !c.moves.demoted}
 	for _, d := range t.batch {
 		d.standby.redirect(t.to)
 		if !d.phase.sends() {
@@ -196,7 +196,7 @@ func (c *Core) onKeepaliveRequest(in KeepaliveRequest) {
 
 // takeBackFrom takes back the devices that were just transferred to a gateway that has gone down.
 func (c *Core) takeBackFrom(dead gateway.ID) {
-	passOn := c.world.Own.Evacuating && len(LinkedSuccessors(c.world.Peers)) > 0 // the next successor gets the devices
+	passOn := c.world.Own.Evacuates() && len(LinkedSuccessors(c.world.Peers)) > 0 // the next successor gets the devices
 	for _, d := range c.all {
 		switch {
 		case d.phase != Transferred || d.move.to != dead:
@@ -214,7 +214,7 @@ func (c *Core) noteMiss(d *device) {
 	m, own := d.move, c.own(d)
 	m.missed = append(m.missed, m.to)
 	next := func(s Successor) bool { return c.reaches(s.Node, own) && !slices.Contains(m.missed, s.Node) }
-	if !c.world.Own.Evacuating || !slices.ContainsFunc(Successors(c.world.Peers), next) {
+	if !c.world.Own.Evacuates() || !slices.ContainsFunc(Successors(c.world.Peers), next) {
 		m.missed, m.keepUntil = nil, c.now.Add(keepUnreachable)
 	}
 }
@@ -226,6 +226,6 @@ func (c *Core) becomesProxy(d *device) bool {
 	untried := func(n gateway.ID) bool {
 		return n != d.move.to && c.peerTakes(n) && !slices.Contains(d.move.missed, n) && c.maySendDirectly(n, row)
 	}
-	triesOthers := c.world.Own.Evacuating || c.world.Own.Standby
+	triesOthers := c.world.Own.Evacuates() || c.world.Own.Standby
 	return row.Proxy == c.self && (!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(d.paths.gateways(), untried))
 }
