@@ -37,7 +37,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -45,7 +44,6 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/api/rpc"
 )
 
 // Kinds of runs.
@@ -54,7 +52,6 @@ const (
 	Traffic  = "traffic"
 	Failover = "failover"
 	Drain    = "drain"
-	Writes   = "config"
 )
 
 // Limits of a [Config].
@@ -67,13 +64,13 @@ const (
 // Config describes a run. The caller must keep it within the limits. Fields that the run's Kind does not use may be zero.
 type Config struct {
 	Kind    string
-	Devices int           // for Writes: the number of writers, each with one device
+	Devices int
 	Timeout time.Duration // how long to wait for a device that gets no reply
 	File    api.FileOptions
 	Ping    netip.Addr // IPv4 address to ping; zero means the first address of the pool, which belongs to the gateways
 
 	Window   time.Duration // Connect: all devices start their handshake within this time
-	Duration time.Duration // Traffic and Writes
+	Duration time.Duration // Traffic
 	Rate     float64       // Traffic: total bits per second of all devices, counted inside the tunnel
 	Size     int           // Traffic: packet size in bytes
 	Interval time.Duration // Failover and Drain: time between a device's pings; 0 means the shortest safe value
@@ -101,8 +98,6 @@ type run struct {
 
 	ids    []string // public keys of the devices that the run has tried to add
 	unsure bool     // the last request to add devices got no response
-
-	full atomic.Pointer[error] // set once a gateway's disk is nearly full
 
 	mu     sync.Mutex // guards the fields below
 	events []event
@@ -170,10 +165,8 @@ func (r *run) measure(ctx context.Context, workload func(context.Context) error)
 		err = errors.Join(err, g.Wait())
 		r.fleet.close()
 	}()
-	if r.Kind != Writes { // this can fail, so do it before adding devices
-		if err := r.fleet.open(r.Devices, r.cluster.own != nil); err != nil {
-			return err
-		}
+	if err := r.fleet.open(r.Devices, r.cluster.own != nil); err != nil { // this can fail, so do it before adding devices
+		return err
 	}
 	files, err := r.enrol(ctx)
 	if err != nil {
@@ -181,9 +174,6 @@ func (r *run) measure(ctx context.Context, workload func(context.Context) error)
 	}
 	if r.Kind != demoKind { // the demo shows the gateways itself
 		g.Go(func() error { r.watch(background); return nil })
-	}
-	if r.Kind == Writes {
-		return workload(ctx)
 	}
 	r.Progress.show(func() string { return "preparing the devices" })
 	if err := r.fleet.configure(ctx, files, r.Ping); err != nil {
@@ -198,8 +188,6 @@ func (r *run) measure(ctx context.Context, workload func(context.Context) error)
 // workload runs the measurement for r.Kind.
 func (r *run) workload(ctx context.Context) error {
 	switch r.Kind {
-	case Writes:
-		return r.writes(ctx)
 	case Connect:
 		return r.connect(ctx)
 	case Traffic:
@@ -281,8 +269,6 @@ func Describe(cfg Config, c *Cluster) string {
 	case Drain:
 		step("drain %s, then undo the drain", targetText(cfg.Target))
 		step("move that gateway's real devices too, which ends their open connections")
-	case Writes:
-		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
 	step("remove the added devices; the history and the audit log keep their records")
 	return b.String()
@@ -299,17 +285,6 @@ func targetText(name string) string {
 func (r *run) check(ctx context.Context) (err error) {
 	if r.members, err = r.api.gateways(ctx); err != nil {
 		return err
-	}
-	if r.Kind == Writes {
-		if err := checkDisks(r.members); err != nil {
-			return err
-		}
-		// A Writes run reads the sync status. Check now that this is allowed, because some roles may change devices but not read the
-		// sync status.
-		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
-			_, err := api.SyncStatus.Call(ctx, s, "", nil)
-			return err
-		})
 	}
 	if !r.Ping.IsValid() {
 		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
@@ -331,16 +306,6 @@ func (r *run) checkNotOnlyServer(target string) error {
 		return nil
 	}
 	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
-}
-
-// checkDisks returns an error if a gateway refuses changes because its disk is nearly full.
-func checkDisks(gateways []api.Gateway) error {
-	for _, g := range gateways {
-		if g.State == api.Alive && g.ReadOnly {
-			return api.Hintf("free disk space there first", "the disk of gateway %s is nearly full", g.Name)
-		}
-	}
-	return nil
 }
 
 func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }

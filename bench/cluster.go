@@ -196,9 +196,6 @@ func (r *run) watch(ctx context.Context) {
 			r.note("the cluster answers again")
 		}
 		answers = err == nil
-		if full := checkDisks(gateways); full != nil {
-			r.full.Store(&full)
-		}
 		for _, g := range gateways {
 			was := states[g.ID]
 			switch states[g.ID] = g.State; {

@@ -45,7 +45,9 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 		})
 	}
 	handle("GET /v1/status", func(*http.Request, api.DeviceBatch) any { return api.Status{Gateway: "gwa", Pool: "10.0.0.0/8"} })
-	handle("GET /v1/gateways", func(*http.Request, api.DeviceBatch) any { return []api.Gateway{} })
+	handle("GET /v1/gateways", func(*http.Request, api.DeviceBatch) any {
+		return []api.Gateway{{Name: "gwa", State: api.Alive, Serving: true, Capacity: MaxDevices}}
+	})
 	handle("GET /v1/sync", func(*http.Request, api.DeviceBatch) any { return api.Sync{} })
 	handle("GET /v1/devices", func(*http.Request, api.DeviceBatch) any { return slices.Collect(maps.Values(g.devices)) })
 	handle("POST /v1/batch/plan", func(_ *http.Request, b api.DeviceBatch) any {
@@ -96,7 +98,7 @@ func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left 
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = Run(ctx, c, Config{Kind: Writes, Devices: devices, Command: "gatemesh", Progress: NewProgress(io.Discard, 0)})
+	_, err = Run(ctx, c, Config{Kind: Connect, Devices: devices, Command: "gatemesh", Progress: NewProgress(io.Discard, 0)})
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.Collect(maps.Keys(g.devices)), err

@@ -186,10 +186,10 @@ const (
 
 // histogram counts durations in constant space. The zero value is empty. It is safe for concurrent use.
 type histogram struct {
-	mu            sync.Mutex
-	counts        [buckets]int
-	count         int
-	sum, min, max time.Duration
+	mu       sync.Mutex
+	counts   [buckets]int
+	count    int
+	min, max time.Duration
 }
 
 func bucketOf(d time.Duration) int {
@@ -217,7 +217,7 @@ func (h *histogram) add(d time.Duration) {
 		h.min = d
 	}
 	h.counts[bucketOf(d)]++
-	h.count, h.sum, h.max = h.count+1, h.sum+d, max(h.max, d)
+	h.count, h.max = h.count+1, max(h.max, d)
 }
 
 // quantile returns the q-quantile. It overestimates by at most 1 % or one microsecond.

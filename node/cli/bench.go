@@ -24,7 +24,7 @@ const benchGateway = "own-gateway"
 
 func benchCommand() *cli.Command {
 	kind := func(name, usage, description string, flags ...cli.Flag) *cli.Command {
-		return &cli.Command{Name: name, Usage: usage, Description: description, Flags: slices.Concat(flags, benchFlags(name)), Action: benchRun}
+		return &cli.Command{Name: name, Usage: usage, Description: description, Flags: slices.Concat(flags, benchFlags()), Action: benchRun}
 	}
 	return &cli.Command{
 		Name: "bench", Usage: "measure a cluster with many WireGuard devices",
@@ -45,9 +45,6 @@ func benchCommand() *cli.Command {
 				outageFlags()...),
 			kind(bench.Drain, "measure packet loss when a gateway is drained",
 				"It drains a gateway while all devices ping, and undoes that afterwards.", outageFlags()...),
-			kind(bench.Writes, "measure changes per second and replication delay",
-				"It changes the notes of devices: sequentially for half of the time, then with all writers in parallel.",
-				&cli.IntFlag{Name: "writers", Value: 128, Usage: "`N` concurrent requests"}, spanFlag("duration", "10s", "length of the run")),
 			{
 				Name: "clean", Usage: "remove the devices left behind by a killed benchmark", ArgsUsage: "RUN", Action: withArg(benchClean),
 				Description: "RUN is the name that the run printed, such as bench-abcdef. The names of the run's devices begin with it.",
@@ -205,17 +202,11 @@ func benchClean(c *cli.Context, run string) error {
 	return err
 }
 
-const (
-	maxBenchGateways = 16
-	maxBenchWriters  = 1024
-)
+const maxBenchGateways = 16
 
-// Limits for a running cluster, where each change leaves an audit record and real devices share the gateways.
-const (
-	maxRunningWriters = 256
-	maxRunningWrites  = time.Minute
-	maxRunningPings   = 50_000 // pings per second; does not apply to the traffic benchmark
-)
+// maxRunningPings limits the pings per second in a running cluster, where real devices share the gateways. It does not apply to
+// the traffic benchmark.
+const maxRunningPings = 50_000
 
 func devicesFlag(n int) cli.Flag {
 	return &cli.IntFlag{Name: "devices", Value: n, Usage: "`N` WireGuard devices, each with a UDP port of its own"}
@@ -234,20 +225,18 @@ func outageFlags() []cli.Flag {
 }
 
 // benchFlags returns the flags that the benchmarks share.
-func benchFlags(kind string) (flags []cli.Flag) {
-	if kind != bench.Writes {
-		flags = []cli.Flag{
-			spanFlag("timeout", "30s", "how long a device waits for a reply before it gives up"),
-			&cli.BoolFlag{Name: "no-backup-gateways", Usage: "configure no backup gateways, which saves up to three handshakes per device"},
-			&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "the public address of the queried gateway"},
-			&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping", DefaultText: "the gateways' tunnel address, the first of the pool"},
-		}
-	}
-	return append(flags,
+func benchFlags() []cli.Flag {
+	return []cli.Flag{
+		spanFlag("timeout", "30s", "how long a device waits for a reply before it gives up"),
+		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "configure no backup gateways, which saves up to three handshakes per device"},
+		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "the public address of the queried gateway"},
+		&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping", DefaultText: "the gateways' tunnel address, the first of the pool"},
 		&cli.IntFlag{Name: "gateways", Value: 3, Usage: "`N` number of temporary gateways"},
 		&cli.BoolFlag{Name: "running", Usage: "use the cluster of this machine's gateway instead, as --socket and --server do"},
 		&cli.BoolFlag{Name: "yes", Usage: "confirm putting load on a running cluster"},
-		&cli.StringFlag{Name: "report", Usage: "`FILE` write the result to this file, as a web page"}, jsonFlag)
+		&cli.StringFlag{Name: "report", Usage: "`FILE` write the result to this file, as a web page"},
+		jsonFlag,
+	}
 }
 
 // benchConfig reads the flags of a run.
@@ -266,7 +255,6 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 		min, max int
 	}{
 		{"devices", &cfg.Devices, 1, bench.MaxDevices},
-		{"writers", &cfg.Devices, 1, maxBenchWriters},
 		{"size", &cfg.Size, bench.MinSize, bench.MaxSize},
 		{"gateways", new(int), fewest, maxBenchGateways},
 	} {
@@ -303,8 +291,6 @@ func checkRunning(c *cli.Context, cfg bench.Config) error {
 	switch {
 	case c.Bool("running") && isRemote(c):
 		return usagef("--running is for this machine's gateway, but --server or GATEMESH_SERVER names another; use only one")
-	case cfg.Kind == bench.Writes && (cfg.Devices > maxRunningWriters || cfg.Duration > maxRunningWrites):
-		return usagef("on a running cluster use at most --writers %d and --duration %.0fs", maxRunningWriters, maxRunningWrites.Seconds())
 	case cfg.Interval > 0 && float64(cfg.Devices)/cfg.Interval.Seconds() > maxRunningPings:
 		return usagef("--devices and --interval result in more than %d pings a second, the limit for a running cluster", maxRunningPings)
 	}
