@@ -326,6 +326,7 @@ func (c *chaos) complaints() (all []string) {
 // writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
 // when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
 // explains each alert, a long death has an alert, every alert is resolved, and doctor finds nothing in the end.
+// After each fault one device restarts, is disabled for a while, is replaced, or roams.
 // Masqueraded connections survive when gateways are briefly away. In a run of ten minutes or more, the resources of the one gateway
 // that is never restarted must level off after the first third.
 func TestLabChaos(t *testing.T) {
@@ -353,6 +354,7 @@ func TestLabChaos(t *testing.T) {
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))
 		longest := max(its, others, behindRouters)
 		silences[f.name], all = append(silences[f.name], longest), append(all, longest)
+		c.churn()
 		resources.sample(t, c.survivor)
 	}
 	c.writes.verify(c.chaos)

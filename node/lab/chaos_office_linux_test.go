@@ -18,7 +18,7 @@ import (
 
 const officeExits = 2
 
-// office adds to chaos a server behind two exits, clients behind routers, a rule that flips, and a webhook.
+// office adds to chaos a server behind two exits, clients behind routers, a rule that flips, a device that comes and goes, and a webhook.
 type office struct {
 	*chaos
 	server netip.Addr
@@ -26,6 +26,9 @@ type office struct {
 	direct []*officeClient // on the internet; they are the devices of chaos
 	remote []*officeClient // behind routers
 	guests []*officeClient // may reach the server only while guestRule exists
+
+	visitor *officeClient // comes and goes; see churn
+	churned int           // changes of the visitor so far
 
 	worker      *labtest.Client // holds connections to peer open during each fault
 	pinsAt      []string        // see workerGateways
@@ -67,6 +70,7 @@ func newOffice(t *testing.T) *office {
 	for _, name := range []string{"guest1", "guest2"} {
 		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter).Node, "guest"))
 	}
+	o.visitor = o.addClient("visitor", o.lab.Home("visitor", labtest.NoRouter).Node, "staff")
 	o.worker, o.workerFile = o.lab.Client("worker", labtest.Config{}), filepath.Join(t.TempDir(), "worker.conf")
 	o.loadWorker("device", "add", "worker", "--tag", "staff")
 	o.worker.Up()
@@ -120,7 +124,7 @@ func (o *office) renewFiles(all bool) {
 	clients := o.remote
 	if all {
 		o.checkDenied() // the guests' pings start again
-		clients = slices.Concat(o.direct, o.remote, o.guests)
+		clients = slices.Concat(o.direct, o.remote, o.guests, []*officeClient{o.visitor})
 		o.loadWorker("device", "file", "worker", "--from", o.workerFile)
 	}
 	for _, c := range clients {

@@ -268,3 +268,12 @@ func ourCPU() time.Duration {
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
+
+// forgedAt returns the packets that failed authentication at a gateway.
+func forgedAt(g *labtest.Gateway) uint64 {
+	var status labtest.StatusInfo
+	if err := g.TryJSON(&status, "status"); err != nil || status.AuthFailures == nil {
+		return 0
+	}
+	return *status.AuthFailures
+}

@@ -27,7 +27,6 @@ import (
 var (
 	full   = flag.Bool("lab.full", false, "run the long forms of the lab tests")
 	steady = flag.Duration("lab.steady", 0, "let the tests of false deaths and false warnings run so long, under load")
-	soak   = flag.Duration("lab.soak", 0, "let the soak test run so long, with two hundred devices")
 )
 
 // SkipUnlessLong is like [testenv.SkipUnlessLong], with two exceptions. It never skips the tests listed in the parameter except, or
@@ -49,9 +48,6 @@ func Full() bool { return *full }
 
 // Steady returns the value of -lab.steady: the minimum running time of the tests under load.
 func Steady() time.Duration { return *steady }
-
-// Soak returns the value of -lab.soak: the running time of the soak test, or 0 if that test is not to run.
-func Soak() time.Duration { return *soak }
 
 // Networks of a lab, to be combined.
 const (
