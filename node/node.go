@@ -379,8 +379,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.onClose("vpn", engine.Close)
 
 	replicas := replication.New(replication.Config{
-		Self: n.self, Store: n.store, Mesh: peers, Horizon: n.cfg.Horizon, Publish: n.events.Publish, Log: n.log,
-		Outdated: n.setOutdated,
+		Self: n.self, Store: n.store, Mesh: peers, Horizon: n.cfg.Horizon, Log: n.log, Outdated: n.setOutdated,
 	})
 	replicas.Attach()
 	n.paths = n.newPaths(engine, plane)

@@ -33,8 +33,8 @@ const (
 	EventDrained       = "drained"        // this gateway has moved its devices
 	EventConflict      = "conflict"       // two gateways made conflicting changes
 	EventResolved      = "resolved"       // a conflict was resolved
-	EventAlert         = "alert"          // replication to a gateway has a problem, or devices expire soon
-	EventAlertEnded    = "alert ended"    // the problem is over
+	EventAlert         = "alert"          // devices expire soon
+	EventAlertEnded    = "alert ended"    // no device expires soon any more
 	EventFiring        = "firing"         // the cluster has raised an alert
 	EventAlertResolved = "alert resolved" // an alert was resolved
 	EventMissed        = "missed"         // events were dropped: the client reads too slowly

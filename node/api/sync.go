@@ -15,7 +15,6 @@ var (
 type Sync struct {
 	Gateway string     `json:"gateway"` // name of this gateway
 	Peers   []SyncPeer `json:"peers"`   // all other members, by name
-	Alerts  []Alert    `json:"alerts"`  // oldest first; resolved alerts stay listed for a day
 	// Deletions is the number of deletions that not all members have acknowledged.
 	Deletions int `json:"deletions"`
 }
@@ -58,24 +57,6 @@ type SyncObject struct {
 	Revokes bool      `json:"revokes"`          // the change may take access away
 	Gateway string    `json:"gateway"`          // where the newest change was made
 	At      time.Time `json:"at"`               // by that gateway's clock
-}
-
-// Kinds of an [Alert].
-const (
-	AlertLag        = "lag"        // a gateway has been behind for too long
-	AlertRevocation = "revocation" // a gateway lacks a change that revokes access
-	AlertPush       = "push"       // exchanges with a gateway fail
-	AlertDivergence = "divergence" // a gateway has the same changes as this gateway, but different data
-)
-
-// Alert is a replication problem that an administrator should look at.
-type Alert struct {
-	Kind     string     `json:"kind"`
-	Gateway  string     `json:"gateway"` // the gateway concerned
-	ID       string     `json:"id"`
-	Text     string     `json:"text"`
-	Since    time.Time  `json:"since"`
-	Resolved *time.Time `json:"resolved"` // nil: not yet
 }
 
 // Resynced is the result of a comparison.

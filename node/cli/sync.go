@@ -19,7 +19,7 @@ func syncCommand() *cli.Command {
 		Name: "sync", Usage: "show whether all gateways have the latest changes",
 		Description: "BEHIND is the number of records that the listed gateway lacks. REVOCATIONS is how many of the missing changes\n" +
 			"revoke access. AHEAD is the number of changes that the listed gateway has and this gateway lacks. Below the table\n" +
-			"follow the objects that differ, up to 100 for each gateway and direction, and the alerts of the last day.",
+			"follow the objects that differ, up to 100 for each gateway and direction.",
 	}, nil, toStdout(printSync)))
 }
 
@@ -36,15 +36,7 @@ func printSync(w io.Writer, st api.Sync) error {
 	if err := printList(w, "This is the only gateway, so there is nothing to compare.", header, rows); err != nil {
 		return err
 	}
-	if err := printDifferences(w, st, now); err != nil || len(st.Alerts) == 0 {
-		return err
-	}
-	rows = rows[:0]
-	for _, a := range st.Alerts {
-		rows = append(rows, table.Row{a.Kind, dash(a.Gateway), ago(&a.Since, now), ago(a.Resolved, now), a.Text})
-	}
-	fmt.Fprintln(w)
-	return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)
+	return printDifferences(w, st, now)
 }
 
 // printDifferences prints the objects that differ, if any.

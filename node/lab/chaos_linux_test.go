@@ -304,8 +304,8 @@ func (c *chaos) evict(g *labtest.Gateway) {
 	})
 }
 
-// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid, and that
-// writes during a split may conflict.
+// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid, that
+// writes during a split may conflict, and that exchanges may have failed during a recent fault.
 func (c *chaos) complaints() (all []string) {
 	for _, g := range c.gws {
 		var checks []api.Check
@@ -314,7 +314,7 @@ func (c *chaos) complaints() (all []string) {
 			all = append(all, fmt.Sprint(g.Name, ": ", err, "\n", out))
 		}
 		for _, check := range checks {
-			if check.Result != api.OK && check.Name != "old-keys" && check.Name != "conflict" {
+			if check.Result != api.OK && !slices.Contains([]string{"old-keys", "conflict", "replication-repaired"}, check.Name) {
 				all = append(all, g.Name+": "+check.Text)
 			}
 		}

@@ -52,8 +52,9 @@ func newOffice(t *testing.T) *office {
 	g := o.gws[0]
 	o.peer, o.hook = o.lab.Host("server").ServeConnections(), newWebhook(t, o.lab, g)
 	o.server = o.peer.LAN
-	g.CLI("alert", "rule", "set", "devices-stranded", "--off") // evictions do strand the writeLog's devices, which get no new files
-	g.CLI("alert", "rule", "set", "conflict", "--off")         // the administrator writes during splits
+	g.CLI("alert", "rule", "set", "devices-stranded", "--off")     // evictions do strand the writeLog's devices, which get no new files
+	g.CLI("alert", "rule", "set", "conflict", "--off")             // the administrator writes during splits
+	g.CLI("alert", "rule", "set", "replication-repaired", "--off") // it begins after its fault has ended
 	for rule := range explanations {
 		g.CLI("alert", "rule", "set", rule, "--settle", "0s") // or an alert that has come three times would hide the next ones
 	}

@@ -360,6 +360,10 @@ var (
 		Code: "replication", Scope: Gateway, Critical: true, Category: "replication", AlertAfter: time.Minute,
 		Summary: "a connected gateway's data lags or differs",
 	})
+	ReplicationRepaired = declare(Kind{
+		Code: "replication-repaired", Scope: Gateway, Category: "replication",
+		Summary: "exchanges of changes with a gateway kept failing, and began to work again in the last 5 minutes",
+	})
 	RevocationPending = declare(Kind{
 		Code: "revocation-pending", Scope: Gateway, Category: "replication", AlertAfter: 15 * time.Minute, Follows: true,
 		Summary: "a gateway that is not connected lacks a revocation",

@@ -53,9 +53,6 @@ func TestDoctorAfterEviction(t *testing.T) {
 		c.Start()
 		t.Log(c.Failure(time.Minute))
 		noComplaints(t, a, b)
-		if n := w.Logged("replication alert resolved"); n != 2 {
-			t.Errorf("the end of the alert was logged %d times", n)
-		}
 	})
 }
 

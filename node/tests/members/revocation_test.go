@@ -171,6 +171,46 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 	}, small.use)
 }
 
+// A push that keeps failing raises a critical alert. Once the push works again, that alert gives way to a warning.
+func TestRepairedPushLeavesAWarning(t *testing.T) {
+	t.Parallel()
+	var disk fillableDisk
+	nodetest.WithLongFleet(t, "the receiver's disk is full", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a := f.T.Context(), f.Gateways[0]
+		alertsOfA := func(q api.AlertQuery) (all []string) {
+			for _, alert := range nodetest.Must(a.ListAlerts(ctx, q)) {
+				if alert.Gateway == a.Name && alert.Category == "replication" {
+					all = append(all, alert.Rule+" "+alert.Severity)
+				}
+			}
+			slices.Sort(all)
+			return all
+		}
+		waitFiring := func(want ...string) {
+			f.T.Helper()
+			for end := time.Now().Add(10 * time.Minute); !slices.Equal(alertsOfA(api.AlertQuery{}), want); time.Sleep(10 * time.Second) {
+				if time.Now().After(end) {
+					f.T.Fatalf("firing: %q, want %q", alertsOfA(api.AlertQuery{}), want)
+				}
+			}
+		}
+		disk.full.Store(true)
+		batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}} // too large to be kept in memory
+		for i := range 600 {
+			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
+		}
+		f.OK(a.AddDevices(ctx, nodetest.Must(a.PlanDevices(ctx, batch)).Batch))
+		const failed, repaired = "replication critical", "replication-repaired warning"
+		waitFiring(failed)
+		disk.full.Store(false)
+		waitFiring(repaired)
+		waitFiring()
+		if got := alertsOfA(api.AlertQuery{All: true}); !slices.Equal(got, []string{failed, repaired}) {
+			f.T.Errorf("resolved: %q", got)
+		}
+	}, disk.use)
+}
+
 // Every gateway names a gateway that lacks a revocation, and not one that lacks only harmless changes.
 func TestWhoLacksARevocation(t *testing.T) {
 	t.Parallel()
@@ -190,14 +230,20 @@ func TestWhoLacksARevocation(t *testing.T) {
 				}
 			}
 		}
+		calm := func() {
+			time.Sleep(700 * time.Millisecond)
+			if found := replicationProblems(f.T, a, b, c); found != nil {
+				f.T.Errorf("a false alarm: %+v", found)
+			}
+		}
 		for i := range 20 { // while all are connected, no stream of revocations raises an alarm
 			at := f.Gateways[i%2]
 			f.Enrol(at, "brief")
 			f.OK(at.RemoveDevice(ctx, "brief"))
-			time.Sleep(700 * time.Millisecond)
+			calm()
 		}
-		if time.Sleep(8 * time.Second); f.Logged("kind=revocation") > 0 {
-			f.T.Error("a false alarm")
+		for range 12 {
+			calm()
 		}
 		f.Net.Cut(f.Sides(c))
 		f.Enrol(a, "laptop")

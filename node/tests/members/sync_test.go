@@ -28,6 +28,18 @@ func syncOf(t *testing.T, g *nodetest.Gateway) api.Sync {
 	return s
 }
 
+// replicationProblems returns what the gateways report about each other's replicas.
+func replicationProblems(t *testing.T, gateways ...*nodetest.Gateway) (found []api.Check) {
+	for _, g := range gateways {
+		for _, p := range nodetest.Must(g.Status(t.Context())).Problems {
+			if strings.HasPrefix(p.Name, "replication") || p.Name == "revocation-pending" {
+				found = append(found, p)
+			}
+		}
+	}
+	return found
+}
+
 // inStep reports whether a gateway sees all others in sync.
 func inStep(t *testing.T, gateways ...*nodetest.Gateway) bool {
 	for _, g := range gateways {
@@ -87,17 +99,14 @@ func TestSyncStatus(t *testing.T) {
 		if got := objectsText(s.Peers[1].Lacks); got != "device phone added [] at a" || s.Peers[0].Lacks != nil {
 			t.Errorf("c lacks %q, and b %+v", got, s.Peers[0].Lacks)
 		}
-		if len(s.Alerts) != 1 || s.Alerts[0].Kind != api.AlertLag || s.Alerts[0].Gateway != "c" || s.Alerts[0].Resolved != nil {
-			t.Fatalf("alarms %+v", s.Alerts)
-		}
 		if _, err := a.Resync(ctx, "c"); err == nil {
 			t.Error("exchange with one that is away")
 		}
 		c.Reconnect()
 		w.Wait("in step again", 30*time.Second, func() bool { return inStep(t, a, b, c) })
 		time.Sleep(5 * time.Second)
-		if s := syncOf(t, a); len(s.Alerts) != 1 || s.Alerts[0].Resolved == nil {
-			t.Errorf("alarms %+v", s.Alerts)
+		if found := replicationProblems(t, a); found != nil {
+			t.Errorf("problems %+v", found)
 		}
 	})
 }
@@ -194,12 +203,8 @@ func TestDeletionsForgotten(t *testing.T) {
 		if _, err := a.ShowDevice(ctx, "d1"); err != nil {
 			t.Error(err)
 		}
-		w.Wait("each alarm was of a lag or a revocation, and is resolved", 10*time.Second, func() bool {
-			return !slices.ContainsFunc(gateways, func(g *nodetest.Gateway) bool {
-				return slices.ContainsFunc(syncOf(t, g).Alerts, func(x api.Alert) bool {
-					return (x.Kind != api.AlertLag && x.Kind != api.AlertRevocation) || x.Resolved == nil
-				})
-			})
+		w.Wait("no problem of replication is left", 10*time.Second, func() bool {
+			return replicationProblems(t, gateways...) == nil
 		})
 	})
 }

@@ -3,7 +3,6 @@ package replication
 import (
 	"bytes"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -14,7 +13,11 @@ import (
 
 const (
 	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
-	failureLimit = 3                // consecutive failed exchanges that raise an alert
+	failureLimit = 3                // consecutive failed exchanges that are reported
+
+	// repairedNotice is how long a repaired exchange is reported. It outlasts the alert about the failure, which is resolved a
+	// minute or two after the repair.
+	repairedNotice = 5 * time.Minute
 
 	// A member's digest (the summary of the changes that it has) may be 7.5 s old, because it is not sent after every
 	// change. So a revocation that is missing from the last digest is not reported at once. It is reported if a digest
@@ -41,6 +44,9 @@ type lag struct {
 	behind      bool      // the member is known to lack changes that this gateway has
 	since       time.Time // when inSync or behind last changed
 
+	broken   bool      // exchanges kept failing, and the member has not been in sync since
+	repaired time.Time // when broken was last cleared; zero: never
+
 	revocations int       // number of overdue revocations that the member lacks
 	expected    []byte    // our digest when the member began to lack a revocation; nil if it lacks none
 	expectedAt  time.Time // when expected was set
@@ -65,6 +71,12 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	}
 	if l.inSync || l.failures < l.oldFailures {
 		l.oldFailures = l.failures
+	}
+	switch {
+	case l.keepsFailing():
+		l.broken = true
+	case l.broken && l.inSync:
+		l.broken, l.repaired = false, now
 	}
 }
 
@@ -140,66 +152,41 @@ func (t *lagTable) update(
 	return out
 }
 
-// alertKind identifies a problem with another gateway's replica.
-type alertKind string
+// FindingKind says what a [Finding] is about.
+type FindingKind string
 
+// The kinds of findings.
 const (
-	alertLag        alertKind = "lag"        // the peer has been behind for too long
-	alertRevocation alertKind = "revocation" // the peer lacks a change that revokes a permission
-	alertPush       alertKind = "push"       // exchanges with the peer fail
-	alertDivergence alertKind = "divergence" // the peer has the same changes but different data
+	Lag        FindingKind = "lag"        // the peer has been behind for too long
+	Revocation FindingKind = "revocation" // the peer lacks a change that revokes a permission
+	Push       FindingKind = "push"       // exchanges with the peer fail
+	Divergence FindingKind = "divergence" // the peer has the same changes but different data
+	Repaired   FindingKind = "repaired"   // exchanges with the peer failed, and have recently brought it back in sync
 )
 
-// alert is a replication problem to report to an administrator. It stays listed for alertRetention after it is resolved.
-type alert struct {
-	kind     alertKind
-	peer     gateway.ID
-	text     string
-	since    time.Time
-	resolved time.Time // zero while the alert is active
+// Finding is something about another gateway's replica that an administrator should know.
+type Finding struct {
+	Peer gateway.ID
+	Kind FindingKind
+	Text string // calls the peer "it"
 }
 
-const (
-	maxAlerts      = 256
-	alertRetention = 24 * time.Hour // how long an alert stays listed after it is resolved
-)
-
-// alertLog holds the alerts since this process started, oldest first.
-type alertLog struct {
-	mu   sync.Mutex // guards list
-	list []alert
-}
-
-// set raises or resolves an alert. ok is false if the alert was already in that state.
-func (l *alertLog) set(kind alertKind, peer gateway.ID, active bool, text string, now time.Time) (changed alert, ok bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	i := slices.IndexFunc(l.list, func(a alert) bool { return a.kind == kind && a.peer == peer && a.resolved.IsZero() })
-	switch {
-	case active && i >= 0:
-		l.list[i].text = text
-		return alert{}, false
-	case active:
-		l.list = slices.DeleteFunc(l.list, func(a alert) bool {
-			return !a.resolved.IsZero() && (len(l.list) >= maxAlerts || now.Sub(a.resolved) > alertRetention)
-		})
-		changed = alert{kind: kind, peer: peer, text: text, since: now}
-		if len(l.list) < maxAlerts {
-			l.list = append(l.list, changed)
-		}
-		return changed, true
-	case i >= 0:
-		l.list[i].resolved = now
-		return l.list[i], true
+// findings returns what is to be reported about the peer now. ours is this gateway's digest.
+func (l *lag) findings(peer gateway.ID, ours []byte, now time.Time) (all []Finding) {
+	if l.behindTooLong(now) {
+		all = append(all, Finding{peer, Lag, "it has been behind for more than " + lagLimit.String()})
 	}
-	return alert{}, false
-}
-
-// recent returns the alerts that are active or were resolved within the last day.
-func (l *alertLog) recent(now time.Time) []alert {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(l.list), func(a alert) bool {
-		return !a.resolved.IsZero() && now.Sub(a.resolved) > alertRetention
-	})
+	if l.revocations > 0 {
+		all = append(all, Finding{peer, Revocation, l.revocationText()})
+	}
+	if l.keepsFailing() {
+		all = append(all, Finding{peer, Push, "changes cannot be exchanged with it"})
+	}
+	if l.hasDiverged(ours, now) {
+		all = append(all, Finding{peer, Divergence, "its data differs although it has received the same changes"})
+	}
+	if !l.broken && !l.repaired.IsZero() && now.Sub(l.repaired) < repairedNotice {
+		all = append(all, Finding{peer, Repaired, "changes could not be exchanged with it for a while; it is in sync again"})
+	}
+	return all
 }

@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -8,39 +9,37 @@ import (
 	"gatemesh/mesh"
 )
 
-func TestAlerts(t *testing.T) {
-	var a alertLog
-	now := time.Unix(1000, 0)
-	one, two := gateway.ID{1}, gateway.ID{2}
-	if _, changed := a.set(alertLag, one, false, "x", now); changed {
-		t.Error("an alert that was not active is resolved")
-	}
-	if _, changed := a.set(alertLag, one, true, "x", now); !changed {
-		t.Error("the first alert changes nothing")
-	}
-	if _, changed := a.set(alertLag, one, true, "y", now); changed {
-		t.Error("an active alert is raised again")
-	}
-	if _, changed := a.set(alertLag, two, true, "x", now); !changed || len(a.recent(now)) != 2 {
-		t.Error("the alert of another peer changes nothing")
-	}
-	now = now.Add(time.Minute)
-	if x, changed := a.set(alertLag, one, false, "", now); !changed || x.resolved != now || x.text != "y" {
-		t.Errorf("resolved: %+v, %v", x, changed)
-	}
-	if _, changed := a.set(alertLag, one, true, "again", now); !changed || len(a.recent(now)) != 3 {
-		t.Error("an alert cannot be raised after it was resolved")
-	}
-	if n := len(a.recent(now.Add(alertRetention + time.Second))); n != 2 {
-		t.Errorf("%d kept after a day, want those that are active", n)
-	}
-	for i := range 2 * maxAlerts {
-		peer := gateway.ID{3, byte(i), byte(i >> 8)}
-		a.set(alertPush, peer, true, "", now)
-		a.set(alertPush, peer, false, "", now)
-	}
-	if n := len(a.list); n > maxAlerts {
-		t.Errorf("%d kept", n)
+func TestRepairedPushIsReportedForAWhile(t *testing.T) {
+	ours, old, now := []byte("ours"), []byte("old"), time.Unix(1000, 0)
+	isBehind := func(d []byte) bool { return string(d) == "old" }
+	var l lag
+	for _, step := range []struct {
+		what     string
+		after    time.Duration
+		digest   []byte // nil: the peer is not linked
+		failures uint64
+		want     []FindingKind
+	}{
+		{"a few failures", 0, old, failureLimit - 1, nil},
+		{"in sync after a few failures", time.Second, ours, failureLimit - 1, nil},
+		{"many failures", time.Second, old, 2 * failureLimit, []FindingKind{Push}},
+		{"the link breaks", time.Second, nil, 0, nil},
+		{"a new link", time.Second, old, 0, nil},
+		{"in sync", time.Second, ours, 0, []FindingKind{Repaired}},
+		{"more failures", time.Second, old, failureLimit, []FindingKind{Push}},
+		{"in sync again", time.Second, ours, failureLimit, []FindingKind{Repaired}},
+		{"later", repairedNotice - 1, ours, failureLimit, []FindingKind{Repaired}},
+		{"much later", 1, ours, failureLimit, nil},
+	} {
+		now = now.Add(step.after)
+		l.update(mesh.Progress{Digest: step.digest, DigestAt: now, FailedDeltas: step.failures}, step.digest != nil, ours, isBehind, now)
+		var got []FindingKind
+		for _, f := range l.findings(gateway.ID{1}, ours, now) {
+			got = append(got, f.Kind)
+		}
+		if !slices.Equal(got, step.want) {
+			t.Errorf("%s: %v, want %v", step.what, got, step.want)
+		}
 	}
 }
 

@@ -1,4 +1,4 @@
-// Package replication monitors how far the other gateways have replicated the cluster's configuration. It raises alerts, repairs
+// Package replication monitors how far the other gateways have replicated the cluster's configuration. It reports lags, repairs
 // differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted once all gateways
 // have them.
 package replication
@@ -13,6 +13,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -40,7 +41,6 @@ type Config struct {
 	Mesh  *mesh.Mesh
 	// Horizon is how long an absent gateway delays the deletion of tombstones.
 	Horizon time.Duration
-	Publish func(api.Event)
 	// Outdated is a callback. Its argument says whether this gateway lacks changes because its store refused them, see
 	// [cluster.Store.Outdated].
 	Outdated func(bool)
@@ -51,7 +51,7 @@ type Config struct {
 type Monitor struct {
 	cfg       Config
 	lags      lagTable
-	alerts    alertLog
+	findings  atomic.Pointer[[]Finding]
 	repairing sync.Mutex // held while a repair runs
 }
 
@@ -67,42 +67,52 @@ func (m *Monitor) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// watch raises and resolves alerts, and repairs replicas that have diverged.
+// watch updates the findings, and repairs replicas that have diverged.
 func (m *Monitor) watch(ctx context.Context) {
 	loop.Wait(ctx, m.cfg.Mesh.SingleGatewayEnded(), nil)
 	tick := time.Tick(lagInterval)
 	repaired := map[gateway.ID]time.Time{}
 	for loop.Wait(ctx, nil, tick) {
-		for peer, l := range m.measure() {
-			now := time.Now()
-			diverged := l.hasDiverged(m.cfg.Store.Digest(), now)
-			awaited := l.linked || !m.cfg.Store.PresumedDead(peer) // one problem names all that are presumed dead
-			m.alert(alertLag, peer, awaited && l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
-			m.alert(alertRevocation, peer, awaited && l.revocations > 0, l.revocationText())
-			m.alert(alertPush, peer, l.keepsFailing(), "changes cannot be exchanged with it")
-			m.alert(alertDivergence, peer, diverged, "its data differs although it has received the same changes")
-			if diverged && now.Sub(repaired[peer]) > repairPause {
-				repaired[peer] = now
-				if _, err := m.Repair(ctx, peer); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
-					m.cfg.Log.Warn("replica repair failed", "peer", peer, "err", err)
-				}
+		found := m.find()
+		m.findings.Store(&found)
+		for _, f := range found {
+			if f.Kind != Divergence || time.Since(repaired[f.Peer]) <= repairPause {
+				continue
+			}
+			repaired[f.Peer] = time.Now()
+			if _, err := m.Repair(ctx, f.Peer); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+				m.cfg.Log.Warn("replica repair failed", "peer", f.Peer, "err", err)
 			}
 		}
 	}
 }
 
-// measure returns the lag of all other members, and resolves alerts about former members.
+// find measures the lag of the other members, and returns the findings, sorted by peer.
+func (m *Monitor) find() (all []Finding) {
+	for peer, l := range m.measure() {
+		if l.linked || !m.cfg.Store.PresumedDead(peer) { // one problem names all that are presumed dead
+			all = append(all, l.findings(peer, m.cfg.Store.Digest(), time.Now())...)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b Finding) int { return a.Peer.Compare(b.Peer) })
+	return all
+}
+
+// Findings returns the findings of the last measurement, without reading the store. The caller must not modify the slice.
+func (m *Monitor) Findings() []Finding {
+	if found := m.findings.Load(); found != nil {
+		return *found
+	}
+	return nil
+}
+
+// measure returns the lag of all other members.
 func (m *Monitor) measure() map[gateway.ID]lag {
 	admissions := m.cfg.Store.Admissions()
 	var others []gateway.ID
 	for _, a := range admissions {
 		if node := gateway.IDOf(a.Key); node != m.cfg.Self {
 			others = append(others, node)
-		}
-	}
-	for _, a := range m.alerts.recent(time.Now()) {
-		if !slices.Contains(others, a.peer) {
-			m.alert(a.kind, a.peer, false, "")
 		}
 	}
 	isBehind := func(digest []byte) bool {
@@ -114,22 +124,6 @@ func (m *Monitor) measure() map[gateway.ID]lag {
 		return n
 	}
 	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, revocations, time.Now())
-}
-
-// alert raises or resolves an alert. It logs and publishes only changes of the alert's state.
-func (m *Monitor) alert(kind alertKind, peer gateway.ID, active bool, text string) {
-	a, changed := m.alerts.set(kind, peer, active, text, time.Now())
-	if !changed {
-		return
-	}
-	event := api.Event{Kind: api.EventAlert, GatewayID: peer.String(), Text: string(kind) + ": " + a.text}
-	if active {
-		m.cfg.Log.Error("replication alert", "kind", kind, "peer", peer, "why", text)
-	} else {
-		event.Kind = api.EventAlertEnded
-		m.cfg.Log.Info("replication alert resolved", "kind", kind, "peer", peer, "after", a.resolved.Sub(a.since))
-	}
-	m.cfg.Publish(event)
 }
 
 // acknowledge periodically deletes the records of departed gateways, and records which tombstones this gateway has. A tombstone is
@@ -187,16 +181,12 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 	}
 }
 
-// Status returns the lag of the other gateways, and the alerts that are active or were resolved within the last day. It does not
-// set the name of this gateway.
+// Status returns the lag of the other gateways. It does not set the name of this gateway.
 func (m *Monitor) Status() (out api.Sync, err error) {
-	out = api.Sync{Peers: []api.SyncPeer{}, Alerts: []api.Alert{}}
-	names := m.cfg.Store.GatewayNames()
 	if out.Deletions, err = m.cfg.Store.CountTombstones(); err != nil {
 		return out, err
 	}
-	out.Alerts = m.Alerts(names)
-	out.Peers, err = m.Peers(names)
+	out.Peers, err = m.Peers(m.cfg.Store.GatewayNames())
 	return out, err
 }
 
@@ -221,19 +211,6 @@ func (m *Monitor) Peers(names map[gateway.ID]string) (all []api.SyncPeer, err er
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
 	return all, nil
-}
-
-// Alerts returns the Alerts field of Status, without reading the store. names maps gateway IDs to names.
-func (m *Monitor) Alerts(names map[gateway.ID]string) []api.Alert {
-	all := []api.Alert{}
-	for _, a := range m.alerts.recent(time.Now()) {
-		x := api.Alert{Kind: string(a.kind), Gateway: names[a.peer], ID: a.peer.String(), Text: a.text, Since: second(a.since)}
-		if !a.resolved.IsZero() {
-			x.Resolved = new(second(a.resolved))
-		}
-		all = append(all, x)
-	}
-	return all
 }
 
 func second(t time.Time) time.Time { return t.UTC().Truncate(time.Second) }

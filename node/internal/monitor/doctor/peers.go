@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
@@ -145,17 +146,19 @@ func (d *Doctor) checkVersions() []api.Check {
 // It is reported only if it lacks a revocation.
 func (d *Doctor) checkReplicas() (all []api.Check) {
 	names := d.cfg.Store.GatewayNames()
-	linked := map[string]bool{}
+	linked := map[gateway.ID]bool{}
 	for _, m := range d.cfg.Peers.View().Linked() {
-		linked[m.ID.String()] = true
+		linked[m.ID] = true
 	}
 	const hint = "see `gatemesh cluster sync`"
-	for _, a := range d.parts.Replication.Alerts(names) {
-		switch text := fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind); {
-		case a.Resolved != nil:
-		case linked[a.ID]:
+	for _, f := range d.parts.Replication.Findings() {
+		switch text := fmt.Sprintf("%s: %s (%s)", names[f.Peer], f.Text, f.Kind); {
+		case f.Kind == replication.Repaired:
+			all = append(all, problem.ReplicationRepaired.New(names[f.Peer]+": "+f.Text,
+				"if this happens again, check the disks of both gateways and the network between them"))
+		case linked[f.Peer]:
 			all = append(all, problem.Replication.New(text, hint))
-		case a.Kind == api.AlertRevocation:
+		case f.Kind == replication.Revocation:
 			all = append(all, problem.RevocationPending.New(text, hint))
 		}
 	}

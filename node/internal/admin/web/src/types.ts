@@ -70,15 +70,6 @@ export interface AffectedDevice {
   expired?: boolean
 }
 
-export interface Alert {
-  kind: string
-  gateway: string
-  id: string
-  text: string
-  since: string
-  resolved: string | null
-}
-
 export interface AlertRule {
   name: string
   category: string
@@ -1939,7 +1930,6 @@ export interface Status {
 export interface Sync {
   gateway: string
   peers: Array<SyncPeer> | null
-  alerts: Array<Alert> | null
   deletions: number
 }
 
