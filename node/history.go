@@ -167,6 +167,6 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 // onArrival implements [devices.CollectorConfig.Migrated].
 func (c *eventRecorder) onArrival(a devices.Migration) {
 	c.Record(history.Event{
-		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: int(a.Devices), Gap: a.Gap, Version: a.Version,
+		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: a.Devices, Gap: a.Gap, Version: a.Version,
 	})
 }

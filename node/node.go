@@ -651,7 +651,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Checks: n.problems.Checks, Silenced: n.membership.Silenced, PresumedDead: n.membership.PresumedDead,
 		Moves: func(names map[gateway.ID]string) []api.Move {
-			return n.stats.Moves(func(id gateway.ID) string { return names[id] })
+			return n.history.Moves(func(id gateway.ID) string { return names[id] })
 		},
 	})
 	alert.Kind.Handle(peers, m.OnCall)

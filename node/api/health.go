@@ -31,7 +31,7 @@ type Overview struct {
 	Losses  []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
 	// Connections says what that failure would do to the connections inside the tunnels.
 	Connections ConnectionVerdict `json:"connections"`
-	Moves       []Move            `json:"moves"` // recent migrations that this gateway has seen, newest first
+	Moves       []Move            `json:"moves"` // the last 20 migrations of the past week, newest first
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
 	Conflicts int              `json:"conflicts"`

@@ -70,7 +70,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, in)
 	}
-	o.Moves, o.Conflicts = s.cfg.SessionStats.Moves(name), len(conflicts.all)
+	o.Moves, o.Conflicts = s.cfg.History.Moves(name), len(conflicts.all)
 	o.Problems = allProblems(o.Status, others, name)
 	alerts := r.Alerts.Stats()
 	o.Alerts = alerts.Warning + alerts.Critical

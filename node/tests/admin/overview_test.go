@@ -102,6 +102,7 @@ func TestMovesOutliveRestarts(t *testing.T) {
 			g.Start()
 			f.WaitReady(15*time.Second, f.Gateways...)
 		}
+		time.Sleep(5 * time.Second) // a gateway fetches the history that it has missed
 		for _, g := range f.Gateways {
 			var got []string
 			for _, m := range f.Overview(g).Moves {

@@ -1,7 +1,6 @@
 package devices
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -17,37 +16,27 @@ import (
 	"gatemesh/node/internal/session/core"
 )
 
-// Each gateway records the devices that it takes over, because no other gateway knows the timing. It broadcasts these records.
-// In addition, every gateway sends its whole log to any gateway that connects. So the log is the same everywhere and survives a
-// rolling update.
+// Each gateway counts the devices that it takes over, because no other gateway knows the timing. It passes the counts to
+// CollectorConfig.Migrated. The history keeps them, and spreads them to the other gateways.
 
-// kindMigrations is a message that carries a list of Migration.
-const kindMigrations mesh.Message[arrivalBatch] = "moves"
-
-const (
-	maxMoves       = 20
-	maxMigrations  = 256
-	broadcastPause = 500 * time.Millisecond // minimum time between two broadcasts
-)
+// reportPause is the minimum time between two reports of one migration.
+const reportPause = 500 * time.Millisecond
 
 // migrationWindow is the time within which devices that leave a gateway for the same cause count as one migration. The window
 // for api.MoveSpread is long because a standby gateway returns its devices gradually.
 var migrationWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
 
-// Migration counts the devices that moved from one gateway to another for one cause. Only the destination gateway (To) modifies
-// it.
+// Migration counts the devices that moved from one gateway to this gateway for one cause.
 type Migration struct {
-	From    gateway.ID    `cbor:"1,keyasint"`
-	To      gateway.ID    `cbor:"2,keyasint"`
-	Cause   string        `cbor:"3,keyasint"`
-	Time    int64         `cbor:"4,keyasint"` // when the first device moved, in milliseconds since 1970
-	Devices int32         `cbor:"5,keyasint"`
-	Gap     time.Duration `cbor:"6,keyasint"` // longest time between the source gateway's last heartbeat and a device being served; 0 if unknown
-	Version uint64        `cbor:"7,keyasint"` // grows with each change
+	From    gateway.ID
+	Cause   string
+	Time    int64 // when the first device moved, in milliseconds since 1970
+	Devices int
+	Gap     time.Duration // longest time between the source gateway's last heartbeat and a device being served; 0 if unknown
+	Version uint64        // grows with each change
 
-	heard    time.Time // the source gateway's last heartbeat, by the monotonic clock; zero if unknown
-	reported uint64    // the Version last passed to CollectorConfig.Migrated
-	tallied  bool      // Counters includes at least one device of this migration
+	heard   time.Time // the source gateway's last heartbeat, by the monotonic clock; zero if unknown
+	tallied bool      // Counters includes at least one device of this migration
 }
 
 // migratingDevice is a device that was taken over and has not responded yet.
@@ -57,82 +46,79 @@ type migratingDevice struct {
 	tallied bool // included in Counters, even if the claim is withdrawn later
 }
 
-// migrationLog holds the most recent migrations of all gateways.
-type migrationLog struct {
-	self   gateway.ID
+// migrationTracker follows the migrations to this gateway that are under way.
+type migrationTracker struct {
 	now    func() time.Time
-	wakeup chan struct{} // capacity 1: there is something to broadcast
+	wakeup chan struct{} // capacity 1: there is something to report
 
 	counters *counters
 
-	mu         sync.Mutex                // guards the fields below, and the migrations
-	migrations []*Migration              // sorted by Time
-	open       map[gateway.ID]*Migration // migrations to this gateway that more devices may join, keyed by source gateway
-	pending    map[cluster.Key]migratingDevice
-	heard      map[gateway.ID]time.Time // last heartbeats of gateways that are down
+	mu      sync.Mutex                // guards the fields below, and the migrations
+	changed []*Migration              // not yet reported
+	open    map[gateway.ID]*Migration // migrations to this gateway that more devices may join, keyed by source gateway
+	pending map[cluster.Key]migratingDevice
+	heard   map[gateway.ID]time.Time // last heartbeats of gateways that are down
 }
 
-func newMigrationLog(self gateway.ID, now func() time.Time) *migrationLog {
-	return &migrationLog{
-		self: self, now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
+func newMigrationTracker(now func() time.Time) *migrationTracker {
+	return &migrationTracker{
+		now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
 		open: map[gateway.ID]*Migration{}, pending: map[cluster.Key]migratingDevice{}, heard: map[gateway.ID]time.Time{},
 	}
 }
 
-func (l *migrationLog) onMeshEvent(e mesh.Event) {
+func (t *migrationTracker) onMeshEvent(e mesh.Event) {
 	if e.Kind == mesh.Heartbeat {
 		return
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	switch id := e.Member.ID; {
 	case e.Kind == mesh.Down && e.Member.Heartbeat != nil:
-		l.heard[id] = time.Now().Add(-e.Member.HeartbeatAge)
+		t.heard[id] = time.Now().Add(-e.Member.HeartbeatAge)
 	case e.Kind == mesh.Synced:
-		delete(l.heard, id)
-		delete(l.open, id) // that gateway's next failure starts a new migration
-		loop.Wake(l.wakeup)
+		delete(t.heard, id)
+		delete(t.open, id) // that gateway's next failure starts a new migration
 	}
 }
 
 // begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys.
 // These devices are added to Migration.Devices at once, because an idle device may stay silent for a long time. The other
 // devices are added when they respond.
-func (l *migrationLog) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	now := l.now().UnixMilli()
+func (t *migrationTracker) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := t.now().UnixMilli()
 	for _, s := range sessions {
 		if s.Owner.IsZero() { // the device was only just connecting
 			continue
 		}
-		a := l.open[s.Owner]
+		a := t.open[s.Owner]
 		if a == nil || a.Cause != cause || now-a.Time > migrationWindow[cause].Milliseconds() {
-			a = &Migration{From: s.Owner, To: l.self, Cause: cause, Time: now}
+			a = &Migration{From: s.Owner, Cause: cause, Time: now}
 			if cause == api.MoveFailover {
-				a.heard = l.heard[s.Owner]
+				a.heard = t.heard[s.Owner]
 			}
-			l.open[s.Owner] = a
-			l.insert(a)
+			t.open[s.Owner] = a
 		}
-		if l.pending[s.Device].Migration != a {
-			l.pending[s.Device] = migratingDevice{Migration: a}
+		if t.pending[s.Device].Migration != a {
+			t.pending[s.Device] = migratingDevice{Migration: a}
 		}
 	}
 	for _, k := range continued {
-		l.count(k, true)
+		t.count(k, true)
 	}
 }
 
-// count adds a pending device to its migration if served is true, and removes it otherwise. l.mu is held.
-func (l *migrationLog) count(k cluster.Key, served bool) {
-	p, ok := l.pending[k]
+// count adds a pending device to its migration if served is true, and removes it otherwise. t.mu is held.
+func (t *migrationTracker) count(k cluster.Key, served bool) {
+	p, ok := t.pending[k]
 	switch {
 	case !ok || p.counted == served:
 		return
 	case !served:
 		p.Devices--
-	case l.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds(): // too late: this is an ordinary reconnect
+	case t.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds(): // too late: this is an ordinary reconnect
 		return
 	default:
 		p.Devices++
@@ -140,70 +126,44 @@ func (l *migrationLog) count(k cluster.Key, served bool) {
 			p.Gap = max(p.Gap, time.Since(p.heard), time.Microsecond)
 		}
 		if !p.tallied {
-			l.counters.served(p.Migration)
+			t.counters.served(p.Migration)
 		}
 	}
 	p.Version++
-	l.pending[k] = migratingDevice{p.Migration, served, true}
-	loop.Wake(l.wakeup)
+	if !slices.Contains(t.changed, p.Migration) {
+		t.changed = append(t.changed, p.Migration)
+	}
+	t.pending[k] = migratingDevice{p.Migration, served, true}
+	loop.Wake(t.wakeup)
 }
 
 // confirmed records that a device has responded to this gateway. The two methods below record the other outcomes: "failed" that the
 // device will never respond, and "withdrawn" that its claim was withdrawn although it may still respond.
-func (l *migrationLog) confirmed(k cluster.Key) { l.settle(k, true, true) }
-func (l *migrationLog) failed(k cluster.Key)    { l.settle(k, false, true) }
-func (l *migrationLog) withdrawn(k cluster.Key) { l.settle(k, false, false) }
+func (t *migrationTracker) confirmed(k cluster.Key) { t.settle(k, true, true) }
+func (t *migrationTracker) failed(k cluster.Key)    { t.settle(k, false, true) }
+func (t *migrationTracker) withdrawn(k cluster.Key) { t.settle(k, false, false) }
 
-func (l *migrationLog) settle(k cluster.Key, served, final bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if _, ok := l.pending[k]; ok && final && !served {
-		l.counters.add(&l.counters.Abandoned)
+func (t *migrationTracker) settle(k cluster.Key, served, final bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if _, ok := t.pending[k]; ok && final && !served {
+		t.counters.add(&t.counters.Abandoned)
 	}
-	l.count(k, served)
+	t.count(k, served)
 	if final {
-		delete(l.pending, k)
+		delete(t.pending, k)
 	}
 }
 
-// insert adds a migration. If the log is full, it drops the oldest, preferably one without devices. l.mu is held.
-func (l *migrationLog) insert(a *Migration) {
-	if len(l.migrations) >= maxMigrations {
-		i := max(0, slices.IndexFunc(l.migrations[:maxMigrations/2], func(o *Migration) bool { return o.Devices == 0 }))
-		if a.To != l.self && a.Time < l.migrations[0].Time {
-			return
-		}
-		l.migrations = slices.Delete(l.migrations, i, i+1)
+// takeChanged returns the migrations that have changed since the last call.
+func (t *migrationTracker) takeChanged() (all []Migration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, a := range t.changed {
+		all = append(all, *a)
 	}
-	i, _ := slices.BinarySearchFunc(l.migrations, a, func(a, b *Migration) int {
-		return cmp.Or(cmp.Compare(a.Time, b.Time), slices.Compare(a.From[:], b.From[:]), slices.Compare(a.To[:], b.To[:]))
-	})
-	l.migrations = slices.Insert(l.migrations, i, a)
-}
-
-func (l *migrationLog) merge(received []Migration) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, a := range received {
-		same := func(o *Migration) bool {
-			return o.Time == a.Time && o.From == a.From && o.To == a.To && o.Cause == a.Cause
-		}
-		if i := slices.IndexFunc(l.migrations, same); i < 0 {
-			l.insert(&a)
-		} else if known := l.migrations[i]; a.Version > known.Version {
-			known.Devices, known.Gap, known.Version = a.Devices, a.Gap, a.Version
-		}
-	}
-}
-
-func (l *migrationLog) all() []Migration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	out := make([]Migration, len(l.migrations))
-	for i, a := range l.migrations {
-		out[i] = *a
-	}
-	return out
+	t.changed = nil
+	return all
 }
 
 // Record counts a report of the session core. It does not block.
@@ -233,84 +193,17 @@ func (c *Collector) OnMeshEvent(e mesh.Event) {
 	}
 }
 
-// Run broadcasts the migration log when it changes, until ctx ends. Then it returns nil.
+// Run passes each migration that changes to CollectorConfig.Migrated, until ctx ends. Then it returns nil.
 func (c *Collector) Run(ctx context.Context) error {
 	for loop.Wait(ctx, c.moves.wakeup, nil) {
-		if loop.Sleep(ctx, broadcastPause) != nil { // wait first: a failover has more urgent messages
+		if loop.Sleep(ctx, reportPause) != nil { // wait first: a failover has more urgent messages
 			return nil
 		}
-		c.reportMigrations()
-		all := c.moves.all()
-		if len(all) == 0 {
-			continue
-		}
-		for _, member := range c.cfg.Peers.View().Linked() {
-			_ = kindMigrations.Send(c.mesh, member.ID, all) // the next message repeats the whole log
+		for _, a := range c.moves.takeChanged() {
+			c.cfg.Migrated(a)
 		}
 	}
 	return nil
-}
-
-// reportMigrations calls CollectorConfig.Migrated for each changed migration to this gateway.
-func (c *Collector) reportMigrations() {
-	c.moves.mu.Lock()
-	defer c.moves.mu.Unlock()
-	for _, a := range c.moves.migrations {
-		if a.To == c.cfg.Self && a.reported < a.Version {
-			a.reported = a.Version
-			c.cfg.Migrated(*a)
-		}
-	}
-}
-
-func (c *Collector) onMigrations(_ gateway.ID, received arrivalBatch) error {
-	c.moves.merge(received)
-	return nil
-}
-
-// year10000 is in milliseconds since 1970. Later times cannot be encoded as JSON.
-const year10000 = 253_402_300_800_000
-
-type arrivalBatch []Migration
-
-// Valid reports whether the batch is within the size limit. It also removes invalid migrations, such as those with a cause that
-// only later versions know.
-func (b *arrivalBatch) Valid() bool {
-	n := len(*b)
-	*b = slices.DeleteFunc(*b, func(a Migration) bool {
-		return migrationWindow[a.Cause] == 0 || a.Devices < 0 || a.Gap < 0 || a.Time < 0 || a.Time >= year10000
-	})
-	return n <= maxMigrations
-}
-
-// Moves returns the most recent migrations in the cluster, newest first. The name function maps a gateway's ID to its name.
-func (c *Collector) Moves(name func(gateway.ID) string) []api.Move {
-	return groupMigrations(c.moves.all(), name)
-}
-
-// groupMigrations combines migrations with the same source and cause, at about the same time, into one api.Move each. The input
-// must be sorted by Time.
-func groupMigrations(migrations []Migration, name func(gateway.ID) string) []api.Move {
-	moves, last := []api.Move{}, map[gateway.ID]int{}
-	for _, a := range migrations {
-		if a.Devices == 0 {
-			continue
-		}
-		at, to := time.UnixMilli(a.Time).UTC(), name(a.To)
-		i, ok := last[a.From]
-		if !ok || moves[i].Cause != a.Cause || at.Sub(moves[i].Time) > migrationWindow[a.Cause] || slices.Contains(moves[i].To, to) {
-			i, last[a.From] = len(moves), len(moves)
-			moves = append(moves, api.Move{Time: at, Cause: a.Cause, From: name(a.From)})
-		}
-		m := &moves[i]
-		m.To, m.Devices = append(m.To, to), m.Devices+int(a.Devices)
-		slices.Sort(m.To)
-		if ms := float64(a.Gap.Microseconds()) / 1000; ms > 0 && (m.Gap == nil || ms > *m.Gap) {
-			m.Gap = &ms
-		}
-	}
-	slices.Reverse(moves)
-	return moves[:min(len(moves), maxMoves)]
 }
 
 // GapBounds are the upper bounds of the buckets of [Counters.Gaps]. A failover with copied keys takes 0.6 s; a lost handshake
@@ -368,7 +261,7 @@ func (c *counters) gatewayDown(gateway gateway.ID) {
 	c.Losses[gateway]++
 }
 
-// served counts one device of a migration. The migrationLog's lock is held.
+// served counts one device of a migration. The migrationTracker's lock is held.
 func (c *counters) served(a *Migration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -41,12 +41,12 @@ type Collector struct {
 	table  *placement.Table
 	engine *vpn.Engine
 	mesh   *mesh.Mesh
-	moves  *migrationLog
+	moves  *migrationTracker
 }
 
 // NewCollector returns a Collector that has counted nothing.
 func NewCollector(cfg CollectorConfig) *Collector {
-	return &Collector{cfg: cfg, table: cfg.Sessions.Table(), moves: newMigrationLog(cfg.Self, cfg.Now)}
+	return &Collector{cfg: cfg, table: cfg.Sessions.Table(), moves: newMigrationTracker(cfg.Now)}
 }
 
 // Attach connects the Collector to the engine and the mesh, before either runs.
@@ -54,7 +54,6 @@ func (c *Collector) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	c.engine, c.mesh = engine, network
 	kindSessionStats.Handle(network, c.onStatsRequest)
 	kindTransitions.Handle(network, c.onTransitionsRequest)
-	kindMigrations.Handle(network, c.onMigrations)
 }
 
 // kindSessionStats requests a page of sessionStats, sorted by device key. The request is a list of keys, and the page starts
@@ -66,6 +65,9 @@ const (
 	statsTimeout  = time.Second // timeout for querying all gateways
 	relinkWait    = 50 * time.Millisecond
 )
+
+// year10000 is in milliseconds since 1970. Later times cannot be encoded as JSON.
+const year10000 = 253_402_300_800_000
 
 // sessionStats is one session as its gateway sees it.
 type sessionStats struct {

@@ -176,6 +176,34 @@ func (h *History) Names() map[gateway.ID]string {
 	return names
 }
 
+// Limits of the result of Moves.
+const (
+	maxMoves = 20
+	moveDays = 7 // whole days before today
+)
+
+// Moves returns the most recent migrations in the cluster, newest first, and never nil. name returns a gateway's name.
+func (h *History) Moves(name func(gateway.ID) string) []api.Move {
+	today := dayOf(h.cfg.Now())
+	rows, _ := h.archive.read(gatewaySeries, gateway.ID{}, today-moveDays, today+1) // Read reports errors
+	moves := []api.Move{}
+	for _, e := range slices.Backward(joinEvents(rows)) {
+		if moveWindow[e.Kind] == 0 {
+			continue
+		}
+		m := api.Move{Time: time.UnixMilli(e.Time).UTC(), Cause: e.Kind, From: name(e.Gateway), Devices: e.Devices}
+		for _, id := range e.By {
+			m.To = append(m.To, name(id))
+		}
+		slices.Sort(m.To)
+		if ms := float64(e.Gap.Microseconds()) / 1000; ms > 0 {
+			m.Gap = &ms
+		}
+		moves = append(moves, m)
+	}
+	return moves[:min(len(moves), maxMoves)]
+}
+
 // Each gateway records its own view. The functions below merge those views into one timeline.
 
 // sameEvent is the time window within which records from different gateways count as one event. It allows for clock skew.

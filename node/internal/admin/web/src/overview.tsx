@@ -31,12 +31,12 @@ import {
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
-/** Appends recorded moves to the gateway's in-memory moves, which only go back to its start. */
+/** Appends the history's earlier moves to those of the overview, which has only the latest. */
 function movesOf(o: Overview, h?: History) {
   const before = (a: { time: string }, b?: { time: string }, by = 0) => !b || Date.parse(a.time) + by < Date.parse(b.time)
   const moves = o.moves ?? []
   const earlierMoves = (h?.events ?? [])
-    .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the two sources timestamp a migration differently
+    .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the history was read at another time
     .map((e): Move => ({
       time: e.time,
       cause: e.kind,
