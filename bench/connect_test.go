@@ -32,7 +32,7 @@ func gateways(b *testing.B, n int) []*node.Node {
 		started, ready := make(chan node.Started, 1), make(chan struct{})
 		g, err := node.New(node.Config{
 			Data: b.TempDir(), Name: fmt.Sprintf("g%d", i+1), Listen: ":0", Mesh: "127.0.0.1:0", Key: &key, Join: join,
-			Dataplane: node.DataplaneUserspace, LAN: lan.LAN(meshtest.Addr(i + 1)), Socket: b.TempDir() + "/s",
+			Dataplane: node.DataplaneUserspace, Hooks: node.Hooks{LAN: lan.LAN(meshtest.Addr(i + 1))}, Socket: b.TempDir() + "/s",
 			Started: func(s node.Started) { started <- s }, Ready: func() { close(ready) },
 		})
 		if err != nil {

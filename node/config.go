@@ -11,19 +11,12 @@ import (
 	"strconv"
 	"time"
 
-	"golang.zx2c4.com/wireguard/conn"
-	wgtun "golang.zx2c4.com/wireguard/tun"
-
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/network"
-	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/outbound"
-	"gatemesh/node/internal/network/probe"
-	"gatemesh/node/internal/vip"
 	"gatemesh/vpn/kernel"
 )
 
@@ -146,28 +139,7 @@ type Config struct {
 	// MDNS selects the interfaces for announcing and discovering gateways, see the constants above; "": MDNSAuto.
 	MDNS string
 
-	// The remaining fields are test hooks. Zero values select the real system.
-	Network  mesh.Network
-	LAN      discovery.LAN
-	Bind     conn.Bind
-	TUN      wgtun.Device
-	Mappings natsync.MappingTable                                // the NAT mappings of the TUN field's host
-	Inbound  network.InboundTable                                // the inbound flows of the TUN field's host
-	OpenTUN  func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
-	Control  net.Listener                                        // listener to use instead of the control socket
-	Probe    func(ctx context.Context, toward []netip.Addr) bool // see session.Config
-	Resolve  func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	DialDNS  func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
-	Link     vip.OpenFunc
-	Host     string // identifies the machine; gateways with the same Host fail together
-	Now      func() time.Time
-	Disk     func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
-
-	ProbeExit func(context.Context, netip.AddrPort) error // see probe.Send; used for the probes of networks and of the uplink
-
-	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
-
-	GossipLoadOnly bool // see session.Config
+	Hooks
 }
 
 // A Flag declares a flag of `gatemesh up`. The command-line flag, the environment variable, the configuration file key, the
@@ -300,27 +272,7 @@ func (c *Config) Validate() error {
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
-	if c.Resolve == nil {
-		c.Resolve = net.DefaultResolver.LookupNetIP
-	}
-	if c.Probe == nil {
-		c.Probe = probeNetwork
-	}
-	if c.DialDNS == nil {
-		c.DialDNS = net.DefaultResolver.Dial // if a program redirects its own queries, the forwarded queries follow
-	}
-	if c.DialDNS == nil {
-		c.DialDNS = new(net.Dialer).DialContext
-	}
-	if c.ProbeExit == nil {
-		c.ProbeExit = probe.Send
-	}
-	if c.Host == "" {
-		c.Host = thisHost()
-	}
-	if c.Now == nil {
-		c.Now = time.Now
-	}
+	c.Hooks.setDefaults()
 	switch {
 	case c.Data == "":
 		return errors.New("no data directory given")

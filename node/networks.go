@@ -117,7 +117,7 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 // hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent
 // use.
 func (n *Node) hostAddresses() func() (rules.OwnHost, error) {
-	if n.cfg.Bind != nil { // simulated network in tests
+	if n.cfg.SimulatedHost {
 		return n.readAddresses
 	}
 	host := netmon.Poll()
@@ -133,7 +133,7 @@ func (n *Node) hostAddresses() func() (rules.OwnHost, error) {
 
 // readAddresses returns the addresses and on-link prefixes of all interfaces, including loopback and container bridges.
 func (n *Node) readAddresses() (rules.OwnHost, error) {
-	if n.cfg.Bind != nil && n.cfg.Network != nil { // simulated network in tests
+	if n.cfg.SimulatedHost {
 		return rules.HostWith(n.cfg.Network.Addrs(), nil), nil
 	}
 	addresses, err := net.InterfaceAddrs()

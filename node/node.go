@@ -450,7 +450,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return n.changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
-	if n.cfg.Network == nil { // a gateway on an in-memory network has no host
+	if !n.cfg.SimulatedHost {
 		g.Go(func() error { snapshot.Watch(ctx, n.sessions.OnRestore); return nil })
 	}
 	g.Go(func() error { return n.expiry.Run(ctx, engine.Refresh) })

@@ -128,18 +128,20 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 	key := g.w.Key
 	g.w.Internet.Down(g.Addr, false)
 	cfg := node.Config{
-		Data: g.dir, Name: g.Name, Key: &key, Version: "test",
-		Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr),
-		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
-		Dataplane: node.DataplaneUserspace, Control: newNoListener(), Link: g.openLink,
-		Probe: func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
-		DialDNS: func(context.Context, string, string) (net.Conn, error) {
-			return nil, errors.New("the world has no resolvers")
-		},
+		Data: g.dir, Name: g.Name, Key: &key, Version: "test", Dataplane: node.DataplaneUserspace,
 		AllowLocalServers: true, // the directories of tests are on loopback
-		Resolve:           g.w.Resolve, Host: g.Addr.String(),
-		Now: func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
-		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
+		Log:               slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
+		Hooks: node.Hooks{
+			SimulatedHost: true, Host: g.Addr.String(), Control: newNoListener(),
+			Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr), Link: g.openLink,
+			Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
+			Now:     func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
+			Probe:   func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
+			Resolve: g.w.Resolve,
+			DialDNS: func(context.Context, string, string) (net.Conn, error) {
+				return nil, errors.New("the world has no resolvers")
+			},
+		},
 	}
 	for _, f := range change {
 		f(&cfg)
