@@ -1,0 +1,377 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/loop"
+	"gatemesh/internal/snapshot"
+	"gatemesh/mesh"
+	"gatemesh/mesh/discovery"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/doctor"
+	"gatemesh/node/internal/monitor/flowlog"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/session"
+	"gatemesh/vpn"
+	"gatemesh/vpn/agent/control"
+)
+
+// startup holds what the stages of [Node.run] create for later stages. Each comment names the stage that sets the fields below it.
+type startup struct {
+	// joinCluster
+	outsideDNS *dns.Sockets // nil without Config.DNS
+	joined     membership.Cluster
+	imported   bool // Config.Import was imported at this start
+	setup      setup
+
+	// openMesh
+	mesh *mesh.Mesh
+
+	// openEngine
+	keys    *keyTracker
+	offload flowOffload
+	engine  *vpn.Engine
+
+	// attachComponents
+	replicas  *replication.Monitor
+	followers []func(context.Context) error
+
+	// openServers
+	web        *adminPort
+	dns        *dns.Server
+	devicePort *devicePort
+
+	// attachMonitoring
+	flows *flowlog.Log
+
+	// startService
+	imports <-chan struct{}
+}
+
+// run wires up the components and starts them. The mesh and the engine run only in the last stage, so no peer and no device meets
+// a gateway that is partly wired.
+func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
+	var s startup
+	if err := n.openControl(ctx, g); err != nil {
+		return err
+	}
+	if err := n.joinCluster(ctx, &s); err != nil {
+		return err
+	}
+	if err := n.openMesh(&s); err != nil {
+		return err
+	}
+	if err := n.openEngine(&s); err != nil {
+		return err
+	}
+	if err := n.attachComponents(&s); err != nil {
+		return err
+	}
+	if err := n.applyConfiguration(ctx, &s); err != nil {
+		return err
+	}
+	if err := n.openServers(ctx, &s); err != nil {
+		return err
+	}
+	n.attachMonitoring(&s)
+	n.startService(&s)
+	n.reportStart(ctx, &s)
+	n.runComponents(ctx, g, &s)
+	return nil
+}
+
+// openControl starts the health port and the control socket, which answer while the gateway waits to join. It checks that the
+// other ports are free, and waits until the host has the mesh's address.
+func (n *Node) openControl(ctx context.Context, g *errgroup.Group) error {
+	n.problems.Refresh() // or /healthz could pass before any check has run
+	g.Go(func() error { return n.problems.Run(ctx) })
+	setup, err := n.prepareImport() // probes the health port
+	if err != nil {
+		return err
+	}
+	if err := n.openHealth(ctx, g); err != nil {
+		return err
+	}
+	err = probePorts(&n.cfg, setup.port)
+	early := errors.Is(err, errNoMeshAddress)
+	if err != nil && !early {
+		return err
+	}
+	socket, err := listenControl(&n.cfg)
+	if err != nil {
+		return err
+	}
+	n.onClose("socket", socket.Close)
+	g.Go(func() error { return n.serveAPI(ctx, socket) })
+
+	if early {
+		return n.waitForMeshAddress(ctx)
+	}
+	return nil
+}
+
+// joinCluster returns to the saved cluster, joins a cluster or creates a cluster. It first checks what else could fail at this
+// host, so that a gateway that cannot run does not become a member.
+func (n *Node) joinCluster(ctx context.Context, s *startup) (err error) {
+	if err := n.prepareVirtual(ctx); err != nil {
+		return err
+	}
+	if s.outsideDNS, err = n.listenDNS(); err != nil {
+		return err
+	}
+	if s.joined, err = n.membership.Join(ctx); err != nil {
+		return err
+	}
+	if s.imported, err = n.importAtStart(ctx); err != nil {
+		return err
+	}
+	s.setup = n.readSetup() // the cluster's settings are known now
+	return nil
+}
+
+// openMesh opens the port for other gateways.
+func (n *Node) openMesh(s *startup) error {
+	admission, _ := n.store.Admitted(n.self)
+	gossip, err := n.membership.GossipKeys()
+	if err != nil {
+		return err
+	}
+	s.mesh, err = mesh.New(mesh.Config{
+		Key: n.key, Name: n.membership.Self().Name, Cluster: s.joined.ID, GossipKey: gossip[0],
+		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
+		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
+		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
+		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
+		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
+		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData, OnHelloData: n.membership.OnHelloData,
+		AnswerHello: n.membership.AnswerHello,
+		Adoption:    n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
+		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
+		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.observe, Events: n.onMeshEvent,
+		Log: n.log.With("component", "mesh"),
+	})
+	if err != nil {
+		return explainPort(err)
+	}
+	n.onClose("mesh", s.mesh.Close)
+	return nil
+}
+
+// openEngine opens the data plane and the port for devices.
+func (n *Node) openEngine(s *startup) error {
+	s.keys = newKeyTracker(n.store, n.log)
+	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), s.keys.changed)
+	keys := s.keys.read()
+	plane, err := openDataplane(&n.cfg, n.pool, n.host, s.setup)
+	if err != nil {
+		return err
+	}
+	n.plane = plane
+	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
+	gatewayKey, _ := datadir.GatewayKey(n.key)
+	engineConfig := vpn.Config{
+		ClusterKeys: keys, GatewayKey: gatewayKey, Port: s.setup.port, MTU: s.setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
+		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
+		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); s.keys.onEvent(e); n.clients.OnEvent(e) },
+		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale, BackupPeer: n.sessions.OnBackupPeer,
+		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
+		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
+		Answered: n.onAnswered, Replied: n.onReplied, Track: n.newInbound(s.mesh, plane).Track,
+		Undelivered: func(b []byte) bool { return n.poolProber.Take(b) },
+		Now:         n.store.Now,
+		Log:         n.log.With("component", "vpn"),
+
+		InitiationTime: n.store.DurableNow,
+	}
+	s.offload = n.openFlowOffload(plane, &engineConfig)
+	s.engine, err = vpn.New(engineConfig)
+	if err != nil {
+		return explainPort(err)
+	}
+	n.onClose("vpn", s.engine.Close)
+	return nil
+}
+
+// attachComponents gives the components the engine and the mesh, and registers their handlers.
+func (n *Node) attachComponents(s *startup) error {
+	s.replicas = replication.New(replication.Config{
+		Self: n.self, Store: n.store, Mesh: s.mesh, Horizon: n.cfg.Horizon, Log: n.log, Outdated: n.setOutdated,
+	})
+	s.replicas.Attach()
+	n.paths = n.newPaths(s.engine, n.plane)
+	n.sessions.Attach(s.engine, s.mesh)
+	n.alarms.Attach(s.engine, s.mesh)
+	n.stats.Attach(s.engine, s.mesh)
+	n.natSync = n.newNATSync(s.mesh)
+	n.poolProber = n.newPoolProber(s.mesh, s.engine)
+	if err := n.exits.Attach(s.engine.SetExits, n.natSync.Set); err != nil {
+		return err
+	}
+	s.followers = n.followNetworks(s.engine, s.mesh)
+	return nil
+}
+
+// applyConfiguration publishes this gateway's ports. It applies the store's pool and rules, and subscribes to later changes.
+func (n *Node) applyConfiguration(ctx context.Context, s *startup) (err error) {
+	if err := n.membership.Start(ctx, s.mesh, s.engine.Port()); err != nil {
+		return err
+	}
+	if err := n.publishHealthPort(ctx); err != nil {
+		return err
+	}
+	n.pool.update(ctx) // before the first device is added
+	if n.rules, err = n.newRules(s.engine, s.mesh, n.plane.kind); err != nil {
+		return err
+	}
+	n.changes = newReconciler(n, s.engine, s.mesh)
+	n.store.Subscribe(n.changes.onChange)
+	return nil
+}
+
+// openServers creates the servers of the web page, of DNS and of the device port.
+func (n *Node) openServers(ctx context.Context, s *startup) (err error) {
+	if s.web, err = n.openAdmin(ctx, s.mesh, n.plane.kind); err != nil {
+		return err
+	}
+	if s.dns, err = n.openDNS(ctx, s.outsideDNS, s.engine, s.mesh); err != nil {
+		return err
+	}
+	s.devicePort, err = n.newDevicePort(ctx, s.engine)
+	return err
+}
+
+// attachMonitoring creates the alerts and the flow log, and registers the checks of all components.
+func (n *Node) attachMonitoring(s *startup) {
+	n.alerts = n.newAlerts(s.joined, s.mesh)
+	s.flows = n.newFlowLog(s.engine)
+	n.doctor.Attach(s.engine, s.mesh, doctor.Parts{
+		Dataplane: n.plane.kind, MTU: s.setup.mtu, Host: n.plane.host, CheckEcho: n.plane.checkEcho,
+		Replication: s.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
+		FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
+		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.service.AuditSize,
+	})
+	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
+		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,
+		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies,
+		s.flows.Check, func() []api.Check { return n.checkRestart(s.setup) })
+	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
+}
+
+// startService lets the API use the components, and records the start in the history.
+func (n *Node) startService(s *startup) {
+	n.service.Start(service.Running{
+		Cluster: s.joined, Dataplane: n.plane.kind, Host: n.plane.host, Probe: n.doctor.Probe,
+		Engine: s.engine, Mesh: s.mesh, Replication: s.replicas, Rules: n.rules, Uplink: n.uplink,
+		DNS: s.dns, Alerts: n.alerts, CheckPool: n.checkPool, Exits: n.exits.Describe,
+		FlowLog: s.flows, FlowOffload: s.offload.describe,
+		CheckImport: func(port uint16, pool cluster.Pool, old service.OldServer) error {
+			share := hostShare{old: old, port: s.engine.Port(), tunnel: n.pool.tunnel(), running: true}
+			return checkHost(&n.cfg, port, pool, share)
+		},
+		Admin: s.web.describe, Authority: s.web.authority,
+	})
+	n.problems.Refresh() // before the first link
+	s.imports = n.watchImports()
+	n.startHistory(s.engine, s.mesh)
+	n.connected.Store(true)
+}
+
+// runComponents starts the goroutine of each component.
+func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup) {
+	g.Go(func() error { return s.mesh.Run(ctx) })
+	g.Go(func() error { return n.plane.run(ctx, s.engine, n.sessions) })
+	g.Go(func() error { return s.offload.run(ctx) })
+	g.Go(func() error { return n.pool.run(ctx) })
+	g.Go(func() error { return n.rules.Run(ctx) })
+	g.Go(func() error { return s.keys.run(ctx, s.engine) })
+	g.Go(func() error { return n.changes.run(ctx) })
+	g.Go(func() error { return n.sessions.Run(ctx) })
+	if !n.cfg.SimulatedHost {
+		g.Go(func() error { snapshot.Watch(ctx, n.sessions.OnRestore); return nil })
+	}
+	g.Go(func() error { return n.expiry.Run(ctx, s.engine.Refresh) })
+	g.Go(func() error { return n.alarms.Run(ctx) })
+	g.Go(func() error { return n.stats.Run(ctx) })
+	g.Go(func() error { return n.silence.Run(ctx, s.engine) })
+	g.Go(func() error { return n.virtual.Run(ctx) })
+	g.Go(func() error { return n.membership.Run(ctx) })
+	g.Go(func() error { return n.access.Run(ctx) })
+	g.Go(func() error { return n.access.RunRechecks(ctx) })
+	g.Go(func() error { return n.access.RunOffboarding(ctx) })
+	g.Go(func() error { return s.replicas.Run(ctx) })
+	g.Go(func() error { return n.service.Run(ctx) })
+	g.Go(func() error { return n.history.Run(ctx) })
+	g.Go(func() error { return s.flows.Run(ctx) })
+	g.Go(func() error { return n.restartAfterImport(ctx, s.imports, s.setup) })
+	g.Go(func() error { return s.web.follow(ctx) })
+	g.Go(func() error { return s.web.serve(ctx, n.serveAdmin) })
+	for _, run := range s.followers {
+		g.Go(func() error { return run(ctx) })
+	}
+	g.Go(func() error { return s.dns.Run(ctx) })
+	g.Go(func() error { return n.clients.Run(ctx, s.engine) })
+	g.Go(func() error { return s.devicePort.Run(ctx) })
+	g.Go(func() error { return n.alerts.Run(ctx) })
+	g.Go(func() error { return n.runNext(ctx) })
+	n.liveness.Watch(func() { n.sessions.Ping(ctx) })
+	g.Go(func() error { return n.becomeReady(ctx, s.joined) })
+}
+
+// reportStart calls Config.Started and logs the start.
+func (n *Node) reportStart(ctx context.Context, s *startup) {
+	own, web := n.membership.Self(), s.web.describe()
+	if n.cfg.Started != nil {
+		started := Started{
+			Created: s.joined.Created, Joined: s.joined.Joined, Imported: s.imported, Mesh: s.mesh.Addr(), Public: own.Public,
+			Admin: web, NeedsJoin: discovery.NeedsJoin(n.cfg.LAN),
+			PrivateEndpoint: len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != "",
+		}
+		if key, err := n.membership.ClusterKey(); err == nil {
+			started.Key = key
+		}
+		if methods, err := n.service.LoginMethods(ctx); err == nil && methods.Setup && web != nil {
+			started.SetupLink = func() (api.Link, error) { return n.service.SetupLink(ctx) }
+		}
+		n.cfg.Started(started)
+	}
+	n.log.Log(ctx, n.cfg.StartLevel, "gateway starts", "name", own.Name, "id", n.self, "version", n.cfg.Version,
+		"dataplane", n.plane.kind, "listen", s.engine.Port(), "mesh", s.mesh.Addr(), "public", own.Public,
+		"created", s.joined.Created, "joined", s.joined.Joined)
+}
+
+// readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.
+const readyWait = 2 * time.Second
+
+// becomeReady starts serving devices once this gateway has synced with its peers, and then contacts the devices that were
+// connected before the start, and completes a replacement.
+func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
+	wait := readyWait
+	if n.isAlone() {
+		wait = 0
+	}
+	n.uplink.WaitDecided(ctx) // otherwise the gateway might accept devices only to move them away again
+	if err := n.sessions.WaitSynced(ctx, wait); err != nil {
+		return nil // the gateway is being stopped
+	}
+	n.membership.WarnUnconfirmedTokens()
+	n.changes.countInstances()
+	n.sessions.Set(session.Starting, false)
+	n.problems.Refresh()
+	n.log.Info("gateway ready", "name", n.membership.Self().Name, "cluster", membership.ClusterName(joined.ID))
+	if n.cfg.Ready != nil {
+		n.cfg.Ready()
+	}
+	n.sessions.Reconnect(ctx)
+	n.membership.ReplaceAtStart(ctx)
+	return nil
+}
