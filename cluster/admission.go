@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/ed25519"
-	"encoding/binary"
 	"fmt"
 	"slices"
 	"strconv"
@@ -68,13 +67,13 @@ type Admission struct {
 	Name      string            // at the time of admission; at most 255 bytes
 	Sponsor   gateway.ID
 	At        time.Time // to the millisecond
-	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // the setting max-instances, as known to the admitting gateway; 0: no limit
 	Ephemeral bool      // as the gateway said when it joined; its record takes precedence
 
 	PresumedDead time.Time // since when it is marked as presumed dead, or zero; see [Store.SetPresumedDead]. Admit ignores it
 
-	marks [][]byte // of the renewals that the admitting gateway had entered, see membership
+	statement []byte   // the sponsor's signature, see lineage; nil if the gateway has admitted itself
+	marks     [][]byte // of the renewals that the admitting gateway had entered, see membership
 }
 
 // wireAdmission is the value of fieldAdmission in CBOR.
@@ -91,8 +90,8 @@ type wireAdmission struct {
 
 func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
-// Admit records an admission and replaces an earlier one of the same key. It returns ErrEvicted if the gateway was
-// evicted, ErrForgotten, or ErrAwaitingEpoch.
+// Admit records an admission and replaces an earlier one of the same key. If this gateway is the sponsor of another gateway, it signs
+// the admission. Admit returns ErrEvicted if the gateway was evicted, ErrForgotten, or ErrAwaitingEpoch.
 func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), ErrInvalidKey)
@@ -100,11 +99,8 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if err := checkLength("gateway's name", len(a.Name), 255); err != nil {
 		return fmt.Errorf("admit: %w", err)
 	}
-	if err := checkLength("statement", len(a.Statement), 4<<10); err != nil {
-		return fmt.Errorf("admit: %w", err)
-	}
 	n, w := gateway.IDOf(a.Key), wireAdmission{
-		Key: a.Key, Name: a.Name, Sponsor: a.Sponsor[:], At: a.At.UnixMilli(), Statement: a.Statement,
+		Key: a.Key, Name: a.Name, Sponsor: a.Sponsor[:], At: a.At.UnixMilli(),
 		Limit: max(a.Limit, 0), Ephemeral: a.Ephemeral,
 	}
 	return s.update(ctx, func(t *tx) error {
@@ -124,6 +120,9 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 			return ErrForgotten
 		}
 		w.Marks = v.allMarks()
+		if a.Sponsor == s.node && n != s.node && s.identity != nil {
+			w.Statement = signAdmission(s.identity, v.renewalsHash(), a.Key, a.At).encode()
+		}
 		value, err := encoder.Marshal(w)
 		if err != nil {
 			return fmt.Errorf("encode admission: %w", err)
@@ -239,53 +238,9 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	}
 	return Admission{
 		Key: w.Key, Name: w.Name, Sponsor: gateway.ID(w.Sponsor),
-		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
-		Ephemeral: w.Ephemeral, PresumedDead: presumedDeadSince(e), marks: w.Marks,
+		At: time.UnixMilli(w.At).UTC(), Limit: max(w.Limit, 0),
+		Ephemeral: w.Ephemeral, PresumedDead: presumedDeadSince(e), statement: w.Statement, marks: w.Marks,
 	}, true
-}
-
-// A statement has fixed offsets, so it has exactly one encoding:
-//
-//	version  cluster  newcomer  sponsor  at       signature
-//	1        16       32        32       8        64
-//
-// The field "at" is in Unix milliseconds, big-endian. The sponsor signs a context string and all fields before the signature.
-const (
-	statementVersion = 1
-	statementSigned  = 1 + 16 + 32 + 32 + 8
-	statementSize    = statementSigned + ed25519.SignatureSize
-	statementContext = "gatemesh admission statement v1\x00"
-)
-
-// SignAdmission returns a signed statement that the sponsor (the admitting gateway) has admitted the newcomer to a cluster. Members
-// that have not received the admission yet accept the statement as proof. The time of admission is truncated to milliseconds.
-func SignAdmission(sponsor ed25519.PrivateKey, cluster [16]byte, newcomer ed25519.PublicKey, at time.Time) []byte {
-	b := make([]byte, 0, statementSize)
-	b = append(b, statementVersion)
-	b = append(b, cluster[:]...)
-	b = append(b, newcomer...)
-	b = append(b, sponsor.Public().(ed25519.PublicKey)...)
-	b = binary.BigEndian.AppendUint64(b, uint64(at.UnixMilli()))
-	return append(b, ed25519.Sign(sponsor, append([]byte(statementContext), b...))...)
-}
-
-// VerifyAdmission checks that a statement is correctly signed and was made for this cluster. The caller must check that the
-// sponsor is a member. Any error wraps ErrInvalidStatement. The returned keys are copies.
-func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25519.PublicKey, at time.Time, err error) {
-	if len(statement) != statementSize || statement[0] != statementVersion {
-		return nil, nil, time.Time{}, fmt.Errorf("%w: unknown format", ErrInvalidStatement)
-	}
-	if [16]byte(statement[1:17]) != cluster {
-		return nil, nil, time.Time{}, fmt.Errorf("%w: for another cluster", ErrInvalidStatement)
-	}
-	newcomer = bytes.Clone(statement[17:49])
-	sponsor = bytes.Clone(statement[49:81])
-	signed := append([]byte(statementContext), statement[:statementSigned]...)
-	if !ed25519.Verify(sponsor, signed, statement[statementSigned:]) {
-		return nil, nil, time.Time{}, fmt.Errorf("%w: wrong signature", ErrInvalidStatement)
-	}
-	ms := int64(binary.BigEndian.Uint64(statement[81:]))
-	return newcomer, sponsor, time.UnixMilli(ms).UTC(), nil
 }
 
 // isUnauthorized reports whether a cell of an admission must be dropped. It drops a cell from the wrong writer: only the admitted

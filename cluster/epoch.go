@@ -411,9 +411,6 @@ type EpochStatus struct {
 	Awaited []*epoch.Epoch
 }
 
-// Renewed reports whether the cluster has ever evicted a gateway or replaced all its keys.
-func (st EpochStatus) Renewed() bool { return st.Chain.RenewalCount() > 1 }
-
 // Epochs returns the chain, and how far this gateway has followed it. The result must not be modified.
 func (s *Store) Epochs() EpochStatus {
 	c := s.config.Load()

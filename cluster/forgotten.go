@@ -24,8 +24,6 @@ const (
 	forgottenBatch = 32 // IDs in one entity
 	deletionBatch  = 64 // entities that one transaction deletes
 
-	// lineageLimit is how many admissions of a member's sponsors are kept for an absent member.
-	lineageLimit = 512
 	// lineageMargin allows for admissions that had not reached a member when it wrote its last acknowledgement.
 	lineageMargin = time.Hour
 )
@@ -313,7 +311,7 @@ func (v *membership) neededSponsors(s source, self gateway.ID) (map[gateway.ID]b
 	}
 	needed := map[gateway.ID]bool{}
 	for _, a := range members {
-		for range lineageLimit {
+		for range MaxLineage {
 			sponsor, _, err := v.admissionOf(s, a.Sponsor)
 			if err != nil {
 				return nil, err

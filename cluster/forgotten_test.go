@@ -39,7 +39,7 @@ func (p *pool) join(sponsor gateway.ID) (n gateway.ID, run crdt.ReplicaID) {
 	n = gateway.IDOf(key)
 	run = crdt.NewReplicaID(n, s.Replica().Incarnation()+1+uint64(p.joined))
 	p.joined++
-	check(p.t, s.Admit(ctx, Admission{Key: key, Name: name, Sponsor: sponsor, At: s.Now(), Statement: make([]byte, 170)}))
+	check(p.t, s.Admit(ctx, Admission{Key: key, Name: name, Sponsor: sponsor, At: s.Now()}))
 	check(p.t, s.update(ctx, func(t *tx) error {
 		t.Replica = run
 		err := t.editGateway(n, func(g *Gateway) {

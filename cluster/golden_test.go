@@ -82,7 +82,6 @@ func goldenHistory(t *testing.T) *Store {
 	signer := testSigner(0)
 	check(t, a.Admit(ctx, Admission{
 		Key: signer.Public().(ed25519.PublicKey), Name: "berlin", Sponsor: testNode(0), At: wallStart,
-		Statement: SignAdmission(signer, [16]byte{1}, signer.Public().(ed25519.PublicKey), wallStart),
 	}))
 	converge(t, a, b, fast)
 	wall.move(time.Minute)
@@ -129,8 +128,7 @@ func goldenText(t *testing.T, s *Store) string {
 		fmt.Fprintf(&b, "gateway %s %s public %s capacity %d started %s\n", g.Node, g.Name, g.Public, g.Capacity, g.Started.Format(time.RFC3339))
 	}
 	for _, a := range as {
-		_, _, _, err := VerifyAdmission(a.Statement, [16]byte{1})
-		fmt.Fprintf(&b, "admission %s %s by %s at %s, statement %v\n", gateway.IDOf(a.Key), a.Name, a.Sponsor, a.At.Format(time.RFC3339), err)
+		fmt.Fprintf(&b, "admission %s %s by %s at %s\n", gateway.IDOf(a.Key), a.Name, a.Sponsor, a.At.Format(time.RFC3339))
 	}
 	for _, k := range ts {
 		fmt.Fprintf(&b, "token %s of %s for %s, %q, %d of %d spent by %v, expires %s, revoked %v\n",

@@ -112,61 +112,23 @@ func FuzzParseKey(f *testing.F) {
 	})
 }
 
-func TestStatement(t *testing.T) {
-	cluster := [16]byte{1}
-	newcomer := testSigner(1).Public().(ed25519.PublicKey)
-	at := time.UnixMilli(1_795_000_000_123).UTC()
-	st := SignAdmission(testSigner(0), cluster, newcomer, at)
-	n, s, when, err := VerifyAdmission(st, cluster)
-	check(t, err)
-	if !n.Equal(newcomer) || !s.Equal(testSigner(0).Public()) || !when.Equal(at) {
-		t.Error(n, s, when)
-	}
-	if _, _, _, err := VerifyAdmission(st, [16]byte{2}); !errors.Is(err, ErrInvalidStatement) {
-		t.Error(err)
-	}
-	for i := range st {
-		bad := slices.Clone(st)
-		bad[i] ^= 1
-		if _, _, _, err := VerifyAdmission(bad, cluster); !errors.Is(err, ErrInvalidStatement) {
-			t.Errorf("byte %d flipped: %v", i, err)
-		}
-	}
-}
-
-func FuzzVerifyAdmission(f *testing.F) {
-	cluster := [16]byte{1}
-	st := SignAdmission(testSigner(0), cluster, testSigner(1).Public().(ed25519.PublicKey), time.UnixMilli(1))
-	f.Add(st)
-	f.Add(st[:len(st)-1])
-	f.Add([]byte{})
-	f.Fuzz(func(t *testing.T, b []byte) {
-		n, s, _, err := VerifyAdmission(b, cluster)
-		if err == nil && (len(n) != 32 || len(s) != 32) {
-			t.Error("keys of a wrong size")
-		}
-		if err != nil && !errors.Is(err, ErrInvalidStatement) {
-			t.Error(err)
-		}
-	})
-}
-
 func TestAdmissions(t *testing.T) {
 	ctx := context.Background()
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	key := testSigner(1).Public().(ed25519.PublicKey)
 	at := time.UnixMilli(1_795_000_000_123).UTC()
-	want := Admission{Key: key, Name: "berlin", Sponsor: testNode(0), At: at, Statement: []byte("word")}
+	want := Admission{Key: key, Name: "berlin", Sponsor: testNode(0), At: at}
 	check(t, a.Admit(ctx, want))
 	check(t, a.Admit(ctx, Admission{Key: testSigner(2).Public().(ed25519.PublicKey), Name: "aachen", At: at}))
 	if err := a.Admit(ctx, Admission{Key: key[1:]}); !errors.Is(err, ErrInvalidKey) {
 		t.Error(err)
 	}
-	if err := a.Admit(ctx, Admission{Key: key, Statement: make([]byte, 5<<10)}); !errors.Is(err, ErrTooLarge) {
+	if err := a.Admit(ctx, Admission{Key: key, Name: string(make([]byte, 256))}); !errors.Is(err, ErrTooLarge) {
 		t.Error(err)
 	}
 	pull(t, storeState{b}, storeState{a})
 	got, ok := b.Admitted(gateway.IDOf(key))
+	got.statement = nil // see TestLineage
 	if !ok || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, %v", got, ok)
 	}

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"maps"
@@ -128,32 +127,6 @@ func (v *membership) lists(n gateway.ID, marks [][]byte) bool {
 // must not keep n away.
 func (v *membership) expects(n gateway.ID) bool {
 	return len(v.awaited) > 0 && v.evicted[n] == nil && v.lists(n, nil)
-}
-
-// Expect lets this gateway take the awaited data from gateway n, which has joined after the renewal. The caller vouches for n. The
-// effect ends with the wait, with the next epoch, and with the process. The result is false if the gateway awaits nothing.
-// The error may be ErrEvicted or ErrEpochChanged.
-func (s *Store) Expect(ctx context.Context, n gateway.ID) (awaiting bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		if err := checkPin(ctx, txn); err != nil {
-			return err
-		}
-		if awaiting = len(v.awaited) > 0; awaiting && v.evicted[n] != nil {
-			return ErrEvicted
-		} else if awaiting {
-			s.expected.Store(n, v.Chain.Hash())
-		}
-		return nil
-	})
-	return awaiting, err
-}
-
-// Expects reports whether this gateway awaits the data of a renewal, and all renewals in force list gateway n or Expect has named it. It
-// must then accept n as a member, even without an admission.
-func (s *Store) Expects(n gateway.ID) bool {
-	c := s.config.Load()
-	chain, named := s.expected.Load(n)
-	return c.expects(n) || (named && len(c.awaited) > 0 && chain == c.Chain.Hash())
 }
 
 // departed reports whether a gateway was a member and has left, or was removed or evicted.

@@ -133,7 +133,7 @@ type Store struct {
 	random io.Reader
 
 	identity ed25519.PrivateKey
-	expected sync.Map            // by gateway.ID, the epoch.Hash of the chain at the time of Expect
+	expected sync.Map            // by gateway.ID, an expectation
 	draftKey func() epoch.Secret // random, and the same for the life of the Store; see seedOf
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
@@ -437,9 +437,6 @@ var (
 	ErrNoPool = errors.New("cluster has no address pool")
 	// ErrInvalidKey says that a WireGuard public key is malformed or of low order.
 	ErrInvalidKey = errors.New("invalid public key")
-	// ErrInvalidStatement says that an admission statement is malformed, has a wrong signature, or is for another
-	// cluster.
-	ErrInvalidStatement = errors.New("invalid admission statement")
 	// ErrReadOnly says that writes are refused. See [ReadOnlyError] and [ReadOnlyReason].
 	ErrReadOnly = disk.ErrReadOnly
 	// ErrEvicted says that a gateway was evicted; its key is never admitted again.

@@ -181,16 +181,15 @@ func (m *Mesh) checkAdmitted(l *link) error {
 	return nil
 }
 
-// onRefusal decodes a refusal from a peer that has proven its key, and returns it as an error. If the refusal says that this gateway
+// onRefusal handles a result of parseRefusal from a peer that has proven its key, and returns that result. If the refusal says that this gateway
 // is excluded or a copy, onRefusal also queues a RefusedByPeer or Copied event. It does so only if the peer is a member, because
 // anybody else could make that claim falsely.
-func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
-	err := parseRefusal(body)
+func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 	var no *RefusedError
 	if !errors.As(err, &no) || (!no.code.excludes() && no.code != refusedCopy) {
 		return err
 	}
-	if m.cfg.Admit == nil || m.cfg.Admit(peer, nil) != nil {
+	if m.cfg.Admit == nil || m.cfg.Admit(peer, no.voucher) != nil {
 		return err
 	}
 	if no.code == refusedCopy {
@@ -221,6 +220,25 @@ type Refusal struct {
 	ByUs   bool
 	At     time.Time // time of the latest refusal
 	isCopy bool      // see Copies
+	code   reason
+}
+
+// Unknown reports whether the refusing side has no record of the other side's membership.
+func (r Refusal) Unknown() bool { return r.code == refusedAdmission }
+
+// Suspended reports whether the refusing side holds the other side to be suspended.
+func (r Refusal) Suspended() bool { return r.code == refusedSuspended }
+
+// Departed reports whether the refusing side holds that the other side has left, or was removed or evicted.
+func (r Refusal) Departed() bool { return r.code.excludes() && !r.Suspended() }
+
+// isUnknownTo reports whether a peer has refused this gateway within the last hour, for a reason that a voucher may remove.
+func (m *Mesh) isUnknownTo(peer gateway.ID) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return slices.ContainsFunc(m.refusals, func(r Refusal) bool {
+		return r.ID == peer && !r.ByUs && (r.Unknown() || r.Suspended()) && time.Since(r.At) < time.Hour
+	})
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.
@@ -230,7 +248,7 @@ func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bo
 		no.code == refusedLink || no.code == refusedCopy || !a.IsValid() {
 		return
 	}
-	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now()})
+	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now(), code: no.code})
 }
 
 // addRefusal replaces the refusal of the same host and key.

@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -134,6 +135,63 @@ func TestRefusalByNonMemberIsIgnored(t *testing.T) {
 		}
 		closeAll(liar, g)
 	})
+}
+
+// vouching makes a gateway present a long voucher if that is wanted, and a short one otherwise.
+func vouching(c *mesh.Config) {
+	c.Voucher = func(_ gateway.ID, wanted bool) []byte {
+		if wanted {
+			return make([]byte, 54<<10)
+		}
+		return []byte("short")
+	}
+	c.HelloData = func() []byte { return make([]byte, mesh.MaxHelloData) }
+	c.AnswerHello = func(question []byte) []byte { return question }
+}
+
+// needsVoucher makes a gateway admit a peer once the peer has answered a question and presented a long voucher.
+func needsVoucher(c *mesh.Config) {
+	var told, proven atomic.Bool
+	c.OnHelloData = func(_ gateway.ID, _ []byte, ask mesh.Ask) {
+		answer, _ := ask([]byte("more"))
+		told.Store(string(answer) == "more")
+	}
+	c.Admit = func(_ ed25519.PublicKey, voucher []byte) error {
+		if told.Load() && len(voucher) == 54<<10 {
+			proven.Store(true)
+		}
+		if !proven.Load() {
+			return errors.New("unknown")
+		}
+		return nil
+	}
+}
+
+// A long voucher reaches the gateway that needs it, whichever side dials, and also with a refusal.
+func TestLongVoucher(t *testing.T) {
+	for _, how := range []string{"dials", "is dialed", "is refused"} {
+		t.Run(how, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				net, began := meshtest.NewNetwork(1), time.Now()
+				away := start(t, net, "away", 1, needsVoucher)
+				member := start(t, net, "member", 2, vouching, func(c *mesh.Config) {
+					c.GossipKey = [32]byte{9} // so that only one side learns the other's address
+					if how == "is refused" {
+						c.Admit = func(ed25519.PublicKey, []byte) error { return mesh.ErrRemoved }
+					}
+				})
+				if how == "is dialed" {
+					member.mesh.Connect(addrs(away))
+				} else {
+					away.mesh.Connect(addrs(member))
+				}
+				within(t, 15*time.Second, "the voucher has arrived", func() bool {
+					return away.sees(member).Linked || away.count(mesh.RefusedByPeer, member, began) > 0
+				})
+				closeAll(away, member)
+			})
+		})
+	}
 }
 
 // Gossip keys can be replaced while the members use them.

@@ -61,7 +61,10 @@ func FuzzUnauthenticatedFrames(f *testing.F) {
 		Class: classControl, Addr: netip.MustParseAddrPort("192.0.2.1:7946"), Boot: 7, Link: make([]byte, 16),
 		States: []string{"config"},
 	})))
-	f.Add(body(encode(kindRefuse, refusal{refusedPolicy, "because", "do this", []byte("cause"), netip.MustParseAddrPort("192.0.2.1:7946")})))
+	f.Add(body(encode(kindRefuse, refusal{
+		Code: refusedPolicy, Text: "because", Hint: "do this", Cause: []byte("cause"),
+		Original: netip.MustParseAddrPort("192.0.2.1:7946"), Voucher: []byte("v"), HelloData: []byte("h"),
+	})))
 	f.Add(body(encode(kindProof, joinHello{ProtoMin: 1, ProtoMax: 1, Name: "n", Version: "v", Proof: make([]byte, 32)})))
 	f.Add(body(encode(kindProof, joinHello{
 		ProtoMin: 1, ProtoMax: 1, Proof: make([]byte, 32), Kind: CredentialToken, ID: []byte("claims"), Time: 1,

@@ -142,7 +142,7 @@ func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
 	m.mu.Unlock()
 	h := hello{
 		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
-		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher, Started: started, Copy: m.isCopy.Load(),
+		Version: m.cfg.Version, Name: m.cfg.Name, Started: started, Copy: m.isCopy.Load(),
 		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
 	}
 	if c == classControl && m.cfg.HelloData != nil {
@@ -153,6 +153,8 @@ func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
 
 // exchangeHellos exchanges hellos as the dialer. The caller must then send kindOpen or refuse.
 func (m *Mesh) exchangeHellos(w *wire, ours hello) (hello, time.Duration, error) {
+	ours.Voucher = m.cfg.Voucher(gateway.IDOf(w.key), ours.Class == classControl && m.isUnknownTo(gateway.IDOf(w.key)))
+	ours.WantsVoucher = m.cfg.Admit != nil && m.cfg.Admit(w.key, nil) != nil
 	begin := time.Now()
 	if err := w.write(handshakeTimeout, encode(kindHello, ours)); err != nil {
 		return hello{}, 0, fmt.Errorf("send hello: %w", err)
@@ -162,7 +164,11 @@ func (m *Mesh) exchangeHellos(w *wire, ours hello) (hello, time.Duration, error)
 		return hello{}, 0, fmt.Errorf("read hello: %w", err)
 	}
 	if k == kindRefuse {
-		return hello{}, 0, m.onRefusal(w.key, body)
+		err := parseRefusal(body)
+		if no, ok := errors.AsType[*RefusedError](err); ok {
+			m.takeHelloData(w, no.helloData)
+		}
+		return hello{}, 0, m.onRefusal(w.key, err)
 	}
 	if k != kindHello {
 		return hello{}, 0, fmt.Errorf("%w: kind %d instead of a hello", errFrame, k)
@@ -194,8 +200,25 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 	if code == refusedCopy {
 		r.Original = m.linkTo(id).processAddr()
 	}
-	w.refuseWith(r)
+	if code.excludes() && theirs.WantsVoucher {
+		m.refuseWithVoucher(w, r)
+	} else {
+		w.refuseWith(r)
+	}
 	return e
+}
+
+// refuseWithVoucher refuses a dialer that does not know this gateway, and gives it the means to believe the refusal: the voucher, the hello
+// data, and answers to its questions. It closes the connection.
+func (m *Mesh) refuseWithVoucher(w *wire, r refusal) {
+	r.Voucher = m.cfg.Voucher(gateway.IDOf(w.key), true)
+	if m.cfg.HelloData != nil {
+		r.HelloData = m.cfg.HelloData()
+	}
+	if err := w.write(handshakeTimeout, encode(kindRefuse, r)); err == nil {
+		_, _, _, _ = m.readDecision(w, time.Now()) // ends when the dialer closes the connection
+	}
+	w.finish()
 }
 
 // checkHello returns 0 if the sender of a hello may have a link, or the reason for refusing it.

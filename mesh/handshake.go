@@ -47,6 +47,8 @@ type hello struct {
 	States    []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
 	Gossip    uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
 	HelloData []byte         `cbor:"13,keyasint,omitempty"` // only on the control connection
+
+	WantsVoucher bool `cbor:"20,keyasint,omitempty"` // the sender is the dialer, and does not admit the receiver without a voucher
 }
 
 // gossip returns the boot number in the sender's serf name.
@@ -143,6 +145,10 @@ type refusal struct {
 	Cause []byte `cbor:"4,keyasint,omitempty"` // see Config.ExclusionCause
 
 	Original netip.AddrPort `cbor:"5,keyasint,omitzero"` // for refusedCopy, see Copy
+
+	// An exclusion has these fields of a hello if the dialer wants a voucher, because it would not believe the refusal otherwise.
+	Voucher   []byte `cbor:"6,keyasint,omitempty"`
+	HelloData []byte `cbor:"7,keyasint,omitempty"`
 }
 
 // excludes reports whether the reason says that the refused gateway has left, or was evicted, removed or suspended.
@@ -161,7 +167,8 @@ type RefusedError struct {
 	cause []byte
 	byUs  bool
 
-	original netip.AddrPort
+	original           netip.AddrPort
+	voucher, helloData []byte
 }
 
 // Error implements error.
@@ -176,11 +183,13 @@ func parseRefusal(body []byte) error {
 	if err := decode(body, &r); err != nil {
 		return err
 	}
-	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" {
+	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" ||
+		len(r.Voucher) > maxVoucher || len(r.HelloData) > MaxHelloData {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
 	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint) // they may be unauthenticated, and may be printed to a terminal
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
+	e.voucher, e.helloData = r.Voucher, r.HelloData
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text

@@ -30,7 +30,7 @@ func TestKeyThatIsNotAdmitted(t *testing.T) {
 				return errors.New("not a member")
 			}
 			if c.Name != "c" {
-				c.Voucher = []byte("friend")
+				c.Voucher = func(gateway.ID, bool) []byte { return []byte("friend") }
 			}
 		}
 		a, b := start(t, n, "a", 1, admit), start(t, n, "b", 2, admit)

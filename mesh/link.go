@@ -285,7 +285,7 @@ func (l *link) read(ctx context.Context, calls *errgroup.Group) error {
 			l.mesh.markGone(l.id, l, Left, "peer is leaving the cluster")
 			return errGoodbyeReceived
 		case kindRefuse:
-			return l.mesh.onRefusal(l.key, body)
+			return l.mesh.onRefusal(l.key, parseRefusal(body))
 		}
 		if err != nil {
 			return err

@@ -187,6 +187,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		return err
 	}
 	ours := m.ownHello(theirs.Class, [16]byte(theirs.Link))
+	ours.Voucher = m.cfg.Voucher(gateway.IDOf(w.key), theirs.WantsVoucher)
 	if err := w.write(handshakeTimeout, encode(kindHello, ours)); err != nil {
 		return fmt.Errorf("send hello: %w", err)
 	}
@@ -194,7 +195,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 	case err != nil:
 		return fmt.Errorf("read open: %w", err)
 	case k == kindRefuse:
-		return m.onRefusal(w.key, body)
+		return m.onRefusal(w.key, parseRefusal(body))
 	case k != kindOpen:
 		return fmt.Errorf("%w: kind %d instead of open", errFrame, k)
 	}
@@ -264,7 +265,7 @@ const (
 	maxUnauthenticated      = 256 // maximum connections in total, not counting those from member addresses
 	maxUnauthenticatedPerIP = 32  // maximum connections from one source, see sourcePrefix
 	peekTimeout             = 5 * time.Second
-	helloBytes              = 64 << 10 // maximum bytes until the hello has been read; a certificate takes 300
+	helloBytes              = 96 << 10 // maximum bytes until the hello has been read; a certificate takes 300
 
 	// gossipBytes limits the bytes of all incoming memberlist streams from member addresses, and separately those from other addresses.
 	// A flood takes over ten times as much memory, because memberlist's buffers grow by doubling and are freed late.

@@ -109,10 +109,14 @@ type Config struct {
 	ExclusionCause func(peer gateway.ID) []byte
 
 	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer. The peer is
-	// notified if the reason is ErrEvicted, ErrLeft or ErrSuspended. The voucher is the peer's Config.Voucher: its proof of
-	// admission, which it received when it joined. A voucher has at most 4 KiB and may be nil. If Admit is nil, every key is admitted.
-	Admit   func(peer ed25519.PublicKey, voucher []byte) error
-	Voucher []byte // sent to peers, which pass it to their Admit function; at most 4 KiB
+	// notified if the reason is ErrEvicted, ErrLeft or ErrSuspended. The voucher is a result of the peer's Config.Voucher, or nil.
+	// If Admit is nil, every key is admitted.
+	Admit func(peer ed25519.PublicKey, voucher []byte) error
+
+	// Voucher returns this gateway's proof of admission for a peer that has proven its key, but may not be a member. The proof has at
+	// most 54 KiB, and should be small unless the parameter "wanted" says that the peer does not admit this gateway without a proof.
+	// Voucher may be nil.
+	Voucher func(peer gateway.ID, wanted bool) []byte
 
 	// HelloData returns what a peer should know before it decides about this gateway, in at most MaxHelloData bytes. OnHelloData gets the
 	// hello data of a peer that has proven its key, but may not be a member, before Admit is called. It may block, and until it returns
@@ -196,8 +200,8 @@ func (c Config) withDefaults() (Config, error) {
 		c.Log = slog.Default()
 	}
 	c.Name, c.Version = clip(c.Name), clip(c.Version)
-	if len(c.Voucher) > maxVoucher {
-		return c, errors.New("voucher is too long")
+	if c.Voucher == nil {
+		c.Voucher = func(gateway.ID, bool) []byte { return nil }
 	}
 	if len(c.States) > maxNames {
 		return c, errors.New("too many states")

@@ -305,7 +305,7 @@ const (
 
 // Limits in bytes, unless noted.
 const (
-	helloLimit   = 16 << 10          // frames before the other side is admitted
+	helloLimit   = 68 << 10          // frames before the other side is admitted
 	controlLimit = MaxAnswer + 4<<10 // frames on control; answers are the largest
 	bulkLimit    = 256<<10 + 64<<10  // frames on bulk: parts and digests
 	joinLimit    = bulkLimit + 4<<10 // frames of a join: parts and results of Accept
@@ -314,7 +314,7 @@ const (
 	maxNames     = 32                // number of states of one member
 	maxNameLen   = 64                // length of a state name, message kind, gateway name or version
 	MaxHelloData = 8 << 10           // see Config.HelloData
-	maxVoucher   = 4 << 10           // see Config.Voucher
+	maxVoucher   = 54 << 10          // see Config.Voucher
 	maxReason    = 256               // text of a refusal
 	maxHeartbeat = 4 << 10           // payload of a heartbeat
 	maxAccept    = 64 << 10          // result of Config.Accept

@@ -284,7 +284,7 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 
 // admitRestored makes the gateway a member of the restored cluster.
 func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
-	if err := membership.AdmitSelf(ctx, n.store, n.key, id, n.cfg.Name, n.cfg.Now()); err != nil {
+	if err := membership.AdmitSelf(ctx, n.store, n.key, n.cfg.Name, n.cfg.Now()); err != nil {
 		return err
 	}
 	c, ok, err := membership.LoadCluster(n.store, n.self)

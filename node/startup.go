@@ -141,14 +141,13 @@ func (n *Node) joinCluster(ctx context.Context, s *startup) (err error) {
 
 // openMesh opens the port for other gateways.
 func (n *Node) openMesh(s *startup) error {
-	admission, _ := n.store.Admitted(n.self)
 	gossip, err := n.membership.GossipKeys()
 	if err != nil {
 		return err
 	}
 	s.mesh, err = mesh.New(mesh.Config{
 		Key: n.key, Name: n.membership.Self().Name, Cluster: s.joined.ID, GossipKey: gossip[0],
-		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
+		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: n.membership.Voucher,
 		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
@@ -262,7 +261,7 @@ func (n *Node) attachMonitoring(s *startup) {
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
 		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,
-		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies,
+		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies, n.membership.CheckRestored,
 		s.flows.Check, func() []api.Check { return n.checkRestart(s.setup) })
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 }

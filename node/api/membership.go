@@ -120,8 +120,8 @@ var (
 	EvictGateway = op[EvictOptions, Eviction]("POST /v1/gateways/{ref}/evict", admins, "Evict a gateway")
 	// ListEvictions returns all evictions and replacements of all keys, the newest first.
 	ListEvictions = list[None, Eviction]("GET /v1/evictions", viewers, "List evictions")
-	// ReadmitGateway admits a suspended gateway, by name or ID. At a gateway that awaits the data of an epoch, it names a gateway that
-	// has joined since, and from which that data may come.
+	// ReadmitGateway admits a suspended gateway, by name or ID. At a gateway that was away, it names a member that has
+	// joined since, and from which the cluster's data may come.
 	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended gateway again")
 )
 

@@ -336,8 +336,8 @@ func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
 func admitCommand() *cli.Command {
 	return derive(api.ReadmitGateway, cli.Command{
 		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME|ID",
-		Description: "At a gateway that reports epoch-awaited, give the ID of a gateway that has joined since that epoch. This gateway then\n" +
-			"takes the cluster's data from there. `gatemesh gateway list -v` at that gateway shows the ID.",
+		Description: "At a gateway that was away and refuses the members that have joined since, give the ID of one of these members. This\n" +
+			"gateway then takes the cluster's data from there. `gatemesh gateway list -v` at that member shows the ID.",
 	}, nil, func(o *output, g api.Readmitted) error { return o.printf("admitted %s (%s)\n", dash(g.Name), g.ID) })
 }
 

@@ -25,13 +25,16 @@ import (
 const maxClockSkew = time.Minute
 
 // Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for
-// refusing it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once
-// the cluster has replaced all its keys, as in an eviction, a statement is no longer enough. The signer may not have known of that,
-// and may have admitted a gateway that used the old cluster key.
-func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
+// refusing it. A member that is not in the store yet presents its lineage, see [cluster.Store.AcceptLineage].
+func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	id := gateway.IDOf(key)
 	a, ok := m.store.Admitted(id)
 	if ok || m.store.Expects(id) {
+		return nil
+	}
+	signed, err := m.store.AcceptLineage(key, lineage)
+	if err == nil {
+		loop.Wake(m.expected)
 		return nil
 	}
 	if a.Key != nil {
@@ -46,26 +49,42 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if m.store.Departed(id) {
 		return mesh.ErrLeft
 	}
-	newcomer, sponsor, at, err := cluster.VerifyAdmission(statement, m.cluster.ID)
-	if err != nil {
-		return fmt.Errorf("not admitted, and no valid admission statement: %w", err)
+	if signed.Key != nil {
+		m.pending.add(signed)
 	}
-	if !newcomer.Equal(key) {
-		return errors.New("not admitted, and its admission statement is about another gateway")
-	}
-	_, evicted := m.store.Evicted(gateway.IDOf(sponsor))
-	if _, removed := m.store.Removed(gateway.IDOf(sponsor)); evicted || removed {
-		m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
+	if errors.Is(err, cluster.ErrSponsorExcluded) {
 		return mesh.ErrSuspended
 	}
-	if _, ok := m.store.Admitted(gateway.IDOf(sponsor)); !ok {
-		return errors.New("not admitted, and its admission statement was not signed by a member")
+	return fmt.Errorf("not admitted: %w", err)
+}
+
+// Voucher implements [mesh.Config.Voucher]. Only a present or former member gets more of the lineage than this gateway's own statement.
+func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
+	if a, _ := m.store.Admitted(peer); wanted && (a.Key != nil || m.store.Departed(peer)) {
+		return m.store.Lineage(cluster.MaxLineage)
 	}
-	if !m.store.Epochs().Renewed() {
-		return nil
+	return m.store.Lineage(1)
+}
+
+// AdmitRefused lets a gateway connect that this gateway has recently refused as unknown, and reports whether there is such a gateway.
+// The caller vouches for that gateway. Nothing is written, because the gateway brings its own admission along.
+func (m *Manager) AdmitRefused(ctx context.Context, id gateway.ID) (found bool, err error) {
+	if !slices.ContainsFunc(m.mesh.Refusals(), func(r mesh.Refusal) bool { return r.ID == id && r.ByUs && r.Unknown() }) {
+		return false, nil
 	}
-	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
-	return errors.New("the gateway's admission has not been replicated here yet")
+	if found, err = m.store.ExpectUnknown(ctx, id); found {
+		loop.Wake(m.expected)
+		m.mesh.Recheck()
+	}
+	return found, err
+}
+
+// recheckExpected checks the links again when the store has ceased to expect a gateway, until ctx ends.
+func (m *Manager) recheckExpected(ctx context.Context) error {
+	for loop.Wait(ctx, m.expected, nil) && loop.Sleep(ctx, cluster.CatchUpTime) == nil {
+		m.mesh.Recheck()
+	}
+	return nil
 }
 
 // Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit it, and
@@ -115,10 +134,9 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	return nil
 }
 
-// admit records that a gateway is a member. It fills in the sponsor, the time and the statement.
+// admit records that a gateway is a member. It fills in the sponsor and the time.
 func (m *Manager) admit(ctx context.Context, a cluster.Admission) error {
 	a.Sponsor, a.At = m.self, m.cfg.Now()
-	a.Statement = cluster.SignAdmission(m.cfg.Identity, m.cluster.ID, a.Key, a.At)
 	return m.store.Admit(ctx, a)
 }
 
@@ -298,8 +316,8 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 const maxPending = 64
 
 // pendingAdmissions lists gateways that wait for approval. Such a gateway is not in the store, and the admission statement that it
-// presented was rejected. A statement is rejected if its signer was evicted or removed, or if the cluster has evicted another
-// gateway (see Admit). The zero value is an empty list.
+// presented was rejected. A statement is rejected if its signer was evicted or removed, or had entered other renewals than
+// this gateway. The zero value is an empty list.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all
 	all []cluster.Admission

@@ -25,7 +25,8 @@ import (
 // one refusal is enough, because the store would accept the epoch itself from W. So two gateways that were excluded
 // together both stop, even though they are still connected to each other. Any other refusal is believed only if the
 // refusing members outnumber the connected members. A member that has missed one of our epochs may be in a thief's hands.
-// Its refusal is ignored, unless it names an epoch that our chain could accept.
+// Its refusal is ignored, unless it names an epoch that our chain could accept. A gateway that has proven its lineage counts
+// as a member.
 
 const (
 	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
@@ -151,8 +152,7 @@ func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
 func (m *Manager) isCredible(b []byte) bool {
 	c := decodeCause(b)
 	st := m.store.Epochs()
-	_, member := m.store.Admitted(c.by)
-	if !member {
+	if !m.isMember(c.by) {
 		return false
 	}
 	if c.epoch == (shortID{}) {
@@ -160,6 +160,12 @@ func (m *Manager) isCredible(b []byte) bool {
 	}
 	offline := slices.DeleteFunc(st.Chain.SigningEpochs(), func(e *epoch.Epoch) bool { return !e.Offline })
 	return !c.misses(offline) && !slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
+}
+
+// isMember reports whether a gateway is admitted, or has proven its membership in another way.
+func (m *Manager) isMember(id gateway.ID) bool {
+	_, admitted := m.store.Admitted(id)
+	return admitted || m.store.Expects(id)
 }
 
 // Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not send to
@@ -194,6 +200,9 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	default:
 	}
 	m.eviction.mu.Unlock()
+	if e.Kind == mesh.Synced && m.store.SyncedWith(id) {
+		m.mesh.Recheck()
+	}
 	m.evaluateEviction()
 	loop.Wake(m.eviction.changed)
 	loop.Wake(m.keysChanged)
@@ -247,10 +256,9 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 // dropUnfounded removes the refusals of gateways that are no longer members, and of members that have missed one of our epochs.
 func (m *Manager) dropUnfounded(refusals map[gateway.ID]refusal) {
 	for id, r := range refusals {
-		_, member := m.store.Admitted(id)
 		st := m.store.Epochs()
 		behind := decodeCause(r.cause).misses(slices.Concat(st.Chain.Renewals(), st.Chain.SigningEpochs()))
-		if !member || (behind && !m.isCredible(r.cause)) {
+		if !m.isMember(id) || (behind && !m.isCredible(r.cause)) {
 			delete(refusals, id)
 		}
 	}

@@ -53,7 +53,8 @@ func secretsOf(keys []cluster.SharedKey) [][32]byte {
 	return out
 }
 
-// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning.
+// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning. So does any
+// key if there are other members, because they may have made that key while this gateway was away.
 func (m *Manager) checkKeyFlag() error {
 	if m.cfg.Key == nil {
 		return nil
@@ -66,6 +67,11 @@ func (m *Manager) checkKeyFlag() error {
 	if _, was := r.Former[id]; was {
 		m.log.Warn("--key is an old key of this cluster; gateways cannot join with it",
 			"hint", "`gatemesh key show` prints the current one")
+		return nil
+	}
+	if len(m.store.Admissions()) > 1 {
+		m.log.Warn("--key is ignored: it is newer than this gateway's data, or belongs to another cluster",
+			"hint", "to move this gateway to another cluster, run `gatemesh gateway reset` first")
 		return nil
 	}
 	return api.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",

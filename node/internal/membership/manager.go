@@ -144,6 +144,7 @@ type Manager struct {
 	eviction   *evictionWatch
 	original   atomic.Pointer[netip.AddrPort] // see CopyOf; nil unless this process is a copy
 	duplicates duplicateClusters
+	otherKeyAt atomic.Pointer[netip.AddrPort] // see CheckRestored; nil until a gateway has refused the backup's cluster key
 
 	resetMu sync.Mutex // held while a reset is scheduled
 
@@ -154,6 +155,7 @@ type Manager struct {
 	addressChanged  chan struct{} // for watchOwnAddress
 	scanDue         chan struct{} // for watchLAN
 	linksChanged    chan struct{} // for redialMembers
+	expected        chan struct{} // for recheckExpected
 }
 
 // New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
@@ -167,6 +169,7 @@ func New(cfg Config) *Manager {
 		unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
 		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
+		expected: make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
 	return m
@@ -216,6 +219,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	for _, work := range []func(context.Context) error{
 		m.readmitAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
 		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
+		m.recheckExpected,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}

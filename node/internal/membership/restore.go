@@ -14,8 +14,10 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/problem"
 )
 
 // readmitPause is the longest time that a restored gateway waits before it retries the members listed in its backup.
@@ -49,7 +51,7 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 			return targetsAt(append(m.findOnLAN(ctx, ids), addrs...)), nil
 		},
 		ask: m.askForReadmission, election: winsIfAlone, giveUp: never, maxPause: readmitPause,
-		hint: "this restored gateway serves devices alone meanwhile; if the cluster key was replaced since the backup, join with a new data directory",
+		hint: "this restored gateway serves devices alone meanwhile; if the cluster key was replaced since the backup, " + JoinAgainHint,
 	})
 	if err != nil {
 		return nil // the gateway is being stopped
@@ -89,7 +91,30 @@ func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) (
 		return nil, err
 	}
 	req := joinRequest{identity: m.cfg.Identity, secret: joinSecret{key: &key}, store: m.store, check: m.cluster.checkSame}
-	return m.askMembers(ctx, req, targets), nil
+	results := m.askMembers(ctx, req, targets)
+	if i := slices.IndexFunc(results, func(err error) bool { return errors.Is(err, mesh.ErrWrongKey) }); i >= 0 {
+		m.otherKeyAt.Store(&targets[i].addr)
+	}
+	return results, nil
+}
+
+// JoinAgainHint is the advice for a gateway that its cluster does not take back.
+const JoinAgainHint = "run `gatemesh gateway reset` here, and start this gateway with the current cluster key or a join token"
+
+// CheckRestored reports a restored gateway whose backup is older than the cluster's keys. A refusal of the key is not authenticated, so
+// the problem has no effect on the gateway.
+func (m *Manager) CheckRestored() []api.Check {
+	if m.Phase() != datadir.Restored {
+		return nil
+	}
+	if m.store.CheckEntered() != nil {
+		return []api.Check{problem.BackupOutdated.New("the cluster has replaced all keys since this gateway's backup was made", JoinAgainHint)}
+	}
+	if at := m.otherKeyAt.Load(); at != nil {
+		return []api.Check{problem.BackupOutdated.New(fmt.Sprintf("the gateway at %s refuses the cluster key of this gateway's backup", at),
+			"if that gateway is a member of this cluster, "+JoinAgainHint)}
+	}
+	return nil
 }
 
 // In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
@@ -250,7 +275,7 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c, ok, err := LoadCluster(m.store, old.Node)
+	_, ok, err := LoadCluster(m.store, old.Node)
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the cluster's settings: %w", err)
@@ -264,7 +289,7 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 			"the store cannot be used with a new key: %w", err)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)
-	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, c.ID, old.Name, m.cfg.Now()); err != nil {
+	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, old.Name, m.cfg.Now()); err != nil {
 		return err
 	}
 	if err := m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self)); err != nil {
@@ -276,11 +301,9 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 
 // AdmitSelf makes the holder of identity a member of the cluster whose data is in the store. Other members accept it only after it
 // has proven the cluster key to one of them.
-func AdmitSelf(ctx context.Context, store *cluster.Store, identity ed25519.PrivateKey, clusterID [16]byte, name string, now time.Time) error {
+func AdmitSelf(ctx context.Context, store *cluster.Store, identity ed25519.PrivateKey, name string, now time.Time) error {
 	public := identity.Public().(ed25519.PublicKey)
-	err := store.Admit(ctx, cluster.Admission{
-		Key: public, Name: name, Sponsor: gateway.IDOf(public), At: now, Statement: cluster.SignAdmission(identity, clusterID, public, now),
-	})
+	err := store.Admit(ctx, cluster.Admission{Key: public, Name: name, Sponsor: gateway.IDOf(public), At: now})
 	if err != nil {
 		return fmt.Errorf("admit restored gateway: %w", err)
 	}

@@ -44,6 +44,10 @@ var (
 		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "an eviction has suspended gateways, which receive no changes",
 	})
+	BackupOutdated = declare(Kind{
+		Code: "backup-outdated", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "a restored gateway cannot join its cluster, because the backup is older than a change of keys",
+	})
 	EpochAwaited = declare(Kind{
 		Code: "epoch-awaited", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
 		Summary: "a gateway has heard of a new epoch, but has not received its data",

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/problem"
 )
 
@@ -199,12 +200,11 @@ func (s *Service) checkEpochs() (found []api.Check) {
 		return problem.Failed("epochs", err)
 	}
 	names := s.store.GatewayNames()
-	if len(st.Awaited) > 0 {
+	if len(st.Awaited) > 0 && s.membership.Phase() != datadir.Restored { // a restored gateway reports problem.BackupOutdated
 		e := st.Awaited[0]
 		found = append(found, problem.EpochAwaited.New(
 			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun", e.ID, gatewayName(e.IssuerID(), names)),
-			"connect a gateway that has entered that epoch; if it joined later, also run `gatemesh gateway admit ID` here; "+
-				"only if none is left, run `gatemesh key rotate all` here"))
+			"connect a gateway that has entered that epoch; only if none is left, run `gatemesh key rotate all` here"))
 	}
 	if full := st.Chain.PercentFull(); full >= 50 {
 		found = append(found, problem.EpochChainLong.New(

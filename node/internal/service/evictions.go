@@ -198,6 +198,15 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 			return api.Readmitted{Name: a.Name, ID: id.String()}, nil
 		}
 	}
+	if err != nil && malformed == nil {
+		switch found, err := s.membership.AdmitRefused(ctx, id); {
+		case err != nil:
+			return api.Readmitted{}, gatewayError(ref, err)
+		case found:
+			s.audit(ctx, "admit", "gateway "+id.String())
+			return api.Readmitted{ID: id.String()}, nil
+		}
+	}
 	if err == nil {
 		err = s.membership.Approve(ctx, a)
 	}

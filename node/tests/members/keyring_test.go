@@ -324,7 +324,10 @@ func awaiting(t *testing.T, w *nodetest.World) (away, newcomer *nodetest.Gateway
 	newcomer.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, a); cfg.Key, cfg.Join = &k, a.Addr.String() })
 	w.WaitReady(15*time.Second, a, newcomer)
 	a.Stop()
+	newcomer.Disconnect()
 	away.Start()
+	w.WaitReady(15*time.Second, away)
+	nodetest.NoError(t, away.Store().Learn(nodetest.IDOf(newcomer), newcomer.Store().Epochs().Chain.Encode())) // as from a hello
 	w.Wait("the eviction is awaited", time.Minute, func() bool { return awaitsEpoch(t, away) })
 	return away, newcomer
 }
@@ -334,13 +337,7 @@ func TestReturningMemberTakesTheBaseOfANewcomer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 38)
 		away, newcomer := awaiting(t, w)
-		time.Sleep(30 * time.Second)
-		if !awaitsEpoch(t, away) {
-			t.Fatal("took the data of an unknown gateway unasked")
-		}
-		all := nodetest.Must(newcomer.ListGateways(t.Context()))
-		i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == newcomer.Name })
-		nodetest.Must(away.ReadmitGateway(t.Context(), all[i].ID))
+		newcomer.Reconnect()
 		w.Wait("the data has arrived", 2*time.Minute, func() bool { return !awaitsEpoch(t, away) })
 		w.WaitReady(time.Minute, away, newcomer)
 		if devices := nodetest.Must(away.ListDevices(t.Context())); len(devices) != 1 {

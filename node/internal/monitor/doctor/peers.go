@@ -11,7 +11,10 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/problem"
@@ -31,19 +34,41 @@ func (d *Doctor) checkRefusals() (all []api.Check) {
 			continue
 		}
 		who := "the gateway at"
-		hint := "run `gatemesh gateway list` on that gateway to see which cluster it is in"
 		if refusal.ByUs {
 			who = "the connection from"
 		}
-		if refusal.ByUs && strings.Contains(refusal.Reason, "suspended") {
-			hint = "that gateway is suspended, because it was admitted by a gateway that is no longer a member; if it is yours: `gatemesh gateway admit " + refusal.ID.String() + "`"
-		}
-		if strings.Contains(refusal.Reason, "version") {
-			hint = "update the older of the two gateways"
-		}
-		all = append(all, problem.MeshRefused.New(fmt.Sprintf("%s %s: %s", who, refusal.Addr, refusal.Reason), hint))
+		all = append(all, problem.MeshRefused.New(fmt.Sprintf("%s %s: %s", who, refusal.Addr, refusal.Reason), d.refusalHint(refusal)))
 	}
 	return all
+}
+
+// refusalHint returns the command that ends a refusal. Anybody can cause a refusal, so the hint says what to check first.
+func (d *Doctor) refusalHint(r mesh.Refusal) string {
+	_, member := d.cfg.Store.Admitted(r.ID)
+	restored := d.cfg.Membership.Phase() == datadir.Restored
+	cutOff := len(d.cfg.Store.Admissions()) > 1 && len(d.cfg.Peers.View().Linked()) == 0
+	switch {
+	case strings.Contains(r.Reason, "version"):
+		return "update the older of the two gateways"
+	case r.ByUs && r.Suspended():
+		return "that gateway is suspended, because it was admitted by a gateway that is no longer a member; if it is yours: `gatemesh gateway admit " + r.ID.String() + "`"
+	case r.ByUs && r.Unknown():
+		return fmt.Sprintf("this gateway may have missed that gateway's admission; only if `gatemesh gateway list -v` at another member "+
+			"shows this ID, run `gatemesh gateway admit %s` here", r.ID)
+	case !r.ByUs && !restored && (r.Suspended() || (r.Unknown() && member)):
+		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` there", d.cfg.Self)
+	case !r.ByUs && cutOff && (r.Unknown() || r.Suspended() || r.Departed()):
+		return "if that gateway is a member of this cluster and goes on refusing, " + membership.JoinAgainHint
+	}
+	return "run `gatemesh gateway list` on that gateway to see which cluster it is in"
+}
+
+// exclusionHint returns the advice for this gateway if it is silenced.
+func (d *Doctor) exclusionHint() string {
+	if d.cfg.Membership.Phase() == datadir.Restored {
+		return membership.JoinAgainHint
+	}
+	return "run `gatemesh gateway list` at another gateway to see why"
 }
 
 // checkRelays reports the gateways that are reachable only through a relay.
@@ -255,7 +280,9 @@ func (d *Doctor) checkProxies() []api.Check {
 
 // checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
 func (d *Doctor) checkSuspended() []api.Check {
-	all := d.cfg.Store.Suspended()
+	all := slices.DeleteFunc(d.cfg.Store.Suspended(), func(a cluster.Admission) bool {
+		return gateway.IDOf(a.Key) == d.cfg.Self // reported as problem.GatewayExcluded
+	})
 	if len(all) == 0 {
 		return nil
 	}

@@ -1,0 +1,265 @@
+package cluster
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
+)
+
+// signLineage returns the lineage in which each of the numbered gateways admits the next.
+func signLineage(renewals renewalsHash, gateways ...int) lineage {
+	l := lineage{renewals: renewals, first: memberAdmission(gateways[0]).Key}
+	for i, n := range gateways[1:] {
+		next := signAdmission(testSigner(gateways[i]), renewals, memberAdmission(n).Key, wallStart)
+		l.statements = append(l.statements, next.statements...)
+	}
+	return l
+}
+
+func renewalsOf(s *Store) renewalsHash { return s.config.Load().renewalsHash() }
+
+// presents lets the last gateway of a lineage present that lineage to a store.
+func presents(s *Store, l lineage) error {
+	_, err := s.AcceptLineage(l.statements[len(l.statements)-1].key, l.encode())
+	return err
+}
+
+// admits lets a store admit gateway i, and returns that gateway's store.
+func (c *crew) admits(sponsor *Store, i int) *Store {
+	a := memberAdmission(i)
+	a.Sponsor = sponsor.node
+	check(c.t, sponsor.Admit(c.t.Context(), a))
+	s := open(c.t, Config{Node: memberNode(i), Now: c.clock.now})
+	converge(c.t, sponsor, s)
+	return s
+}
+
+// The gateways of TestAcceptLineage. Greater numbers are unknown to the verifier.
+const (
+	theVerifier = iota
+	theMember
+	theEvicted
+	theRemoved
+	theLeaver
+	theSuspended
+	theForgotten
+)
+
+func TestAcceptLineage(t *testing.T) {
+	c, ctx := newCrew(t, 5), t.Context()
+	v, awaiting := c.all[theVerifier], c.all[theMember]
+	old := renewalsOf(v)
+	check(t, c.all[theLeaver].Leave(ctx))
+	check(t, v.RemoveGateway(ctx, memberNode(theRemoved)))
+	list := forgottenList{gateways: []gateway.ID{memberNode(theForgotten)}}.encode()
+	check(t, v.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(kindForgotten, forgottenID(list)), fieldForgotten, list) }))
+	converge(t, v, awaiting, c.all[theLeaver])
+	c.clock.move(time.Hour)
+	check(t, v.Admit(ctx, memberAdmission(theSuspended)))
+	converge(t, v, awaiting)
+	check(t, v.BeginEpoch(ctx, EpochRequest{Evict: memberNode(theEvicted), Since: c.clock.now().Add(-time.Minute)}))
+	tell(t, awaiting, v)
+	now := renewalsOf(v)
+
+	forged := func(i int, l lineage) lineage {
+		l.statements[i].signature = ed25519.Sign(testSigner(99), l.message(i))
+		return l
+	}
+	rebound := signLineage(old, theMember, 20)
+	rebound.renewals = now
+	long := []int{theMember}
+	for i := range MaxLineage + 1 {
+		long = append(long, 100+i)
+	}
+	invalid := ErrInvalidLineage
+	for _, tc := range []struct {
+		name           string
+		lineage        lineage
+		want, awaiting error // at a gateway that has entered the renewal, and at a gateway that awaits it
+	}{
+		{"admitted by a member", signLineage(now, theMember, 20), nil, nil},
+		{"three sponsors", signLineage(now, theMember, 21, 22, 20), nil, nil},
+		{"the longest", signLineage(now, long[:MaxLineage+1]...), nil, nil},
+		{"too long", signLineage(now, long...), invalid, invalid},
+		{"exclusions before the anchor", signLineage(now, theEvicted, theRemoved, theMember, 20), nil, nil},
+		{"no anchor", signLineage(now, 21, 22, 20), invalid, invalid},
+		{"admitted by itself", signLineage(now, 20, 20), invalid, invalid},
+		{"forged first statement", forged(0, signLineage(now, theMember, 21, 20)), invalid, invalid},
+		{"forged last statement", forged(1, signLineage(now, theMember, 21, 20)), invalid, invalid},
+		{"forged statement of an evicted gateway", forged(0, signLineage(now, theEvicted, 20)), invalid, invalid},
+		{"sponsor has missed the eviction", signLineage(old, theMember, 20), ErrOtherRenewals, ErrOtherRenewals},
+		{"earlier sponsor has missed the eviction", signLineage(old, theMember, 21, 20), invalid, invalid},
+		{"renewals replaced after signing", rebound, invalid, invalid},
+		{"another cluster", signLineage(renewalsOf(newCrew(t, 1).all[0]), theMember, 20), ErrOtherRenewals, ErrOtherRenewals},
+		{"evicted sponsor", signLineage(now, theMember, theEvicted, 20), ErrSponsorExcluded, ErrSponsorExcluded},
+		{"through an evicted gateway", signLineage(now, theMember, theEvicted, 21, 20), invalid, invalid},
+		{"evicted", signLineage(now, theMember, theEvicted), invalid, invalid},
+		{"from a removed gateway", signLineage(now, theRemoved, 20), ErrSponsorExcluded, invalid},
+		{"from a gateway that has left", signLineage(now, theLeaver, 20), invalid, invalid},
+		{"from a suspended gateway", signLineage(now, theSuspended, 20), invalid, invalid},
+		// A member has signed these under the awaited renewal, so they are newer than the cells of the gateway that waits.
+		{"removed sponsor", signLineage(now, theMember, theRemoved, 20), ErrSponsorExcluded, nil},
+		{"through a removed gateway", signLineage(now, theMember, theRemoved, 21, 20), invalid, nil},
+		{"sponsor has left", signLineage(now, theMember, theLeaver, 20), invalid, nil},
+		{"suspended sponsor", signLineage(now, theMember, theSuspended, 20), invalid, nil},
+		{"removed", signLineage(now, theMember, theRemoved), invalid, nil},
+		{"forgotten sponsor", signLineage(now, theMember, theForgotten, 20), ErrSponsorExcluded, nil},
+		{"forgotten", signLineage(now, theMember, theForgotten), invalid, nil},
+		{"has left", signLineage(now, theMember, theLeaver), invalid, nil},
+		{"suspended", signLineage(now, theMember, theSuspended), invalid, nil},
+	} {
+		for s, want := range map[*Store]error{v: tc.want, awaiting: tc.awaiting} {
+			s.expected.Clear()
+			key := tc.lineage.statements[len(tc.lineage.statements)-1].key
+			a, err := s.AcceptLineage(key, tc.lineage.encode())
+			if !errors.Is(err, want) || (a.Key == nil) != (want == invalid) || s.Expects(gateway.IDOf(key)) != (want == nil) {
+				t.Errorf("%s, awaiting %v: admission %v, error %v, want %v", tc.name, s == awaiting, a, err, want)
+			}
+		}
+	}
+
+	valid := signLineage(now, theMember, 21, 20).encode()
+	if _, err := v.AcceptLineage(memberAdmission(22).Key, valid); !errors.Is(err, invalid) {
+		t.Errorf("another gateway's lineage: %v", err)
+	}
+	for i := range valid {
+		bad := slices.Clone(valid)
+		bad[i] ^= 1
+		if _, err := v.AcceptLineage(memberAdmission(20).Key, bad); !errors.Is(err, invalid) {
+			t.Errorf("byte %d flipped: %v", i, err)
+		}
+	}
+}
+
+// A lineage leads through departed sponsors, back to the last renewal, and ends at a cycle.
+func TestLineage(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	away, first := c.all[0], c.all[1]
+	want := func(s *Store, limit int, gateways ...int) {
+		t.Helper()
+		if got := s.Lineage(limit); !bytes.Equal(got, signLineage(renewalsOf(s), gateways...).encode()) {
+			t.Errorf("a lineage of %d statements, want that of %v", (len(got)-lineageHeader)/statementSize, gateways)
+		}
+	}
+	second := c.admits(first, 2)
+	third := c.admits(second, 3)
+	check(t, second.Leave(ctx))
+	converge(t, second, third)
+	check(t, third.RemoveGateway(ctx, first.node))
+	fourth := c.admits(third, 4)
+	want(fourth, MaxLineage, 1, 2, 3, 4)
+	want(fourth, 1, 3, 4)
+	if l := away.Lineage(MaxLineage); l != nil {
+		t.Errorf("the founder's lineage: %x", l)
+	}
+
+	check(t, fourth.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	fifth := c.admits(fourth, 5)
+	sixth := c.admits(fifth, 6)
+	want(sixth, MaxLineage, 4, 5, 6)
+
+	again := memberAdmission(5)
+	again.Sponsor = sixth.node
+	check(t, sixth.Admit(ctx, again))
+	want(sixth, MaxLineage, 5, 6)
+}
+
+// An accepted lineage outlasts the departure of its anchor, but only while the gateway's own admission may be on the way.
+func TestExpectationEnds(t *testing.T) {
+	peer := memberNode(20)
+	for name, end := range map[string]func(t *testing.T, v, member *Store){
+		"caught up": func(t *testing.T, v, _ *Store) {
+			if !v.SyncedWith(peer) {
+				t.Error("the end is not reported")
+			}
+		},
+		"time": func(*testing.T, *Store, *Store) { time.Sleep(CatchUpTime) },
+		"removal": func(t *testing.T, v, _ *Store) {
+			check(t, v.Admit(t.Context(), memberAdmission(20)))
+			check(t, v.RemoveGateway(t.Context(), peer))
+		},
+		"own renewal": func(t *testing.T, v, _ *Store) { check(t, v.BeginEpoch(t.Context(), EpochRequest{Renew: true})) },
+		"awaited renewal": func(t *testing.T, v, member *Store) {
+			check(t, member.Evict(t.Context(), memberNode(2)))
+			tell(t, v, member)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newCrew(t, 3)
+				v := c.all[0]
+				l := signLineage(renewalsOf(v), 2, 21, 20)
+				check(t, presents(v, l))
+				check(t, v.RemoveGateway(t.Context(), memberNode(2)))
+				if !v.Expects(peer) {
+					t.Fatal("the anchor's removal has ended the catch-up")
+				}
+				end(t, v, c.all[1])
+				if err := presents(v, l); err == nil || v.Expects(peer) {
+					t.Errorf("still expected; the lineage: %v", err)
+				}
+			})
+		})
+	}
+}
+
+// A gateway that has sent all its data without its admission stays only as long as its anchor does.
+func TestLineageAfterCatchUp(t *testing.T) {
+	v := newCrew(t, 2).all[0]
+	l := signLineage(renewalsOf(v), 1, 20)
+	check(t, presents(v, l))
+	v.SyncedWith(memberNode(20))
+	check(t, presents(v, l))
+	check(t, v.RemoveGateway(t.Context(), memberNode(1)))
+	if err := presents(v, l); err == nil || v.Expects(memberNode(20)) {
+		t.Errorf("still expected; the lineage: %v", err)
+	}
+}
+
+// A thief who is an administrator at a member that has missed the eviction gains no link that outlasts the wait.
+func TestAccompliceOfAnAbsentMember(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, away := c.all[0], c.all[1]
+	check(t, a.Evict(ctx, memberNode(2)))
+	x := c.admits(away, accomplice)
+	if _, err := a.AcceptLineage(memberAdmission(accomplice).Key, x.Lineage(MaxLineage)); !errors.Is(err, ErrOtherRenewals) {
+		t.Errorf("the accomplice's lineage: %v", err)
+	}
+	named := memberNode(20)
+	if !must(away.ExpectUnknown(ctx, named)) || must(away.ExpectUnknown(ctx, a.node)) {
+		t.Error("the administrator's word must count for an unknown gateway, and for no other")
+	}
+	tell(t, away, a)
+	if away.Expects(named) {
+		t.Error("expected after the eviction is known")
+	}
+	must(away.Expect(ctx, named))
+	converge(t, a, away)
+	if away.CheckEntered() != nil || away.Expects(named) {
+		t.Errorf("expected after the wait: %v", away.CheckEntered())
+	}
+}
+
+func FuzzDecodeLineage(f *testing.F) {
+	valid := signLineage(renewalsHash{1}, 0, 1, 2).encode()
+	f.Add(valid)
+	f.Add(valid[:len(valid)-1])
+	f.Add(valid[:lineageHeader])
+	f.Fuzz(func(t *testing.T, b []byte) {
+		l, ok := decodeLineage(b)
+		if !ok {
+			return
+		}
+		l.signed()
+		if len(l.statements) == 0 || len(l.statements) > MaxLineage || !bytes.Equal(l.encode(), b) {
+			t.Errorf("%x is read as %x", b, l.encode())
+		}
+	})
+}

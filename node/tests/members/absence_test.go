@@ -1,0 +1,259 @@
+package members
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// pool is a cluster of one permanent gateway, and one ephemeral gateway at a time.
+type pool struct {
+	*nodetest.World
+	t          *testing.T
+	away, last *nodetest.Gateway
+	hosts      int
+	off        bool // the permanent gateway is stopped
+}
+
+// newPool returns a pool that has the device "stolen".
+func newPool(t *testing.T) *pool {
+	p := &pool{World: nodetest.New(t, 1300), t: t, hosts: 1}
+	p.away = p.Gateway(1, "away")
+	p.away.Start()
+	p.WaitReady(10*time.Second, p.away)
+	p.Enrol(p.away, "stolen")
+	p.last = p.join(p.away)
+	return p
+}
+
+// through gives a gateway the current cluster key and the address of a member.
+func (p *pool) through(member *nodetest.Gateway) func(*node.Config) {
+	key := nodetest.ClusterKey(p.t, member)
+	return func(cfg *node.Config) { cfg.Key, cfg.Join = &key, member.Addr.String() }
+}
+
+func (p *pool) join(sponsor *nodetest.Gateway) *nodetest.Gateway {
+	p.hosts++
+	g := p.Gateway(p.hosts, fmt.Sprint("g", p.hosts))
+	g.Start(p.through(sponsor), func(cfg *node.Config) { cfg.Ephemeral = true })
+	running := []*nodetest.Gateway{sponsor, g}
+	if sponsor != p.away && !p.off {
+		running = append(running, p.away)
+	}
+	p.WaitReady(20*time.Second, running...)
+	return g
+}
+
+// run takes the steps that the words of a script name.
+func (p *pool) run(script string) {
+	ctx, skip := p.t.Context(), []string{"away"}
+	for step := range strings.FieldsSeq(script) {
+		switch step {
+		case "off":
+			p.away.Stop()
+			p.off = true
+		case "replace":
+			next := p.join(p.last)
+			p.last.Stop()
+			p.last = next
+		case "renew":
+			nodetest.Must(p.last.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: skip}))
+		case "rotate":
+			nodetest.Must(p.last.RotateKey(ctx, api.KeyCluster, api.Rotation{Skip: skip}))
+		case "remove":
+			nodetest.Must(p.last.RemoveGateway(ctx, "away"))
+			skip = nil
+		case "evict":
+			nodetest.Must(p.last.EvictGateway(ctx, "away", api.EvictOptions{}))
+		default:
+			p.t.Fatalf("unknown step %q", step)
+		}
+		time.Sleep(time.Second)
+	}
+}
+
+// wantRejoined fails the test unless the permanent gateway gets a revocation, and its own change reaches the pool.
+func (p *pool) wantRejoined() {
+	p.t.Helper()
+	nodetest.NoError(p.t, p.last.RemoveDevice(p.t.Context(), "stolen"))
+	p.WaitReady(time.Minute, p.away, p.last)
+	p.Enrol(p.away, "own")
+	p.Wait("one state", 10*time.Second, func() bool {
+		return nodetest.NamesAt(p.t, p.away) == "own" && nodetest.NamesAt(p.t, p.last) == "own"
+	})
+}
+
+// waitHint waits until a gateway's status has a problem whose hint contains the text.
+func (p *pool) waitHint(g *nodetest.Gateway, name, text string) {
+	p.t.Helper()
+	p.Wait(name+" names "+text, time.Minute, func() bool {
+		return slices.ContainsFunc(nodetest.Status(p.t, g).Problems, func(c api.Check) bool {
+			return c.Name == name && strings.Contains(c.Hint, text)
+		})
+	})
+}
+
+// inPools runs a test for each script. A small run takes only the first.
+func inPools(t *testing.T, scripts []string, test func(t *testing.T, p *pool, script string)) {
+	t.Parallel()
+	for _, script := range testenv.Size(scripts[:1], scripts) {
+		t.Run(script, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, newPool(t), script) })
+		})
+	}
+}
+
+func TestAbsentMemberRejoins(t *testing.T) {
+	inPools(t, []string{
+		"off replace renew replace",
+		"off replace",
+		"off replace replace replace",
+		"renew off replace",
+		"renew off replace replace",
+		"off renew replace",
+		"off replace renew replace renew replace",
+		"off replace rotate replace",
+		"replace off replace replace",
+		"off " + strings.Repeat("replace ", 20),
+		"off " + strings.Repeat("renew ", 25) + "replace replace",
+	}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.away.Start(p.through(p.last))
+		p.wantRejoined()
+	})
+}
+
+// The members dial the address that the absent gateway had. It needs no flag, and need not reach them.
+func TestAbsentMemberIsDialed(t *testing.T) {
+	inPools(t, []string{"off replace replace replace"}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.away.Start(func(cfg *node.Config) { cfg.MDNS = "off" })
+		p.wantRejoined()
+	})
+}
+
+// A gateway that was excluded while it was away believes a member that it has never seen, and stops.
+func TestAbsentMemberStaysOut(t *testing.T) {
+	inPools(t, []string{
+		"off replace replace remove replace",
+		"off replace replace evict replace replace",
+		"off replace remove renew replace replace",
+	}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.Enrol(p.last, "later")
+		p.away.Start(p.through(p.last))
+		if err := p.away.Failure(time.Minute); !strings.Contains(err.Error(), "from its cluster") {
+			t.Error(err)
+		}
+		if n := p.away.Store().CountDevices(); n != 1 || !p.last.Ready(1) {
+			t.Errorf("the excluded gateway has %d devices; the member's status: %+v", n, nodetest.Status(t, p.last))
+		}
+	})
+}
+
+// A gateway that has removed its former peer cannot tell that peer's successors from a thief. It stays ready, and names the command.
+func TestAbsentMemberNamesTheCommand(t *testing.T) {
+	inPools(t, []string{"off replace replace"}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.last.Disconnect()
+		p.away.Start()
+		p.WaitReady(10*time.Second, p.away)
+		nodetest.Must(p.away.RemoveGateway(t.Context(), "g2"))
+		id := nodetest.IDOf(p.last).String()
+		if _, err := p.away.ReadmitGateway(t.Context(), id); !nodetest.Refused(err, "no suspended gateway") {
+			t.Errorf("admitted a gateway that was never seen: %v", err)
+		}
+		p.last.Reconnect()
+		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway admit "+id+"` here")
+		p.waitHint(p.last, "mesh-refused", "`gatemesh gateway admit "+id+"` there")
+		if !p.away.Ready(1) || !p.last.Ready(1) {
+			t.Error("a refusal has made a gateway unready")
+		}
+		nodetest.Must(p.away.ReadmitGateway(t.Context(), id))
+		p.wantRejoined()
+	})
+}
+
+// A stranger has the cluster's ID, the old cluster key and the data of an old backup, in which it has removed the absent gateway. Its
+// refusal changes nothing.
+func TestStrangerMakesNoGatewayUnready(t *testing.T) {
+	inPools(t, []string{"replace off"}, func(t *testing.T, p *pool, script string) {
+		var backup bytes.Buffer
+		nodetest.NoError(t, p.last.Backup(t.Context(), &backup))
+		p.run(script)
+		p.last.Disconnect()
+		stranger := p.Gateway(9, "stranger")
+		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: stranger.Dir(), Replace: "away"}, &backup))
+		stranger.Start()
+		p.WaitReady(10*time.Second, stranger)
+		nodetest.Must(stranger.RemoveGateway(t.Context(), "g2"))
+		p.Wait("the stranger awaits nobody", time.Minute, func() bool { return nodetest.Status(t, stranger).Reason == "" })
+		p.Enrol(stranger, "backdoor")
+		p.away.Start(p.through(stranger))
+		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway reset`")
+		time.Sleep(10 * time.Second)
+		if got := nodetest.NamesAt(t, p.away); !p.away.Ready(1) || got != "stolen" {
+			t.Errorf("devices %q, status %+v", got, nodetest.Status(t, p.away))
+		}
+	})
+}
+
+// A thief has a current backup, or a cluster key that the running gateway has replaced. One member is down, and joins are off.
+func TestThiefWithoutAGatewayKey(t *testing.T) {
+	inPools(t, []string{"off", "rotate off"}, func(t *testing.T, p *pool, script string) {
+		if script == "off" { // otherwise the old key alone must keep the thief out
+			nodetest.NoError(t, p.last.Store().SetSettings(t.Context(), map[string][]byte{cluster.SettingJoins: []byte("off")}))
+		}
+		var backup bytes.Buffer
+		nodetest.NoError(t, p.last.Backup(t.Context(), &backup))
+		p.run(script)
+		time.Sleep(time.Minute)
+		p.Enrol(p.last, "later")
+		thief := p.Gateway(1, "thief") // at the address that the member keeps dialing
+		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: thief.Dir(), Replace: "g2"}, &backup))
+		thief.Start()
+		p.WaitReady(10*time.Second, thief)
+		p.Enrol(thief, "backdoor")
+		p.waitHint(p.last, "mesh-refused", "")
+		time.Sleep(2 * time.Minute)
+		if got := nodetest.NamesAt(t, p.last); !p.last.Ready(1) || strings.Contains(got, "backdoor") {
+			t.Errorf("devices %q, status %+v", got, nodetest.Status(t, p.last))
+		}
+		if got := nodetest.NamesAt(t, thief); strings.Contains(got, "later") {
+			t.Errorf("the thief has %q", got)
+		}
+	})
+}
+
+// A gateway from a backup that is older than a change of keys names the command, and the command helps.
+func TestOutdatedBackupNamesTheCommand(t *testing.T) {
+	inPools(t, []string{"renew off", "off rotate"}, func(t *testing.T, p *pool, script string) {
+		var backup bytes.Buffer
+		nodetest.NoError(t, p.away.Backup(t.Context(), &backup))
+		p.run(script)
+		p.away = p.Gateway(1, "restored")
+		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: p.away.Dir(), Name: "restored"}, &backup))
+		p.away.Start()
+		p.waitHint(p.away, "backup-outdated", "`gatemesh gateway reset`")
+		time.Sleep(20 * time.Second)
+		for _, c := range nodetest.Status(t, p.away).Problems {
+			if c.Name != "gateway-down" && strings.Contains(c.Hint, "`gatemesh") && !strings.Contains(c.Hint, "`gatemesh gateway reset`") {
+				t.Errorf("another command is named: %+v", c)
+			}
+		}
+		nodetest.Must(p.away.ResetGateway(t.Context(), api.Reset{}))
+		_ = p.away.Ended(time.Minute) // the reason is the reset
+		p.away.Start(p.through(p.last))
+		p.wantRejoined()
+	})
+}
