@@ -17,6 +17,14 @@ readme() {
 # step prints a heading with the time since the script began.
 step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }
 
+# vet is `go vet` with the project's own analyzer added; see internal/vet.
+vet() (
+	dir=$(mktemp -d)
+	trap 'rm -rf "$dir"' EXIT
+	GOOS='' GOARCH='' go build -tags lint -buildvcs=false -o "$dir/vet" ./internal/vet
+	go vet -vettool="$dir/vet" "$@"
+)
+
 # install_packages installs the Debian packages that the tests use. On other systems, install them by hand.
 install_packages() {
 	if [ "$(id -u)" != 0 ]; then
