@@ -31,10 +31,10 @@ type Change struct {
 // several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a change halfway. Errors:
 // ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, TryEnrolKeys,
 // AddUser, ChangeUser, CheckBranches, RestoreDevices and ChangeRules.
-func (s *Store) Apply(ctx context.Context, c Change) error {
+func (w Writer) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
-		steps = append(steps, func(t *tx) error { return s.editNetworks(t, c.Networks) })
+		steps = append(steps, func(t *tx) error { return w.store.editNetworks(t, c.Networks) })
 	}
 	if len(c.Settings) > 0 {
 		steps = append(steps, func(t *tx) error { return t.setSettings(c.Settings) })
@@ -42,18 +42,18 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 	if len(c.Alerts) > 0 {
 		steps = append(steps, func(t *tx) error { return t.setDirectories(c.Alerts) })
 	}
-	now := s.now()
+	now := w.store.now()
 	users := stepsFor(c.Users, func(t *tx, e UserEdit) error { return t.editUser(e, now) })
 	restores, err := restoreSteps(c.Restore)
 	if err != nil {
 		return err
 	}
-	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, s.editSteps(c.Devices), restores)
+	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, w.store.editSteps(c.Devices), restores)
 	for _, o := range c.Owned {
 		steps = append(steps, o.steps()...)
 	}
 	steps = append(steps, c.Rules.steps()...)
-	return s.claiming(ctx, c, func() error { return s.updateAll(ctx, steps) })
+	return w.store.claiming(ctx, c, func() error { return w.writeAll(ctx, steps) })
 }
 
 // A step is the smallest part of a change, and is never split between transactions. A step may run several times, and may run
@@ -91,12 +91,6 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 		return nil
 	}
 	ctx, author := s.authorOf(ctx)
-	if IsDryRun(ctx) {
-		if err := s.Refusal(); err != nil {
-			return err
-		}
-		return s.dryRunAs(author, steps)
-	}
 	err := s.update(ctx, sequence(steps))
 	// Retry in several transactions if the change is too large, and also if the pool is full. An address that a step releases
 	// becomes free only in the next transaction, so splitting may make room in the pool.

@@ -7,19 +7,7 @@ import (
 	"slices"
 )
 
-type (
-	dryRunKey   struct{}
-	progressKey struct{}
-)
-
-// WithDryRun returns a context with which a write of devices is checked on a snapshot and changes nothing. The write returns the
-// error that it would return now.
-func WithDryRun(ctx context.Context) context.Context {
-	return context.WithValue(ctx, dryRunKey{}, true)
-}
-
-// IsDryRun reports whether ctx comes from WithDryRun.
-func IsDryRun(ctx context.Context) bool { return ctx.Value(dryRunKey{}) != nil }
+type progressKey struct{}
 
 // WithProgress returns a context with which a change that is split into several transactions calls report as it proceeds. The
 // argument of report is the number of devices written so far.

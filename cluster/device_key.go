@@ -176,11 +176,11 @@ func (t *tx) reindexKey(id DeviceID, was, is Key) error {
 
 // RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is not nil, it
 // replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey, ErrBlocked.
-func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
+func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	return s.updateDevice(ctx, f, func(t *tx) (Device, error) {
+	return w.updateDevice(ctx, f, func(t *tx) (Device, error) {
 		r, e, err := deviceWithKey(t, old)
 		if err != nil {
 			return Device{}, err

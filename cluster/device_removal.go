@@ -89,8 +89,8 @@ func (s deviceState) isValid() bool {
 
 // RemoveDevices removes devices, atomically like Apply. They can be restored for UndoTime. The keys must be distinct. If a device does
 // not exist, the error wraps ErrNotFound.
-func (s *Store) RemoveDevices(ctx context.Context, keys []Key) error {
-	return s.updateEach(ctx, keys, (*tx).removeDevice)
+func (w Writer) RemoveDevices(ctx context.Context, keys []Key) error {
+	return w.writeAll(ctx, stepsFor(keys, (*tx).removeDevice))
 }
 
 // DiscardDevice removes a device so that it cannot be restored. It returns an error that wraps ErrNotFound.
@@ -300,8 +300,8 @@ func (s deviceState) removedDevice(id DeviceID, stored *entity) RemovedDevice {
 
 // RestoreDevices brings removed devices back, atomically like Apply. The error is a *BatchError. It wraps an *ExistsError if the name, key
 // or identity of a device has been taken meanwhile, an *AddressError if an address has, and ErrNotFound if the argument is out of date.
-func (s *Store) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
-	return s.Apply(ctx, Change{Restore: removed})
+func (w Writer) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
+	return w.Apply(ctx, Change{Restore: removed})
 }
 
 func restoreSteps(removed []RemovedDevice) ([]step, error) {

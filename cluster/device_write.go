@@ -29,7 +29,7 @@ func checkName(name string) error {
 // AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details, Networks and
 // File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors: *ExistsError (name or key),
 // *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
-func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
+func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := CheckDeviceName(name); err != nil {
 		return Device{}, err
@@ -37,14 +37,14 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.now()
+	desired, created := DesiredDevice{Name: name, Key: key, Networks: networks}, w.store.now()
 	add := func(t *tx) (Device, error) {
 		d, err := t.addDevice(DeviceID(key), name, key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
 		r := d.ID.ref()
-		if err := t.PutChanged(r, w.addressCells(nil)); err != nil {
+		if err := t.PutChanged(r, desired.addressCells(nil)); err != nil {
 			return d, err
 		}
 		if err := t.putDetails(r, details); err != nil {
@@ -53,17 +53,17 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 		d.Details, d.Networks = detailsOf(t.Stored(r)), networks
 		return d, nil
 	}
-	err = s.claiming(ctx, Change{Devices: []DeviceEdit{{New: &w}}}, func() (err error) {
-		d, err = s.updateDevice(ctx, f, add)
+	err = w.store.claiming(ctx, Change{Devices: []DeviceEdit{{New: &desired}}}, func() (err error) {
+		d, err = w.updateDevice(ctx, f, add)
 		return err
 	})
 	return d, err
 }
 
 // updateDevice is like update, for transactions that return a device. It records f as the device's configuration file.
-func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (Device, error)) (Device, error) {
+func (w Writer) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (Device, error)) (Device, error) {
 	var d Device
-	err := s.update(ctx, func(t *tx) (err error) {
+	err := w.write(ctx, func(t *tx) (err error) {
 		if d, err = run(t); err != nil {
 			return err
 		}
@@ -333,21 +333,21 @@ func (c DeviceChange) TagsOf(d Details) (Tags, error) {
 
 // ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
 // Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError, ErrSharedKey.
-func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
+func (w Writer) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
 		if len(keys) != 1 {
 			return &LimitError{What: "number of devices whose name or networks are set at once", Got: len(keys), Min: 1, Max: 1}
 		}
-		d, err := s.Device(keys[0])
+		d, err := w.store.Device(keys[0])
 		if err != nil {
 			return err
 		}
 		claims.Devices = []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: d.Key, Networks: c.Networks}}}
 	}
-	now := s.now()
+	now := w.store.now()
 	steps := stepsFor(keys, func(t *tx, key Key) error { return t.changeDevice(key, c, now) })
-	return s.claiming(ctx, claims, func() error { return s.updateAll(ctx, steps) })
+	return w.store.claiming(ctx, claims, func() error { return w.writeAll(ctx, steps) })
 }
 
 func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {

@@ -52,7 +52,7 @@ func checkPin(ctx context.Context, r reader) error {
 
 // movePin pins ctx to another state, if ctx is pinned.
 func movePin(ctx context.Context, state string) {
-	if pin, ok := ctx.Value(epochPinKey{}).(*epochPin); ok && !IsDryRun(ctx) {
+	if pin, ok := ctx.Value(epochPinKey{}).(*epochPin); ok {
 		pin.state.Store(&state)
 	}
 }

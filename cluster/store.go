@@ -126,6 +126,7 @@ func compareRefs(a, b Ref) int {
 // Gateways, admissions, settings, networks and keys are read from memory, even after Close; see snapshot.go.
 type Store struct {
 	*crdt.Store
+	Writer // the changes that have a dry run; see DryRunWriter
 
 	node   gateway.ID
 	log    *slog.Logger
@@ -163,6 +164,7 @@ type Store struct {
 func Open(cfg Config) (_ *Store, err error) {
 	cfg = cfg.WithDefaults()
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
+	s.Writer = Writer{store: s}
 	s.identity = cfg.Identity
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
@@ -358,9 +360,6 @@ func (s *Store) notify(refs []Ref) {
 // update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, the
 // transaction does not run. If ctx is canceled later, the transaction may still be committed.
 func (s *Store) update(ctx context.Context, run func(*tx) error) error {
-	if IsDryRun(ctx) {
-		return s.updateAll(ctx, []step{run})
-	}
 	return s.updateAlways(ctx, s.unlessReadOnly(run))
 }
 

@@ -35,7 +35,7 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 	if missing, err = chooseObjects(missing, q.Objects); err != nil {
 		return out, err
 	}
-	if err := s.addObjects(withDryRun(ctx, q.DryRun), missing); err != nil {
+	if err := s.addObjects(ctx, s.writer(q.DryRun), missing); err != nil {
 		return out, restoreError(missing.Devices, err)
 	}
 	if out.Objects = describeObjects(missing); !q.DryRun {
@@ -46,7 +46,7 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 }
 
 // addObjects writes the objects as one change, with the checks of a configuration document.
-func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects) error {
+func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.MissingObjects) error {
 	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: cluster.RuleChange{Put: m.Rules}}
 	gateways := s.store.Gateways()
 	list, err := s.rules()
@@ -65,7 +65,7 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects) erro
 	simulate := func(state rules.State) rules.State {
 		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), afterRestore(m.Devices)))
 	}
-	return s.keepingExpectations(ctx, true, simulate, func() error { return s.store.Apply(ctx, c) })
+	return s.keepingExpectations(ctx, true, simulate, func() error { return w.Apply(ctx, c) })
 }
 
 // describeObjects returns the API form of the objects: devices, then networks, then rules.

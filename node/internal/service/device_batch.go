@@ -27,7 +27,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
 	}
-	if err := s.addingDevices(cluster.WithDryRun(ctx), want, func() error { return nil }); err != nil {
+	if err := s.addingDevices(ctx, s.store.DryRunWriter(), want, func() error { return nil }); err != nil {
 		return plan, err
 	}
 	settings, err := s.fileSettings()
@@ -76,7 +76,8 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	if !bytes.Equal(b.Gateways, hashGateways(want)) {
 		return api.Errorf(api.Invalid, "plan again", "the gateways have changed since the files were written")
 	}
-	if err := s.addingDevices(ctx, want, func() error { return s.store.AddDevices(ctx, want) }); errors.Is(err, cluster.ErrDevicesChanged) {
+	err = s.addingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
+	if errors.Is(err, cluster.ErrDevicesChanged) {
 		return api.Errorf(api.Exists, "plan again", "%v", err)
 	} else if err != nil {
 		return configError(err)
@@ -192,9 +193,9 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 			devices = append(devices, d)
 		}
 	}
-	ctx, end := s.trackProgress(withDryRun(ctx, c.DryRun), len(devices))
+	ctx, end := s.trackProgress(ctx, len(devices))
 	defer end()
-	return out, selectionError(s.changeDevices(ctx, devices, change, c.Force))
+	return out, selectionError(s.changeDevices(ctx, s.writer(c.DryRun), devices, change, c.Force))
 }
 
 // parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
@@ -263,7 +264,9 @@ func selectionError(err error) error {
 
 // changeDevices applies change c to the devices in one transaction. It refuses the change if
 // it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
-func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
+func (s *Service) changeDevices(
+	ctx context.Context, w cluster.Writer, devices []cluster.Device, c cluster.DeviceChange, force bool,
+) (err error) {
 	_, setsTags := c.Details[cluster.DetailTags]
 	_, setsOwner := c.Details[cluster.DetailOwner]
 	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
@@ -292,13 +295,16 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 			return err
 		}
 	}
-	if err = done(s.store.ChangeDevices(once(ctx), keys, c)); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
+	if err := done(w.ChangeDevices(once(ctx), keys, c)); err != nil || w.IsDryRun() {
+		return err
+	}
+	if c.Networks != nil && len(devices) > 0 {
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
-	if err == nil && setsOwner && !cluster.IsDryRun(ctx) {
+	if setsOwner {
 		s.cfg.Access.RegisterAssignedOwners(ctx, rules.OwnerAfter(cluster.Device{}, c.Details))
 	}
-	return err
+	return nil
 }
 
 // currentDevices reads the devices again. If a device was removed, the error wraps cluster.ErrNotFound.

@@ -16,7 +16,7 @@ import (
 func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	d, err := s.findOnce(ctx, ref)
 	if err == nil {
-		err = s.removeDevices(ctx, []cluster.Device{d})
+		err = s.removeDevices(ctx, s.store.Writer, []cluster.Device{d})
 	}
 	return deviceError(ref, done(err))
 }
@@ -27,7 +27,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 	if err != nil {
 		return api.Affected{}, s.unlessRepeated(ctx, err)
 	}
-	ctx, end := s.trackProgress(withDryRun(ctx, r.DryRun), len(devices))
+	ctx, end := s.trackProgress(ctx, len(devices))
 	defer end()
 	if !r.Force { // an expectation must never make it impossible to revoke access
 		unlock, err := s.lockRules(ctx)
@@ -39,7 +39,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 			return api.Affected{}, err
 		}
 	}
-	return s.affected(devices, r.DryRun), selectionError(done(s.removeDevices(ctx, devices)))
+	return s.affected(devices, r.DryRun), selectionError(done(s.removeDevices(ctx, s.writer(r.DryRun), devices)))
 }
 
 // checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold s.changingRules.
@@ -75,12 +75,12 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 // maxLogged is the number of devices up to which a removal logs each name.
 const maxLogged = 1000
 
-func (s *Service) removeDevices(ctx context.Context, devices []cluster.Device) error {
+func (s *Service) removeDevices(ctx context.Context, w cluster.Writer, devices []cluster.Device) error {
 	keys := make([]cluster.Key, len(devices))
 	for i, d := range devices {
 		keys[i] = d.Key
 	}
-	if err := s.store.RemoveDevices(once(ctx), keys); err != nil || cluster.IsDryRun(ctx) {
+	if err := w.RemoveDevices(once(ctx), keys); err != nil || w.IsDryRun() {
 		return err
 	}
 	if len(devices) > maxLogged {
@@ -135,10 +135,11 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 	if err != nil {
 		return api.Affected{}, s.unlessRepeated(ctx, err)
 	}
-	ctx, end := s.trackProgress(withDryRun(ctx, r.DryRun), len(removed))
+	ctx, end := s.trackProgress(ctx, len(removed))
 	defer end()
 	devices := afterRestore(removed)
-	err = s.changingDevices(ctx, true, devices, func() error { return done(s.store.RestoreDevices(once(ctx), removed)) })
+	w := s.writer(r.DryRun)
+	err = s.changingDevices(ctx, true, devices, func() error { return done(w.RestoreDevices(once(ctx), removed)) })
 	if err != nil {
 		return api.Affected{}, restoreError(removed, err)
 	}

@@ -202,7 +202,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	ctx = withRights(ctx, rules.Rights{Role: role})
 	var d cluster.Device
 	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
-	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
+	err = s.addingDevices(ctx, s.store.Writer, []cluster.DesiredDevice{want}, func() (err error) {
 		d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
 		return err
 	})

@@ -126,11 +126,12 @@ func (s *Service) unlessRepeated(ctx context.Context, err error) error {
 	return s.doOnce(ctx, func(context.Context) error { return err })
 }
 
-func withDryRun(ctx context.Context, dryRun bool) context.Context {
+// writer returns the writer for a request that may be a dry run.
+func (s *Service) writer(dryRun bool) cluster.Writer {
 	if dryRun {
-		return cluster.WithDryRun(ctx)
+		return s.store.DryRunWriter()
 	}
-	return ctx
+	return s.store.Writer
 }
 
 // checkCallerStays returns an error if the caller's request has come through the tunnel of one of the devices, which are about to
@@ -230,7 +231,7 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 		if err != nil {
 			return api.Affected{}, err
 		}
-		_, err = s.store.RekeyDeviceWithFile(cluster.WithDryRun(ctx), devices[0].Key, key, nil, cluster.DeviceFile{})
+		_, err = s.store.DryRunWriter().RekeyDeviceWithFile(ctx, devices[0].Key, key, nil, cluster.DeviceFile{})
 		if err != nil {
 			return api.Affected{}, deviceError(devices[0].Name, err)
 		}

@@ -108,14 +108,16 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	added, err := s.addDevice(withDryRun(ctx, d.DryRun), key, d)
+	added, err := s.addDevice(ctx, s.writer(d.DryRun), key, d)
 	if err != nil || d.DryRun {
 		return api.Enrolment{}, err
 	}
 	return s.enrolment(added)
 }
 
-func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
+func (s *Service) addDevice(
+	ctx context.Context, w cluster.Writer, key cluster.Key, d api.NewDevice,
+) (cluster.Device, error) {
 	networks := convertNetworks[cluster.BranchNetwork](d.Networks)
 	f, err := s.planFile(key, key, d.File, networks)
 	if err != nil {
@@ -124,14 +126,14 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	var added cluster.Device
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
-	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
-		added, err = s.store.AddDesiredDevice(once(ctx), want)
+	err = s.addingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
+		added, err = w.AddDesiredDevice(once(ctx), want)
 		return err
 	})
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
-	if err != nil || cluster.IsDryRun(ctx) {
+	if err != nil || w.IsDryRun() {
 		return added, deviceError(d.Name, err)
 	}
 	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
@@ -155,7 +157,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		return api.Device{}, errAwaitsApproval(d)
 	}
 	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
-		err = s.changeDevices(ctx, []cluster.Device{d}, change, false)
+		err = s.changeDevices(ctx, s.store.Writer, []cluster.Device{d}, change, false)
 	}
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)

@@ -252,19 +252,21 @@ func (s *Service) changingDevices(ctx context.Context, force bool, devices []clu
 }
 
 // addingDevices calls changingDevices for new devices. It skips the check if the devices have no tags, owner or networks, because
-// no rule can select such devices.
-func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
+// no rule can select such devices. Unless w is a dry run, it then registers the owners.
+func (s *Service) addingDevices(
+	ctx context.Context, w cluster.Writer, want []cluster.DesiredDevice, write func() error,
+) error {
 	var devices []cluster.Device
 	var owners []string
-	for _, w := range want {
-		if d := rules.PlannedDevice(w); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
+	for _, desired := range want {
+		if d := rules.PlannedDevice(desired); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
 			devices, owners = append(devices, d), append(owners, d.OwnerID)
 		}
 	}
 	if len(devices) == 0 {
 		return write()
 	}
-	if err := s.changingDevices(ctx, true, devices, write); err != nil || cluster.IsDryRun(ctx) {
+	if err := s.changingDevices(ctx, true, devices, write); err != nil || w.IsDryRun() {
 		return err
 	}
 	s.cfg.Access.RegisterAssignedOwners(ctx, owners...)

@@ -1,0 +1,42 @@
+package cluster
+
+import (
+	"bytes"
+	"errors"
+	"testing"
+)
+
+// A dry run changes nothing, although the same call on the store does. A read-only store refuses a dry run, too.
+func TestDryRunWriter(t *testing.T) {
+	s, ctx := withPool(t, openReplica(t, 0), "10.0.0.0/24"), t.Context()
+	first, second, name := testKey(0), testKey(1), "renamed"
+	add := func(w Writer) error {
+		_, err := w.AddDesiredDevice(ctx, DesiredDevice{Name: "a", Key: first})
+		return err
+	}
+	for _, c := range []struct {
+		name  string
+		write func(Writer) error
+	}{
+		{"add", add},
+		{"change", func(w Writer) error { return w.ChangeDevices(ctx, []Key{first}, DeviceChange{Name: &name}) }},
+		{"rekey", func(w Writer) error {
+			_, err := w.RekeyDeviceWithFile(ctx, first, second, nil, DeviceFile{})
+			return err
+		}},
+		{"remove", func(w Writer) error { return w.RemoveDevices(ctx, []Key{second}) }},
+		{"restore", func(w Writer) error { return w.RestoreDevices(ctx, must(s.RemovedDevices())) }},
+	} {
+		before := s.Digest()
+		if err := c.write(s.DryRunWriter()); err != nil || !bytes.Equal(s.Digest(), before) {
+			t.Fatalf("%s: the dry run has failed or has changed the store: %v", c.name, err)
+		}
+		if err := c.write(s.Writer); err != nil || bytes.Equal(s.Digest(), before) {
+			t.Fatalf("%s: the write has failed or has changed nothing: %v", c.name, err)
+		}
+	}
+	s.SetReadOnly(&ReadOnlyReason{Reason: "leaving"})
+	if err := add(s.DryRunWriter()); !errors.Is(err, ErrReadOnly) {
+		t.Errorf("dry run on a read-only store: %v", err)
+	}
+}
