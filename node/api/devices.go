@@ -185,6 +185,16 @@ type DevicePlan struct {
 	Branches map[string]Enrolment `json:"branches,omitempty"`
 }
 
+func (p DevicePlan) hasSecret() bool {
+	for _, e := range p.Branches {
+		if e.hasSecret() {
+			return true
+		}
+	}
+	hasKey := func(d BatchDevice) bool { return d.PresharedKey != "" }
+	return p.Common.hasSecret() || slices.ContainsFunc(p.Batch.Devices, hasKey)
+}
+
 // Enrolment returns the Enrolment of the batch's device at index i.
 func (p DevicePlan) Enrolment(i int) Enrolment {
 	e, d := p.Common, p.Batch.Devices[i]
@@ -283,6 +293,8 @@ type Enrolment struct {
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
 }
+
+func (e Enrolment) hasSecret() bool { return e.PresharedKey != "" }
 
 // Names of [Enrolment.Notes].
 const (

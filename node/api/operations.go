@@ -86,6 +86,14 @@ func isIdempotent(op *Operation) bool {
 	return op.Method != http.MethodGet && !op.ReadOnly && op.Audience != Anybody && op.In != RawBytes && op.Out != RawBytes && !secret
 }
 
+// HasSecret reports whether the response to an idempotent operation contains a secret, such as a preshared key. Such a
+// response must not be cached, because the key would stay on disk after its device is removed. If the client retries
+// the request, the service rebuilds the response without repeating the write.
+func HasSecret(response any) bool {
+	s, ok := response.(interface{ hasSecret() bool })
+	return ok && s.hasSecret()
+}
+
 // An option changes a default of an operation.
 type option func(*Operation)
 

@@ -13,7 +13,6 @@ import (
 	"net"
 	"net/http"
 	"reflect"
-	"regexp"
 	"strings"
 	"time"
 
@@ -178,6 +177,9 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	if err != nil {
 		return err
 	}
+	if !api.HasSecret(v) {
+		allowCaching(w)
+	}
 	if _, none := v.(api.None); none {
 		v = struct{}{}
 	}
@@ -193,10 +195,6 @@ const IdempotencyHeader = "Idempotency-Key"
 
 // maxIdempotencyKey bounds the key, in bytes.
 const maxIdempotencyKey = 64
-
-// presharedKey matches responses that contain a preshared key. Such responses must not be cached, because the key would stay on disk
-// after its device is removed. If the client retries such a request, the service rebuilds the response without repeating the write.
-var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
 
 // Request is a hash of a request and its idempotency key.
 type Request [16]byte
@@ -248,7 +246,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		kept := &answerRecorder{ResponseWriter: w}
 		next.ServeHTTP(kept, r.WithContext(context.WithValue(r.Context(), requestKey{}, id)))
-		if !kept.refused && !presharedKey.Match(kept.answer.Bytes()) {
+		if kept.cacheable {
 			// Cache the response even if the client has disconnected: it will retry.
 			if err := m.CacheAnswer(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
 				log.Warn("cannot cache the response to a request", "err", err)
@@ -261,14 +259,23 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 // answerRecorder buffers a response until it has been cached.
 type answerRecorder struct {
 	http.ResponseWriter
-	answer  bytes.Buffer
-	status  int
-	refused bool
+	answer    bytes.Buffer
+	status    int
+	cacheable bool // set by allowCaching
 }
 
-func (k *answerRecorder) WriteHeader(status int) {
-	k.status, k.refused = status, status != http.StatusOK
+// allowCaching lets the response that is written to w be cached, if the request has an idempotency key. No other
+// response is cached.
+func allowCaching(w http.ResponseWriter) {
+	switch w := w.(type) {
+	case *storedWriter:
+		allowCaching(w.ResponseWriter)
+	case *answerRecorder:
+		w.cacheable = true
+	}
 }
+
+func (k *answerRecorder) WriteHeader(status int) { k.status = status }
 
 func (k *answerRecorder) Write(b []byte) (int, error) { return k.answer.Write(b) }
 
