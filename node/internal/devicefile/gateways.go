@@ -15,58 +15,6 @@ import (
 	"gatemesh/node/internal/monitor/verdict"
 )
 
-// ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
-// is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
-// off: it then sees all other gateways as dead, and would otherwise drop them all.
-func (all Gateways) ClientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
-	dead := func(b cluster.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
-	if !all.ByNode(f.Gateway).Alive {
-		f.Gateway = gateway.ID{}
-	}
-	fresh := slices.DeleteFunc(all.Backups(device, f), dead)
-	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
-		return fresh
-	}
-	candidates := all.candidates(f)
-	for _, b := range f.Client.Backups {
-		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
-			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.ByNode(b.Node).Public})
-		}
-	}
-	for _, b := range fresh {
-		switch i := slices.IndexFunc(chosen, dead); {
-		case slices.Contains(chosen, b):
-		case len(chosen) < cluster.MaxBackups:
-			chosen = append(chosen, b)
-		case i >= 0:
-			chosen[i] = b
-		}
-	}
-	for _, c := range candidates { // the assigned gateway needs a NAT mapping, so that the device can return there
-		g := all.ByNode(c.Node)
-		if b := (cluster.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
-			chosen = append([]cluster.BackupGateway{b}, chosen[:min(len(chosen), cluster.MaxBackups-1)]...)
-		}
-	}
-	return chosen
-}
-
-// VirtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
-// address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to reach the virtual
-// addresses.
-func (g Gateway) VirtualEndpoints() (all []string) {
-	public, err := netip.ParseAddrPort(g.Public)
-	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.IP }) {
-		return nil
-	}
-	for _, a := range g.Virtual {
-		if a.Is4() == g.IP.Is4() {
-			all = append(all, netip.AddrPortFrom(a, public.Port()).String())
-		}
-	}
-	return all
-}
-
 // Gateways lists the cluster members. Its methods choose the gateways for a device's configuration file.
 type Gateways []Gateway
 
@@ -301,4 +249,56 @@ func (all Gateways) EntryOf(f cluster.DeviceFile) verdict.Entry {
 	}
 	foreign := all.ByEndpoint(f.Endpoint).Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
 	return verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
+}
+
+// ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
+// is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
+// off: it then sees all other gateways as dead, and would otherwise drop them all.
+func (all Gateways) ClientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+	dead := func(b cluster.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
+	if !all.ByNode(f.Gateway).Alive {
+		f.Gateway = gateway.ID{}
+	}
+	fresh := slices.DeleteFunc(all.Backups(device, f), dead)
+	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
+		return fresh
+	}
+	candidates := all.candidates(f)
+	for _, b := range f.Client.Backups {
+		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
+			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.ByNode(b.Node).Public})
+		}
+	}
+	for _, b := range fresh {
+		switch i := slices.IndexFunc(chosen, dead); {
+		case slices.Contains(chosen, b):
+		case len(chosen) < cluster.MaxBackups:
+			chosen = append(chosen, b)
+		case i >= 0:
+			chosen[i] = b
+		}
+	}
+	for _, c := range candidates { // the assigned gateway needs a NAT mapping, so that the device can return there
+		g := all.ByNode(c.Node)
+		if b := (cluster.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
+			chosen = append([]cluster.BackupGateway{b}, chosen[:min(len(chosen), cluster.MaxBackups-1)]...)
+		}
+	}
+	return chosen
+}
+
+// VirtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
+// address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to reach the virtual
+// addresses.
+func (g Gateway) VirtualEndpoints() (all []string) {
+	public, err := netip.ParseAddrPort(g.Public)
+	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.IP }) {
+		return nil
+	}
+	for _, a := range g.Virtual {
+		if a.Is4() == g.IP.Is4() {
+			all = append(all, netip.AddrPortFrom(a, public.Port()).String())
+		}
+	}
+	return all
 }

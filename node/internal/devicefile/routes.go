@@ -12,17 +12,6 @@ import (
 	"gatemesh/internal/prefixmap"
 )
 
-// WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
-// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
-func (r Routes) WithinWider(routes []netip.Prefix) (all []netip.Prefix) {
-	for _, p := range slices.Concat(r.Pool, r.Networks) {
-		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
-			all = append(all, p)
-		}
-	}
-	return all
-}
-
 // Routes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
 // destinations a configuration file routes into the tunnel.
 type Routes struct {
@@ -239,4 +228,15 @@ func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	}
 	sum := sha256.Sum256(b) // not FNV: these hashes are added up, and sums of FNV hashes collide for similar prefixes
 	return binary.BigEndian.Uint64(sum[:]) | 1
+}
+
+// WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
+// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
+func (r Routes) WithinWider(routes []netip.Prefix) (all []netip.Prefix) {
+	for _, p := range slices.Concat(r.Pool, r.Networks) {
+		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
+			all = append(all, p)
+		}
+	}
+	return all
 }

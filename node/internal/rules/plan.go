@@ -11,41 +11,6 @@ import (
 	"gatemesh/node/api"
 )
 
-// Describe returns the changes of a plan, and separately the rules that it removes.
-func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
-	c := p.Compiled
-	if is := c.With(p.Change).Defaults; is != c.Defaults {
-		changes = append(changes, api.ConfigChange{What: api.Changed, Object: "defaults of rules", Fields: []string{
-			fmt.Sprintf("devices: %s → %s", cmp.Or(c.Devices, "none"), is.Devices),
-			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
-		}})
-	}
-	have := map[string]cluster.Rule{}
-	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		have[r.ID] = r
-	}
-	for _, r := range p.Change.Put {
-		r.From.Device, r.To.Device = "", "" // print the device names used in the file
-		r.From.Person, r.To.Person = "", ""
-		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
-		if r.Expect != "" {
-			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
-		}
-		if _, ok := have[r.ID]; ok {
-			change.What = api.Changed
-		}
-		if was := have[r.ID].Disabled; was != r.Disabled {
-			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
-		}
-		changes = append(changes, change)
-	}
-	for _, id := range p.Change.Remove {
-		removed = append(removed, Text(c, have[id]))
-		changes = append(changes, api.ConfigChange{What: api.Removed, Object: Text(c, have[id])})
-	}
-	return changes, removed
-}
-
 // Plan converts an administrator's rule input to a store change.
 type Plan struct {
 	*Ends
@@ -247,4 +212,39 @@ func CheckUnnamed(c *Compiled, rules []cluster.Rule, networks ...string) error {
 		}
 	}
 	return nil
+}
+
+// Describe returns the changes of a plan, and separately the rules that it removes.
+func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
+	c := p.Compiled
+	if is := c.With(p.Change).Defaults; is != c.Defaults {
+		changes = append(changes, api.ConfigChange{What: api.Changed, Object: "defaults of rules", Fields: []string{
+			fmt.Sprintf("devices: %s → %s", cmp.Or(c.Devices, "none"), is.Devices),
+			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
+		}})
+	}
+	have := map[string]cluster.Rule{}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		have[r.ID] = r
+	}
+	for _, r := range p.Change.Put {
+		r.From.Device, r.To.Device = "", "" // print the device names used in the file
+		r.From.Person, r.To.Person = "", ""
+		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
+		if r.Expect != "" {
+			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
+		}
+		if _, ok := have[r.ID]; ok {
+			change.What = api.Changed
+		}
+		if was := have[r.ID].Disabled; was != r.Disabled {
+			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
+		}
+		changes = append(changes, change)
+	}
+	for _, id := range p.Change.Remove {
+		removed = append(removed, Text(c, have[id]))
+		changes = append(changes, api.ConfigChange{What: api.Removed, Object: Text(c, have[id])})
+	}
+	return changes, removed
 }

@@ -25,34 +25,6 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
-func ChangesNetworks(r cluster.Ref) bool {
-	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
-		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
-}
-
-// NameHash returns a network's key in [peers.Probes.Networks].
-func NameHash(name string) uint32 {
-	h := fnv.New32a()
-	h.Write([]byte(name))
-	return h.Sum32()
-}
-
-// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
-// probe counts as answered.
-func ReachabilityOf(r peers.Probes, network string) peers.ProbeState {
-	switch state := r.Networks[NameHash(network)].State; {
-	case r.Fitness == peers.Unfit || r.CutOff:
-		return peers.ProbeFailing
-	case state == peers.NoProbe:
-		return peers.ProbeAnswered
-	case state == peers.ProbeUnknown:
-		return peers.ProbeDoubtful
-	default:
-		return state
-	}
-}
-
 // Config configures a Prober. All fields are required.
 type Config struct {
 	Self  gateway.ID
@@ -355,4 +327,32 @@ func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 	}
 	c, err := icmp.ListenPacket(raw, local)
 	return c, &net.IPAddr{IP: to.AsSlice()}, err
+}
+
+// ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
+func ChangesNetworks(r cluster.Ref) bool {
+	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
+		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
+}
+
+// NameHash returns a network's key in [peers.Probes.Networks].
+func NameHash(name string) uint32 {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return h.Sum32()
+}
+
+// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
+// probe counts as answered.
+func ReachabilityOf(r peers.Probes, network string) peers.ProbeState {
+	switch state := r.Networks[NameHash(network)].State; {
+	case r.Fitness == peers.Unfit || r.CutOff:
+		return peers.ProbeFailing
+	case state == peers.NoProbe:
+		return peers.ProbeAnswered
+	case state == peers.ProbeUnknown:
+		return peers.ProbeDoubtful
+	default:
+		return state
+	}
 }
