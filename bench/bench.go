@@ -41,6 +41,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -151,7 +152,7 @@ func (r *run) printError(err error) {
 		return
 	}
 	r.Progress.say("gatemesh: %v", err)
-	if e, ok := errors.AsType[*api.Error](err); ok && e.Hint != "" {
+	if e, ok := errors.AsType[*fault.Error](err); ok && e.Hint != "" {
 		r.Progress.say("hint: %s", e.Hint)
 	}
 }
@@ -243,7 +244,7 @@ const spareFiles = removers + 64
 // CheckFiles returns an error if the limit of open files does not allow one socket per device.
 func CheckFiles(devices int) error {
 	if limit := fileLimit(); devices+spareFiles > limit {
-		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer devices", devices+spareFiles),
+		return fault.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer devices", devices+spareFiles),
 			"%s need a socket each, but the limit of %d open files leaves room for %d", count(devices, "device"), limit, max(0, limit-spareFiles))
 	}
 	return nil
@@ -289,7 +290,7 @@ func (r *run) check(ctx context.Context) (err error) {
 	if !r.Ping.IsValid() {
 		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
 		if err != nil || !pool.Addr().Is4() {
-			return api.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
+			return fault.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
 		}
 		r.Ping = pool.Addr().Next()
 	}
@@ -305,7 +306,7 @@ func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil
 	}
-	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
+	return fault.Hintf("use --server, another --target or more --devices", "gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
 }
 
 func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }
@@ -325,16 +326,16 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 	without := ""
 	switch takesOne := cfg.Kind == Failover || cfg.Kind == Drain; {
 	case len(serving) == 0:
-		return api.Hintf(list, "no gateway accepts devices")
+		return fault.Hintf(list, "no gateway accepts devices")
 	case takesOne && len(serving) == 1:
-		return api.Hintf(list, "%s needs two gateways that accept devices, and only %s does", cfg.Kind, serving[0].Name)
+		return fault.Hintf(list, "%s needs two gateways that accept devices, and only %s does", cfg.Kind, serving[0].Name)
 	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
-		return api.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices", cfg.Target)
+		return fault.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices", cfg.Target)
 	case takesOne:
 		room, without = room-largest, " once one of them is gone"
 	}
 	if cfg.Devices > room {
-		return api.Hintf("use fewer devices, or raise the capacity with `gatemesh gateway set NAME --capacity N`",
+		return fault.Hintf("use fewer devices, or raise the capacity with `gatemesh gateway set NAME --capacity N`",
 			"--devices %d: the gateways' capacity has room for only %d%s", cfg.Devices, max(0, room), without)
 	}
 	return nil

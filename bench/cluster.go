@@ -19,6 +19,7 @@ import (
 	"syscall"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -113,7 +114,7 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 	for i := range c.servers {
 		server := (from + i) % len(c.servers)
 		err := c.askAt(ctx, server, within, f)
-		if code := refusal(err); err == nil || (code != "" && code != api.Unavailable) {
+		if code := refusal(err); err == nil || (code != "" && code != fault.Unavailable) {
 			c.current.CompareAndSwap(int32(from), int32(server))
 			return err
 		}
@@ -128,8 +129,8 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 }
 
 // refusal returns the API error code of err, or "" if no gateway answered.
-func refusal(err error) api.Code {
-	if e, ok := errors.AsType[*api.Error](err); ok {
+func refusal(err error) fault.Code {
+	if e, ok := errors.AsType[*fault.Error](err); ok {
 		return e.Code
 	}
 	return ""
@@ -137,7 +138,7 @@ func refusal(err error) api.Code {
 
 // denied reports whether err is an authentication or permission error, for which a retry is pointless.
 func denied(err error) bool {
-	return refusal(err) == api.Forbidden || refusal(err) == api.Unauthenticated
+	return refusal(err) == fault.Forbidden || refusal(err) == fault.Unauthenticated
 }
 
 // gateways lists the gateways. The first attempt has a short timeout, so that the request quickly moves on to another gateway if
@@ -283,7 +284,7 @@ const (
 func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	dir, err := os.MkdirTemp("", dirPrefix)
 	if err != nil {
-		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
+		return nil, fault.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
 	}
 	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil }}
 	defer func() {
@@ -389,7 +390,7 @@ func (ps *processes) await(ctx context.Context, p *process, ready func(*rpc.Clie
 		return nil
 	}
 	p.kill()
-	return api.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+	return fault.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
 }
 
 func (p *process) hasExited() bool {
@@ -445,7 +446,7 @@ func freePorts(n int) (ports []string, err error) {
 		}
 	}
 	if len(ports) < n {
-		return nil, api.Hintf("the loopback interface must be up", "find free ports for the gateways: %w", err)
+		return nil, fault.Hintf("the loopback interface must be up", "find free ports for the gateways: %w", err)
 	}
 	return ports, nil
 }

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -169,7 +170,7 @@ func TestInterruptedDrain(t *testing.T) {
 func TestUnansweredBatchIsReported(t *testing.T) {
 	g := &fakeGateway{adding: func() { panic(http.ErrAbortHandler) }}
 	_, err := g.run(t.Context(), t, 3)
-	if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Message, "gwa stopped responding") || !strings.Contains(e.Hint, "bench clean bench-") {
+	if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Message, "gwa stopped responding") || !strings.Contains(e.Hint, "bench clean bench-") {
 		t.Error(err)
 	}
 }

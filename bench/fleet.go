@@ -21,6 +21,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -103,7 +104,7 @@ func (f *fleet) open(n int, loopback bool) error {
 	for range n {
 		s, err := net.ListenUDP("udp", local)
 		if err != nil {
-			return api.Hintf("use fewer devices, or run on several machines", "%s need a UDP port each, but this machine could open only %d: %w",
+			return fault.Hintf("use fewer devices, or run on several machines", "%s need a UDP port each, but this machine could open only %d: %w",
 				count(n, "device"), len(f.sockets), err)
 		}
 		_ = s.SetReadBuffer(1 << 20) // avoids loss during short stalls; the OS may grant less
@@ -128,7 +129,7 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) 
 			}
 			at, err := net.ResolveUDPAddr("udp", p.Endpoint)
 			if err != nil {
-				return api.Hintf("--endpoint and --no-backup-gateways change the gateway addresses in the devices' configurations", "find a gateway: %w", err)
+				return fault.Hintf("--endpoint and --no-backup-gateways change the gateway addresses in the devices' configurations", "find a gateway: %w", err)
 			}
 			endpoints[p.Endpoint] = netip.AddrPortFrom(at.AddrPort().Addr().Unmap(), at.AddrPort().Port())
 		}
@@ -341,9 +342,9 @@ func (r *run) cleanUp(ctx context.Context) error {
 	removed, err := r.remove(ctx, func(d api.Device) bool { return ours[d.ID] })
 	switch {
 	case err != nil:
-		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
+		return fault.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
 	case r.unsure || (r.cluster.current.Load() != 0 && removed < len(r.ids)):
-		return api.Hintf("when the gateway is back, remove the devices with `"+r.cleanCommand()+"`",
+		return fault.Hintf("when the gateway is back, remove the devices with `"+r.cleanCommand()+"`",
 			"gateway %s stopped responding, and may have devices of this run that the other gateways do not know", r.cluster.servers[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
@@ -424,7 +425,7 @@ func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.
 				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
 				if err == nil {
 					removed.Add(1)
-				} else if refusal(err) != api.NotFound {
+				} else if refusal(err) != fault.NotFound {
 					failed.Store(true)
 					return err
 				}

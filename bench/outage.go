@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -61,10 +62,10 @@ func (r *run) checkFailover(o outage, gateways []api.Gateway) error {
 	const again = "run it again, and `kill -9` the gateway that it names"
 	switch i := slices.IndexFunc(gateways, func(g api.Gateway) bool { return g.Name == o.gateway }); {
 	case o.moved == 0:
-		return api.Hintf(again, "no failover was measured: gateway %s served none of the run's devices", o.gateway)
+		return fault.Hintf(again, "no failover was measured: gateway %s served none of the run's devices", o.gateway)
 	case i < 0 || r.cluster.own != nil:
 	case gateways[i].State == api.Left, gateways[i].State == api.Stopped:
-		return api.Hintf(again, "no failover was measured: gateway %s has shut down gracefully", o.gateway)
+		return fault.Hintf(again, "no failover was measured: gateway %s has shut down gracefully", o.gateway)
 	case gateways[i].State == api.Alive:
 		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, no failover was measured.", o.gateway))
 	}
@@ -92,7 +93,7 @@ func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error)
 		if err := ctx.Err(); err != nil {
 			return "", err
 		}
-		return "", api.Hintf("run it again, and stop a gateway when prompted",
+		return "", fault.Hintf("run it again, and stop a gateway when prompted",
 			"no gateway has stopped within %s", span(forPerson))
 	}
 	return r.lastDown(), nil
@@ -184,7 +185,7 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	}
 	if err != nil {
 		r.printError(earlier)
-		return api.Hintf("end the drain with `"+r.undrainCommand(g)+"`, or restart the gateway", "gateway %s may still be drained: %w", g.Name, err)
+		return fault.Hintf("end the drain with `"+r.undrainCommand(g)+"`, or restart the gateway", "gateway %s may still be drained: %w", g.Name, err)
 	}
 	r.Progress.say("gateway %s accepts devices again", g.Name)
 	return earlier
@@ -267,7 +268,7 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || (named != "" && g.Name != named)
 	})
 	if len(gateways) == 0 {
-		return api.Gateway{}, api.Hintf("use more --devices, or another --target", "%s serves none of the run's devices", cmp.Or(named, "the cluster"))
+		return api.Gateway{}, fault.Hintf("use more --devices, or another --target", "%s serves none of the run's devices", cmp.Or(named, "the cluster"))
 	}
 	weight := func(g api.Gateway) int {
 		if g.Name == asked {

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
-	"gatemesh/node/api"
 )
 
 const (
@@ -121,14 +121,14 @@ func (f *fleet) initiationSpan() time.Duration {
 // whyNobody returns an error that explains why no device is served although the gateways are running.
 func (f *fleet) whyNobody() error {
 	if slices.ContainsFunc(f.devices, func(d *fleetDevice) bool { return d.Stats().Handshakes > 0 }) {
-		return api.Hintf("set --ping to the gateways' tunnel address; after an import, that is the old server's tunnel address",
+		return fault.Hintf("set --ping to the gateways' tunnel address; after an import, that is the old server's tunnel address",
 			"the devices have connected, but %s does not answer their pings", f.target)
 	}
 	const hint = "allow UDP to that port in all firewalls on the path, or specify another address of the gateway with --endpoint"
 	if err := f.devices[0].Stats().SendError; err != nil {
-		return api.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
+		return fault.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
 	}
-	return api.Hintf(hint, "no handshake was answered: UDP does not get through to or from the gateway at %s", f.endpoint)
+	return fault.Hintf(hint, "no handshake was answered: UDP does not get through to or from the gateway at %s", f.endpoint)
 }
 
 // unserved returns an error if some devices were never served.
@@ -145,7 +145,7 @@ func (r *run) shortfall(format string, args ...any) error {
 	if r.cluster.own != nil {
 		hint = "unless a gateway has died, the load is probably too much for this machine: try less"
 	}
-	return api.Hintf(hint, format, args...)
+	return fault.Hintf(hint, format, args...)
 }
 
 // connectAll connects the devices for a run that does not measure handshakes, and returns the served devices.

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -61,16 +62,16 @@ func (c *Config) validateAdmin() error {
 	directory, notURL := url.Parse(c.AdminACME)
 	switch {
 	case err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil):
-		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
+		return fault.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
-		return api.Hintf("set both flags; they may point to the same file", "--admin-cert and --admin-key must be given together")
+		return fault.Hintf("set both flags; they may point to the same file", "--admin-cert and --admin-key must be given together")
 	case c.AdminCert != "" && c.AdminDomain != "":
-		return api.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
+		return fault.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
 	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
-		return api.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
+		return fault.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
 	case c.AdminACME != "" && (notURL != nil || directory.Scheme != "https" || directory.Host == ""):
-		return api.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
+		return fault.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
 	}
 	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
 	return c.validateProxy()
@@ -82,7 +83,7 @@ var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
 // validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
 func (c *Config) validateProxy() error {
 	if slices.ContainsFunc(c.TrustedProxies, func(p netip.Prefix) bool { return p.Bits() <= 0 }) {
-		return api.Hintf("list only the addresses of your reverse proxies", "--trusted-proxy would let any client spoof its address")
+		return fault.Hintf("list only the addresses of your reverse proxies", "--trusted-proxy would let any client spoof its address")
 	}
 	if c.AdminURL == "" {
 		return nil
@@ -90,9 +91,9 @@ func (c *Config) validateProxy() error {
 	c.AdminURL = strings.TrimSuffix(c.AdminURL, "/")
 	switch u := c.adminURL(); {
 	case u == nil || len(c.AdminURL) > 512 || !adminURLForm.MatchString(c.AdminURL):
-		return api.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
+		return fault.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
 	case strings.HasPrefix(u.Path+"/", "/api/"):
-		return api.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is reserved for the API")
+		return fault.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is reserved for the API")
 	}
 	return nil
 }

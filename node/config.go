@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
@@ -279,10 +280,10 @@ func (c *Config) Validate() error {
 	case c.Key != nil && *c.Key == (membership.ClusterKey{}):
 		return membership.ErrKey
 	case c.BootstrapExpect < 0 || c.BootstrapExpect > membership.MaxJoinAddresses:
-		return api.Hintf("give the number of gateways that start together",
+		return fault.Hintf("give the number of gateways that start together",
 			"--bootstrap-expect must be between 0 and %d", membership.MaxJoinAddresses)
 	case c.BootstrapExpect > 0 && (c.Key == nil || c.Join == "" || c.Login != nil):
-		return api.Hintf("give all gateways the same --key, and a --join that lists them all", "--bootstrap-expect needs --key and --join HOST")
+		return fault.Hintf("give all gateways the same --key, and a --join that lists them all", "--bootstrap-expect needs --key and --join HOST")
 	}
 	if err := membership.CheckCapacity(c.Capacity); err != nil {
 		return err
@@ -298,16 +299,16 @@ func (c *Config) Validate() error {
 	switch c.Dataplane {
 	case DataplaneAuto, DataplaneTUN, DataplaneUserspace:
 	default:
-		return api.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
+		return fault.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
 	}
 	if err := kernel.Forwarding(cmp.Or(c.Forwarding, DefaultForwarding)).Validate(); err != nil {
-		return api.Hintf("use auto, tunnel or all", "%w", err)
+		return fault.Hintf("use auto, tunnel or all", "%w", err)
 	}
 	if _, err := c.listenPort(DefaultPort); err != nil {
 		return err
 	}
 	if _, _, err := membership.SplitPort(c.Mesh); err != nil {
-		return api.Hintf("use --mesh :7946 or --mesh ADDRESS:PORT", "mesh address %q: %w", c.Mesh, err)
+		return fault.Hintf("use --mesh :7946 or --mesh ADDRESS:PORT", "mesh address %q: %w", c.Mesh, err)
 	}
 	if c.MeshPublic != "" {
 		if err := membership.CheckMeshPublic(c.MeshPublic); err != nil {
@@ -321,7 +322,7 @@ func (c *Config) Validate() error {
 	}
 	if c.Pool.IsValid() {
 		if err := cluster.ValidatePool(c.Pool); err != nil {
-			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
+			return fault.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
 	for _, check := range []func() error{
@@ -345,7 +346,7 @@ func (c *Config) chooseLAN() error {
 			c.LAN = discovery.MDNS{Host: host, Public: c.MDNS == MDNSOn}
 		}
 	default:
-		return api.Hintf("use auto, on or off", "there is no multicast DNS mode %q", c.MDNS)
+		return fault.Hintf("use auto, on or off", "there is no multicast DNS mode %q", c.MDNS)
 	}
 	return nil
 }
@@ -357,7 +358,7 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 	}
 	host, port, err := membership.SplitPort(c.Listen)
 	if err != nil || host != "" {
-		return 0, api.Hintf("use --listen :51820; the gateway listens on every address", "listen address %q is not :PORT", c.Listen)
+		return 0, fault.Hintf("use --listen :51820; the gateway listens on every address", "listen address %q is not :PORT", c.Listen)
 	}
 	return port, nil
 }

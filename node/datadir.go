@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -61,7 +62,7 @@ func (n *Node) open() (err error) {
 		return fmt.Errorf("close store: %w", err)
 	}
 	if err := n.dir.FinishReset(); errors.Is(err, datadir.ErrOtherGateway) {
-		return api.Hintf("stop that gateway, and move its directory away", "%w", err)
+		return fault.Hintf("stop that gateway, and move its directory away", "%w", err)
 	} else if err != nil {
 		return unwritable(err)
 	}
@@ -96,23 +97,23 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 	var path *fs.PathError
 	switch {
 	case errors.Is(err, datadir.ErrOlderBuild):
-		return 0, api.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
+		return 0, fault.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
 			"data directory %s was %w", dir, err)
 	case errors.Is(err, datadir.ErrNewerVersion):
-		return 0, api.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
+		return 0, fault.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
 	case errors.As(err, &path):
 		return 0, unwritable(err)
 	case err != nil:
-		return 0, api.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget, "data directory %s: %w", dir, err)
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget, "data directory %s: %w", dir, err)
 	case lost&datadir.LostKey != 0 && cfg.Replace == "":
 		ref := "NAME"
 		if !member.IsZero() {
 			ref = member.String()
 		}
-		return 0, api.Hintf("keep the store; put back a copy of that file, or get a new key: start with --replace "+ref,
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or get a new key: start with --replace "+ref,
 			"data directory %s: %s is missing, damaged or another gateway's", dir, datadir.IdentityFile)
 	case lost&datadir.LostState != 0 && !cfg.ForgetEviction: // the file may have recorded an eviction
-		return 0, api.Hintf("keep the store; put back a copy of that file, or "+forget, "data directory %s: state.json is missing", dir)
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or "+forget, "data directory %s: state.json is missing", dir)
 	case lost&datadir.LostStore != 0 && cfg.Key == nil && cfg.Token == nil && cfg.Login == nil:
 		return 0, membership.ErrLostStore
 	}
@@ -160,18 +161,18 @@ func (n *Node) explainStore(err error) error {
 	var path *fs.PathError
 	switch {
 	case errors.As(err, &full):
-		return api.Hintf(fmt.Sprintf("free space on the volume of %s, then start again", n.cfg.Data), "%w", err)
+		return fault.Hintf(fmt.Sprintf("free space on the volume of %s, then start again", n.cfg.Data), "%w", err)
 	case errors.As(err, &inUse):
-		return api.Hintf("stop it first, or use another --data directory",
+		return fault.Hintf("stop it first, or use another --data directory",
 			"data directory %s is in use by %s", n.cfg.Data, datadir.LockInfo(n.cfg.Data))
 	case errors.As(err, &format) && format.Found < format.Known:
-		return api.Hintf("move "+n.cfg.Data+" away, or choose an empty directory with --data", "%w", err)
+		return fault.Hintf("move "+n.cfg.Data+" away, or choose an empty directory with --data", "%w", err)
 	case errors.As(err, &format):
-		return api.Hintf("use the gatemesh version that wrote it, or a newer one", "%w", err)
+		return fault.Hintf("use the gatemesh version that wrote it, or a newer one", "%w", err)
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
 	case errors.As(err, &damage):
-		return api.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+membership.LostStoreHint, "%w", err)
+		return fault.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+membership.LostStoreHint, "%w", err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	}
@@ -179,7 +180,7 @@ func (n *Node) explainStore(err error) error {
 }
 
 func unwritable(err error) error {
-	return api.Hintf("use --data with a directory that this user may write", "data directory: %w", err)
+	return fault.Hintf("use --data with a directory that this user may write", "data directory: %w", err)
 }
 
 // CheckOffline checks the data directory, ports and host of a gateway that is not running.
@@ -189,7 +190,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	}
 	all := []api.Check{doctor.CheckDirectory(cfg.Data)}
 	_, unusable := checkData(&cfg)
-	if e, ok := errors.AsType[*api.Error](unusable); ok && all[0].Result == api.OK {
+	if e, ok := errors.AsType[*fault.Error](unusable); ok && all[0].Result == api.OK {
 		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
 	}
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
@@ -206,7 +207,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	}
 	if err := probePorts(&cfg, port); err != nil {
 		c.Result, c.Text = api.Fail, err.Error()
-		if known, ok := errors.AsType[*api.Error](err); ok {
+		if known, ok := errors.AsType[*fault.Error](err); ok {
 			c.Hint = known.Hint
 		}
 	}
@@ -242,7 +243,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return out, unwritable(err)
 	case len(entries) > 0:
-		return out, api.Hintf("choose an empty directory with --data, or start the gateway first to merge the backup into its cluster",
+		return out, fault.Hintf("choose an empty directory with --data, or start the gateway first to merge the backup into its cluster",
 			"data directory %s is not empty", cfg.Data)
 	}
 	missing := err != nil

@@ -18,9 +18,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/session"
@@ -258,17 +258,17 @@ func (n *Node) checkPool(prefix netip.Prefix) error {
 }
 
 func explainTUN(err error, container bool) error {
-	var known *api.Error
+	var known *fault.Error
 	switch {
 	case err == nil || errors.As(err, &known):
 		return err
 	case errors.Is(err, kernel.ErrNoPermission) && container:
-		return api.Hintf("run the container with --user 0 --cap-add NET_ADMIN --device /dev/net/tun and a --sysctl for forwarding, "+
+		return fault.Hintf("run the container with --user 0 --cap-add NET_ADMIN --device /dev/net/tun and a --sysctl for forwarding, "+
 			"or omit --dataplane", "open TUN device: %w", err)
 	case errors.Is(err, kernel.ErrNoPermission):
-		return api.Hintf("run as root, or omit --dataplane", "open TUN device: %w", err)
+		return fault.Hintf("run as root, or omit --dataplane", "open TUN device: %w", err)
 	case errors.Is(err, kernel.ErrUnsupported):
-		return api.Hintf("leave --dataplane out", "open TUN device: %w", err)
+		return fault.Hintf("leave --dataplane out", "open TUN device: %w", err)
 	}
 	return fmt.Errorf("open TUN device: %w", err)
 }
@@ -291,7 +291,7 @@ func probeMeshPort(cfg *Config) error {
 	}
 	l, err := network.Listen(cfg.Mesh)
 	if isAddressMissing(err) {
-		return api.Hintf(meshAddressHint, "%w: %s", errNoMeshAddress, cfg.Mesh)
+		return fault.Hintf(meshAddressHint, "%w: %s", errNoMeshAddress, cfg.Mesh)
 	}
 	if err != nil {
 		return portInUse("TCP", cfg.Mesh, "--mesh", err)
@@ -335,7 +335,7 @@ func portInUse(network, addr, flag string, err error) error {
 	for errors.Unwrap(err) != nil { // keep only the end of "listen udp :51820: bind: address already in use"
 		err = errors.Unwrap(err)
 	}
-	return api.Hintf("free it, or choose another with "+flag, "%s port %s is not free: %w", network, addr, err)
+	return fault.Hintf("free it, or choose another with "+flag, "%s port %s is not free: %w", network, addr, err)
 }
 
 // serve runs the engine on the current device, and maintains the host's network configuration meanwhile.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -116,7 +117,7 @@ type hostShare struct {
 
 // checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to listen on the
 // server's port and on its other ports, and the server's pool must not collide with an address or route of this host. An import and
-// its dry run share this check. A refusal is an *api.Error.
+// its dry run share this check. A refusal is a *fault.Error.
 func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) error {
 	if err := checkServerPort(cfg, port, share); err != nil {
 		return err
@@ -138,7 +139,7 @@ func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) err
 	if share.old.Interface != "" {
 		hint = remedy + ", or import on another host"
 	}
-	return api.Errorf(api.Unavailable, hint, "%v", collisions[0])
+	return fault.Errorf(fault.Unavailable, hint, "%v", collisions[0])
 }
 
 // checkServerPort returns an error if the gateway cannot listen on the server's port. The port is 0 if the server's files lack it.
@@ -146,7 +147,7 @@ func checkServerPort(cfg *Config, port uint16, share hostShare) error {
 	own, _ := cfg.listenPort(cmp.Or(port, share.port, DefaultPort))
 	if port != 0 && own != port {
 		hint := fmt.Sprintf("start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d", port, own)
-		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
+		return fault.Errorf(fault.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
 	}
 	if own == share.port || own == share.old.Port {
 		return nil
@@ -156,9 +157,9 @@ func checkServerPort(cfg *Config, port uint16, share hostShare) error {
 	case err == nil:
 		return nil
 	case share.old.Interface != "":
-		return api.Errorf(api.Unavailable, "stop the program that holds the port; `ss -lunp` names it", "%v", err)
+		return fault.Errorf(fault.Unavailable, "stop the program that holds the port; `ss -lunp` names it", "%v", err)
 	}
-	return api.Errorf(api.Unavailable, hintStopServer+"; `ss -lunp` names the program that holds the port", "%v", err)
+	return fault.Errorf(fault.Unavailable, hintStopServer+"; `ss -lunp` names the program that holds the port", "%v", err)
 }
 
 // checkStart returns an error if the gateway cannot open the data plane that its flags demand, or a port other than that for devices.
@@ -224,7 +225,7 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	members := n.store.Admissions()
 	last := n.store.ImportState()
 	if len(members) > 1 && cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
-		return false, api.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
+		return false, fault.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
 	}
 	return true, n.service.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
 }

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
 	"gatemesh/mesh"
@@ -47,7 +48,7 @@ func listenControl(cfg *Config) (net.Listener, error) {
 	}
 	path := cmp.Or(cfg.Socket, filepath.Join(cfg.Data, SocketName))
 	if len(path) > maxSocketPath {
-		return nil, api.Hintf("choose a shorter one with --socket",
+		return nil, fault.Hintf("choose a shorter one with --socket",
 			"the control socket's path %s is longer than %d bytes", path, maxSocketPath)
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
@@ -57,7 +58,7 @@ func listenControl(cfg *Config) (net.Listener, error) {
 	defer cancel()
 	if c, err := private.Dial(ctx, path); err == nil {
 		_ = c.Close()
-		return nil, api.Hintf("choose another with --socket", "another gateway listens on the control socket %s", path)
+		return nil, fault.Hintf("choose another with --socket", "another gateway listens on the control socket %s", path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, unwritableSocket(err)
@@ -70,7 +71,7 @@ func listenControl(cfg *Config) (net.Listener, error) {
 }
 
 func unwritableSocket(err error) error {
-	return api.Hintf("choose another with --socket", "control socket: %w", err)
+	return fault.Hintf("choose another with --socket", "control socket: %w", err)
 }
 
 // serveAPI answers requests on the control socket until ctx ends.
@@ -119,7 +120,7 @@ func isAddressMissing(err error) bool {
 // waitForMeshAddress blocks until the host has the address of Config.Mesh. At boot the gateway may start before DHCP completes.
 func (n *Node) waitForMeshAddress(ctx context.Context) error {
 	n.log.Warn("waiting until this host has the address of --mesh", "mesh", n.cfg.Mesh, "hint", meshAddressHint)
-	n.service.SetWaiting(api.Errorf(api.Unavailable, meshAddressHint,
+	n.service.SetWaiting(fault.Errorf(fault.Unavailable, meshAddressHint,
 		"the gateway waits until this host has the address of --mesh %s", n.cfg.Mesh))
 	defer n.service.SetWaiting(nil)
 	for loop.Sleep(ctx, 500*time.Millisecond) == nil {
@@ -140,7 +141,7 @@ func (c *Config) validateHealth() error {
 	}
 	host, port, err := membership.SplitPort(c.Health)
 	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
-		return api.Hintf("use --health :8080, --health ADDRESS:PORT or --health none", "health address %.80q is not [ADDR]:PORT", c.Health)
+		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none", "health address %.80q is not [ADDR]:PORT", c.Health)
 	}
 	c.Health = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	return nil
@@ -257,9 +258,9 @@ func (c *Config) validateDNS() error {
 	a, notIP := netip.ParseAddr(host)
 	switch {
 	case err != nil || port == 0 || (host != "" && notIP != nil):
-		return api.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
+		return fault.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
 	case hasAddr(c.Virtual, a):
-		return api.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
+		return fault.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
 	}
 	c.DNS = net.JoinHostPort(host, fmt.Sprint(port))
 	return nil
@@ -278,7 +279,7 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 	if err != nil {
 		const hint = "specify one address of this host: systemd-resolved uses port 53 at 127.0.0.53, " +
 			"and ports below 1024 need root or CAP_NET_BIND_SERVICE"
-		return nil, api.Hintf(hint, "cannot answer DNS queries at --dns %s: %w", n.cfg.DNS, err)
+		return nil, fault.Hintf(hint, "cannot answer DNS queries at --dns %s: %w", n.cfg.DNS, err)
 	}
 	n.onClose("DNS listener", func() error { s.TCP.Close(); return nil })
 	return s, nil
@@ -326,7 +327,7 @@ func (c *Config) validateTCP() error {
 	if c.TCPPublic != "" {
 		host, port, _ := membership.SplitPort(c.TCPPublic)
 		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
-			return api.Hintf("use --tcp-public HOST:PORT with the address that devices connect to", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
+			return fault.Hintf("use --tcp-public HOST:PORT with the address that devices connect to", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
 		}
 	}
 	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
@@ -334,7 +335,7 @@ func (c *Config) validateTCP() error {
 	}
 	host, port, err := membership.SplitPort(c.TCP)
 	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
-		return api.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
+		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
 	}
 	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	return nil

@@ -11,11 +11,11 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/netmon"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
@@ -259,9 +259,9 @@ func (c *Config) validateVirtual() error {
 	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
 	switch n := len(c.Virtual); {
 	case n > vip.MaxAddresses:
-		return api.Hintf("one for each network and IP version is enough", "too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
+		return fault.Hintf("one for each network and IP version is enough", "too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
 	case n == 0 && len(c.VirtualHook) > 0:
-		return api.Hintf("add --virtual-address, or use --virtual-address-hook none", "--virtual-address-hook needs a virtual address")
+		return fault.Hintf("add --virtual-address, or use --virtual-address-hook none", "--virtual-address-hook needs a virtual address")
 	}
 	listen, _ := netip.ParseAddrPort(c.Mesh)
 	public, _ := netip.ParseAddrPort(c.MeshPublic)
@@ -270,11 +270,11 @@ func (c *Config) validateVirtual() error {
 		reserved := p.Bits() < a.BitLen()-1 && (a == p.Masked().Addr() || (a.Is4() && !p.Contains(a.Next())))
 		switch {
 		case !vip.Usable(a) || reserved:
-			return api.Hintf(hint, "%s cannot be a virtual address", p)
+			return fault.Hintf(hint, "%s cannot be a virtual address", p)
 		case hasAddr(c.Virtual[:i], a):
-			return api.Hintf("specify it only once", "virtual address %s is given twice", a)
+			return fault.Hintf("specify it only once", "virtual address %s is given twice", a)
 		case a == listen.Addr() || a == public.Addr():
-			return api.Hintf("give --mesh and --mesh-public an address that stays with this host",
+			return fault.Hintf("give --mesh and --mesh-public an address that stays with this host",
 				"gateways cannot reach each other at virtual address %s", a)
 		}
 	}
@@ -288,7 +288,7 @@ func (n *Node) prepareVirtual(ctx context.Context) error {
 	err := n.virtual.Prepare(ctx)
 	if errors.Is(err, vip.ErrNoNetwork) {
 		n.log.Warn("waiting for the network of a virtual address", "err", err, "hint", hint)
-		n.service.SetWaiting(api.Errorf(api.Unavailable, hint, "the gateway waits for the network of %v", err))
+		n.service.SetWaiting(fault.Errorf(fault.Unavailable, hint, "the gateway waits for the network of %v", err))
 		defer n.service.SetWaiting(nil)
 	}
 	for errors.Is(err, vip.ErrNoNetwork) {

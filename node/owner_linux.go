@@ -6,7 +6,7 @@ import (
 	"strconv"
 	"syscall"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // checkOwner prevents root from using a data directory that belongs to the service user. There are two reasons. The service could not
@@ -20,6 +20,6 @@ func checkOwner(dir, service string) error {
 	if err != nil || owner.Username != service {
 		return nil // another owner, as with a container volume
 	}
-	return api.Hintf("`gatemesh service install` starts the service, and takes the same flags; for a single start use `sudo -u "+service+"` and --data",
+	return fault.Hintf("`gatemesh service install` starts the service, and takes the same flags; for a single start use `sudo -u "+service+"` and --data",
 		"data directory %s belongs to the user %s; root must not run a gateway in it", dir, service)
 }

@@ -16,6 +16,7 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -198,7 +199,7 @@ func (r *poolRouter) openTUN(c kernel.Config) (*kernel.Dataplane, error) {
 		return nil, err
 	}
 	if len(r.plan.routed) == 0 {
-		return nil, api.Hintf("run with --dataplane userspace, then move the pool with `gatemesh cluster set pool PREFIX`",
+		return nil, fault.Hintf("run with --dataplane userspace, then move the pool with `gatemesh cluster set pool PREFIX`",
 			"%w", r.plan.collisions[0])
 	}
 	c.Addresses, c.Masquerade, c.Outside = r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/netip"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
 // How a [Caller] was authenticated.
@@ -47,9 +49,9 @@ func (c Caller) Credential() string {
 // CodeError returns the error for a caller whose TOTPMissing is set.
 func (c Caller) CodeError() error {
 	if c.TOTP {
-		return Errorf(Forbidden, "enter it on the web page", "your login still needs a one-time code")
+		return fault.Errorf(fault.Forbidden, "enter it on the web page", "your login still needs a one-time code")
 	}
-	return Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
+	return fault.Errorf(fault.Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
 }
 
 type callerKey struct{}

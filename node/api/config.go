@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
 // These operations read and write the configuration as one document, and return the settings for additional gateways.
@@ -238,7 +240,7 @@ type ImportPlan struct {
 	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
 	Warnings  []string          `json:"warnings"`           // server behaviour that gateways cannot reproduce
 	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
-	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused once the server has stopped
+	Obstacle  *fault.Error      `json:"obstacle,omitempty"` // in a dry run: why the import would be refused once the server has stopped
 
 	// Changes lists how this host will translate and forward the clients' packets differently from the server.
 	Changes []ImportChange `json:"changes"`

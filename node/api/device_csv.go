@@ -15,6 +15,8 @@ import (
 
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
+
+	"gatemesh/internal/fault"
 )
 
 // These operations convert between devices and CSV. They change nothing.
@@ -78,7 +80,7 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 
 // ReadDeviceCSV reads 1 to MaxBatch devices in the format of [WriteDeviceCSV]. The columns may be in any order, and only "name" is
 // required. As spreadsheets vary, the separator may also be a semicolon or a tab, and the text may be UTF-16 with a byte order
-// mark. Errors are of type [*Error] unless reading fails, and name the file and line. The gateway checks names, addresses and
+// mark. Errors are of type [*fault.Error] unless reading fails, and name the file and line. The gateway checks names, addresses and
 // details later, in PlanDevices.
 func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 	text, err := io.ReadAll(io.LimitReader(transform.NewReader(r, unicode.BOMOverride(transform.Nop)), maxCSV+1))
@@ -86,7 +88,7 @@ func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 		return nil, fmt.Errorf("read %s: %w", file, err)
 	}
 	if len(text) > maxCSV {
-		return nil, Errorf(Invalid, "split it", "%s is larger than %d MiB", file, maxCSV>>20)
+		return nil, fault.Errorf(fault.Invalid, "split it", "%s is larger than %d MiB", file, maxCSV>>20)
 	}
 	lines := csv.NewReader(bytes.NewReader(text))
 	first, _, _ := bytes.Cut(text, []byte("\n"))
@@ -98,7 +100,7 @@ func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 	for len(all) <= MaxBatch {
 		row, err := lines.Read()
 		if malformed, ok := errors.AsType[*csv.ParseError](err); ok {
-			return nil, Errorf(Invalid, "no device was added; give each line as many cells as the header, and put quotes around a cell that has a comma",
+			return nil, fault.Errorf(fault.Invalid, "no device was added; give each line as many cells as the header, and put quotes around a cell that has a comma",
 				"%s:%d: %v", file, malformed.StartLine, malformed.Err)
 		} else if err != nil { // io.EOF
 			break
@@ -112,15 +114,15 @@ func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 			err = d.readRow(header, row)
 			all = append(all, d)
 		}
-		if bad, ok := errors.AsType[*Error](err); ok {
-			return nil, Errorf(Invalid, "no device was added; "+bad.Hint, "%s: %s", d.Where, bad.Message)
+		if bad, ok := errors.AsType[*fault.Error](err); ok {
+			return nil, fault.Errorf(fault.Invalid, "no device was added; "+bad.Hint, "%s: %s", d.Where, bad.Message)
 		}
 	}
 	switch {
 	case len(all) == 0:
-		return nil, Errorf(Invalid, "write a header such as name,tags,note and then one line for each device", "%s has no devices", file)
+		return nil, fault.Errorf(fault.Invalid, "write a header such as name,tags,note and then one line for each device", "%s has no devices", file)
 	case len(all) > MaxBatch:
-		return nil, Errorf(Invalid, "split it", "%s has more than %d devices", file, MaxBatch)
+		return nil, fault.Errorf(fault.Invalid, "split it", "%s has more than %d devices", file, MaxBatch)
 	}
 	return all, nil
 }
@@ -131,14 +133,14 @@ func csvHeader(row []string) ([]string, error) {
 	for i := range row {
 		row[i] = strings.ToLower(strings.TrimSpace(row[i]))
 		if !slices.Contains(csvColumns, row[i]) {
-			return nil, Errorf(Invalid, hint, "column %d has an unknown heading", i+1)
+			return nil, fault.Errorf(fault.Invalid, hint, "column %d has an unknown heading", i+1)
 		}
 		if slices.Contains(row[:i], row[i]) {
-			return nil, Errorf(Invalid, hint, "there are two columns %s", row[i])
+			return nil, fault.Errorf(fault.Invalid, hint, "there are two columns %s", row[i])
 		}
 	}
 	if !slices.Contains(row, "name") {
-		return nil, Errorf(Invalid, hint, "the column name is missing")
+		return nil, fault.Errorf(fault.Invalid, hint, "the column name is missing")
 	}
 	return row, nil
 }
@@ -148,7 +150,7 @@ func (d *BatchDevice) readRow(header, row []string) error {
 	cells := map[string]string{}
 	for i, cell := range row {
 		if !utf8.ValidString(cell) {
-			return Errorf(Invalid, `save the file as "CSV UTF-8"`, "the column %s is not UTF-8", header[i])
+			return fault.Errorf(fault.Invalid, `save the file as "CSV UTF-8"`, "the column %s is not UTF-8", header[i])
 		}
 		cell = escapedFormula.ReplaceAllString(cell, "$1$2")
 		if header[i] != "note" {
@@ -170,19 +172,19 @@ func (d *BatchDevice) readRow(header, row []string) error {
 	if cells["owner_id"] != "" {
 		d.Owner = new(cells["owner_id"] + " " + cells["owner"])
 	} else if cells["owner"] != "" {
-		return Errorf(Invalid, "fill in the person's ID, or move the name to the column note", "an owner needs an owner_id")
+		return fault.Errorf(fault.Invalid, "fill in the person's ID, or move the name to the column note", "an owner needs an owner_id")
 	}
 	switch strings.ToLower(cells["enabled"]) {
 	case "", "true", "yes":
 	case "false", "no":
 		d.Disabled = true
 	default:
-		return Errorf(Invalid, "write true or false", "the column enabled has an invalid value")
+		return fault.Errorf(fault.Invalid, "write true or false", "the column enabled has an invalid value")
 	}
 	for _, text := range list("networks") {
 		var n BranchNetwork
 		if n.UnmarshalText([]byte(text)) != nil {
-			return Errorf(Invalid, "write prefixes such as 10.20.0.0/16, separated by spaces", "the column networks has an invalid value")
+			return fault.Errorf(fault.Invalid, "write prefixes such as 10.20.0.0/16, separated by spaces", "the column networks has an invalid value")
 		}
 		d.Networks = append(d.Networks, n)
 	}

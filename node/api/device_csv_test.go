@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 	"unicode/utf8"
+
+	"gatemesh/internal/fault"
 )
 
 func TestReadDeviceCSV(t *testing.T) {
@@ -37,7 +39,7 @@ func TestReadDeviceCSV(t *testing.T) {
 		"name,owner\na,anna":           "f:2: an owner needs an owner_id",
 	} {
 		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
-		if e, ok := errors.AsType[*Error](err); !ok || e.Message != want || e.Hint == "" || devices != nil {
+		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Message != want || e.Hint == "" || devices != nil {
 			t.Errorf("%q: %v, want %q", text, err, want)
 		}
 	}
@@ -52,7 +54,7 @@ func FuzzReadDeviceCSV(f *testing.F) {
 		if (err == nil) != (len(devices) > 0) {
 			t.Fatalf("%d devices, and the error %v", len(devices), err)
 		}
-		if e, ok := errors.AsType[*Error](err); err != nil && (!ok || e.Hint == "" || strings.Contains(e.Message, "\n")) {
+		if e, ok := errors.AsType[*fault.Error](err); err != nil && (!ok || e.Hint == "" || strings.Contains(e.Message, "\n")) {
 			t.Errorf("%q is not one line with a hint", err)
 		}
 	})

@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
 // Details are the optional fields of a device. In a request, a nil field keeps the stored value and an empty field removes it.
@@ -87,7 +89,7 @@ func DetailsOf(texts map[string]string) (d Details, err error) {
 			n, malformed := strconv.Atoi(text)
 			*field = &n
 			if malformed != nil && text != "" {
-				err = Errorf(Invalid, "", "invalid %q: want a number", name)
+				err = fault.Errorf(fault.Invalid, "", "invalid %q: want a number", name)
 			}
 		}
 	}

@@ -184,7 +184,7 @@ type Client interface {
 	Exchange(ctx context.Context, op *Operation, ref string, in, out any) error
 }
 
-// Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
+// Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is a [*fault.Error].
 func (o Op[In, Out]) Call(ctx context.Context, c Client, ref string, in In) (out Out, err error) {
 	err = c.Exchange(ctx, o.Operation, ref, in, &out)
 	return out, err

@@ -17,6 +17,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
@@ -312,7 +313,7 @@ func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error,
 	if err != nil {
 		b, err := io.ReadAll(io.LimitReader(stdin, maxBackupInMemory+1))
 		if len(b) > maxBackupInMemory {
-			err = api.Hintf("name the backup's file, or set TMPDIR to a directory with room", "the backup is too large to be read into memory")
+			err = fault.Hintf("name the backup's file, or set TMPDIR to a directory with room", "the backup is too large to be read into memory")
 		}
 		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
 	}
@@ -355,7 +356,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 		//lint:ignore SA1019 the administrator chooses the kind of key, and most existing keys are X25519
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
-			return nil, api.Hintf("`age-keygen` prints a recipient (public key): age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
+			return nil, fault.Hintf("`age-keygen` prints a recipient (public key): age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
 		}
 		out = append(out, rs...)
 	}
@@ -381,7 +382,7 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 	}
 	ids, err := age.ParseIdentities(strings.NewReader(text))
 	if err != nil { // err may quote the secret file
-		return nil, api.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", c.String(ageIdentity.flag))
+		return nil, fault.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", c.String(ageIdentity.flag))
 	}
 	return ids, nil
 }

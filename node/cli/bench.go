@@ -16,7 +16,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/bench"
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // benchGateway is the hidden command with which a benchmark or the demo starts its temporary gateways.
@@ -69,7 +69,7 @@ func benchRun(c *cli.Context) (err error) {
 	}
 	report := c.String("report")
 	if err := checkWritable(report); err != nil {
-		return api.Hintf("name a file in a directory that you may write to", "--report: %w", err)
+		return fault.Hintf("name a file in a directory that you may write to", "--report: %w", err)
 	}
 	var result *bench.Result
 	err = withProgress(c.Context, c.App.ErrWriter, func(ctx context.Context, p *bench.Progress) (err error) {
@@ -128,7 +128,7 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 	if !c.Bool("running") && !hasFlag(c, serverFlag) && !hasFlag(c, socketFlag) {
 		own = "add --gateways 3, because an environment variable selects the running cluster"
 	}
-	return nil, api.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
+	return nil, fault.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
 }
 
 // gatewayCommandLine returns the command that runs a temporary gateway.

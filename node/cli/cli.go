@@ -23,6 +23,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -84,7 +85,7 @@ func unknownCommand(app *cli.App, l commandLine) error {
 	for i, words := range near {
 		near[i] = "`" + name(l.path) + " " + words + "`"
 	}
-	return &statusError{api.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage}
+	return &statusError{fault.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage}
 }
 
 // usageError is an error in the command line.
@@ -110,7 +111,7 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
-	var refused *api.Error
+	var refused *fault.Error
 	var advice *agent.Error
 	var usage *usageError
 	var clientUsage *command.UsageError

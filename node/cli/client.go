@@ -16,8 +16,8 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
-	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 )
@@ -66,7 +66,7 @@ func dataDir(flag string) (dir string, named bool, err error) {
 	}
 	dir, err = defaultData()
 	if err != nil {
-		err = api.Hintf("name a directory with --data", "this user has no home directory")
+		err = fault.Hintf("name a directory with --data", "this user has no home directory")
 	}
 	return dir, false, err
 }
@@ -100,7 +100,7 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 		}
 	}
 	err = f(client)
-	if _, hasHint := errors.AsType[*api.Error](err); !hasHint && errors.Is(err, rpc.ErrNotRunning) {
+	if _, hasHint := errors.AsType[*fault.Error](err); !hasHint && errors.Is(err, rpc.ErrNotRunning) {
 		return explainNotRunning(err, startCommand(c), hasRootGateway() && !namesGateway(c))
 	}
 	return err
@@ -126,9 +126,9 @@ func startCommand(c *cli.Context) string { return cmp.Or(serviceStartCommand(c),
 // has looked for a gateway of their own.
 func explainNotRunning(err error, start string, needsSudo bool) error {
 	if needsSudo {
-		return api.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", rpc.ErrNotRunning)
+		return fault.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", rpc.ErrNotRunning)
 	}
-	return api.Hintf(notRunningHint(start), "%w", err)
+	return fault.Hintf(notRunningHint(start), "%w", err)
 }
 
 func notRunningHint(start string) string {
@@ -243,7 +243,7 @@ func readTrust(value string) (t rpc.Trust, err error) {
 			return t, fmt.Errorf("read --trust: %w", err)
 		}
 		if t.Authorities = x509.NewCertPool(); !t.Authorities.AppendCertsFromPEM([]byte(pem)) {
-			return t, api.Hintf("it must be in PEM form", "%s has no certificate", path)
+			return t, fault.Hintf("it must be in PEM form", "%s has no certificate", path)
 		}
 	default:
 		var ok bool
@@ -275,7 +275,7 @@ func confirm(c *cli.Context, question, flag string) error {
 	case "y", "yes":
 		return nil
 	case "":
-		return api.Hintf("use "+flag, "nothing was changed: this needs a confirmation")
+		return fault.Hintf("use "+flag, "nothing was changed: this needs a confirmation")
 	}
 	return errors.New("nothing was changed")
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -159,7 +160,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		return cfg, err
 	}
 	if f.Format == 0 {
-		return cfg, api.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s has no format version", where)
+		return cfg, fault.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s has no format version", where)
 	}
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
@@ -353,7 +354,7 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 	out := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: t.Devices, Networks: t.Networks}}
 	for i, r := range slices.Concat(t.Allow, t.Expect) {
 		if (r.Verdict == "") != (i < len(t.Allow)) {
-			return nil, api.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
+			return nil, fault.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
 				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
 		}
 		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled})
@@ -410,7 +411,7 @@ func decodeTOML(b []byte, where string, v any, keys []string) error {
 
 func unknownKey(where string, line int, key string, keys []string) error {
 	hint := api.DidYouMean(key, keys, "the keys are "+strings.Join(keys, ", "))
-	return api.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
+	return fault.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
 }
 
 // lineOf returns the number of the line that sets a key or begins a table.

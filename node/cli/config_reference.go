@@ -7,6 +7,7 @@ import (
 	"reflect"
 	"strings"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -34,7 +35,7 @@ func resolveReferences(cfg *api.Config, dir string) error {
 func resolveReference(text, dir string, oneLine bool) (value string, err error) {
 	if name, ok := strings.CutPrefix(text, envReference); ok {
 		if !strings.HasPrefix(name, secretEnvPrefix) {
-			return "", api.Hintf("use a variable whose name starts with "+secretEnvPrefix, "a configuration file may not read %.200q", text)
+			return "", fault.Hintf("use a variable whose name starts with "+secretEnvPrefix, "a configuration file may not read %.200q", text)
 		}
 		value = os.Getenv(name)
 	} else if path, ok := strings.CutPrefix(text, fileReference); ok {
@@ -48,7 +49,7 @@ func resolveReference(text, dir string, oneLine bool) (value string, err error) 
 		value = strings.TrimRight(value, "\r\n")
 	}
 	if value == "" {
-		return "", api.Hintf("references are resolved on this machine, and in the environment of this command", "%.200s is empty or not set", text)
+		return "", fault.Hintf("references are resolved on this machine, and in the environment of this command", "%.200s is empty or not set", text)
 	}
 	return value, nil
 }
@@ -57,14 +58,14 @@ func resolveReference(text, dir string, oneLine bool) (value string, err error) 
 func readSecretIn(dir, path string) (string, error) {
 	const hint = "name the directory of the secrets with --secrets-dir, and write a path within that directory"
 	if dir == "" {
-		return "", api.Hintf(hint, "a configuration from standard input has no directory for %.200q", path)
+		return "", fault.Hintf(hint, "a configuration from standard input has no directory for %.200q", path)
 	}
 	f, err := os.OpenInRoot(dir, path)
 	if err != nil {
 		if cause := errors.Unwrap(err); cause != nil { // omit the repeated path
 			err = cause
 		}
-		return "", api.Hintf(hint, "read %.200q in %s: %w", path, dir, err)
+		return "", fault.Hintf(hint, "read %.200q in %s: %w", path, dir, err)
 	}
 	defer f.Close()
 	return readSecret(f)
@@ -111,7 +112,7 @@ func replaceInTables(noun string, tables reflect.Value, replace replacer) error 
 			}
 			value, err := replace(field.String(), f)
 			if err != nil {
-				return api.About(fmt.Sprintf("%s of %s %.70q", tomlKey(f), noun, table.FieldByName("Name")), err)
+				return fault.About(fmt.Sprintf("%s of %s %.70q", tomlKey(f), noun, table.FieldByName("Name")), err)
 			}
 			field.SetString(value)
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"go4.org/netipx"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -123,7 +124,7 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 		}
 		warnOfAddress(c, s, e.Endpoint)
 		if err := printFile(c, e.Device.Name, wgquick.Text(e, file)); err != nil {
-			return api.Hintf("the key was replaced, but the new configuration could not be written: repeat the command", "%w", err)
+			return fault.Hintf("the key was replaced, but the new configuration could not be written: repeat the command", "%w", err)
 		}
 		printNotes(c, e.Notes)
 		return nil

@@ -22,6 +22,7 @@ import (
 	"golang.org/x/text/transform"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -141,9 +142,9 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context), time.Second)
 		defer cancel()
 		if api.RemoveDevice.Do(ctx, s, public, nil) == nil {
-			return api.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
+			return fault.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
 		} else if added {
-			return api.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one", d.Name), "%w", err)
+			return fault.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one", d.Name), "%w", err)
 		}
 		return err
 	})
@@ -151,8 +152,8 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 
 // isFinal reports whether the gateway rejected a request permanently, so that a retry is useless.
 func isFinal(err error) bool {
-	var e *api.Error
-	return errors.As(err, &e) && (e.Code == api.Invalid || e.Code == api.Exists)
+	var e *fault.Error
+	return errors.As(err, &e) && (e.Code == fault.Invalid || e.Code == fault.Exists)
 }
 
 // printPlanned prints the result of a dry run.
@@ -232,7 +233,7 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	for n := 1; len(all) <= api.MaxBatch && lines.Scan(); n++ {
 		name, _, _ := strings.Cut(lines.Text(), "#")
 		if strings.Contains(name, "=") {
-			return nil, api.Hintf(hint, "%s:%d: this line is not a name", path, n)
+			return nil, fault.Hintf(hint, "%s:%d: this line is not a name", path, n)
 		}
 		if name = strings.TrimSpace(name); name != "" {
 			all = append(all, api.BatchDevice{Where: fmt.Sprintf("%s:%d", path, n), Name: name})
@@ -240,13 +241,13 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	}
 	switch err := lines.Err(); {
 	case limited.N == 0 || len(all) > api.MaxBatch:
-		return nil, api.Hintf("split it", "%s has more than %d names or %d MiB", path, api.MaxBatch, maxNamesFile>>20)
+		return nil, fault.Hintf("split it", "%s has more than %d names or %d MiB", path, api.MaxBatch, maxNamesFile>>20)
 	case errors.Is(err, bufio.ErrTooLong):
-		return nil, api.Hintf(hint, "%s has a line of more than %d bytes", path, bufio.MaxScanTokenSize)
+		return nil, fault.Hintf(hint, "%s has a line of more than %d bytes", path, bufio.MaxScanTokenSize)
 	case err != nil:
 		return nil, err
 	case len(all) == 0:
-		return nil, api.Hintf(hint, "%s has no names", path)
+		return nil, fault.Hintf(hint, "%s has no names", path)
 	}
 	return all, nil
 }
@@ -305,7 +306,7 @@ func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
 // addBatch generates keys and configuration files for the devices of b, and then adds the devices.
 func addBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir) error {
 	if _, err := os.Lstat(dir.journal()); err == nil {
-		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
+		return fault.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
 	}
 	keys := make([]wgquick.File, len(b.Devices))
 	var g errgroup.Group
@@ -330,13 +331,13 @@ func addBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir) er
 	if c.Bool("dry-run") {
 		for _, d := range b.Devices {
 			if _, err := os.Lstat(dir.file(d)); err == nil {
-				return api.Hintf(hint, "%s exists", dir.file(d))
+				return fault.Hintf(hint, "%s exists", dir.file(d))
 			}
 		}
 		return printPlanned(c, b.Devices)
 	}
 	if err := dir.write(c.Context, plan, keys); err != nil {
-		return api.Hintf(hint, "%w", err)
+		return fault.Hintf(hint, "%w", err)
 	}
 	if n := len(slices.DeleteFunc(keys, func(f wgquick.File) bool { return f.Interface != nil })); n > 0 {
 		fmt.Fprintf(c.App.ErrWriter, "note: the files of %s with a public_key lack the private key; without that column, new keys are generated\n",
@@ -352,19 +353,19 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	text, err := os.ReadFile(dir.journal())
 	if errors.Is(err, fs.ErrNotExist) {
-		return api.Hintf("set --out to the directory of the interrupted command", "there is no interrupted run to resume in %s", dir)
+		return fault.Hintf("set --out to the directory of the interrupted command", "there is no interrupted run to resume in %s", dir)
 	}
 	var b api.DeviceBatch
 	if err == nil {
 		err = json.Unmarshal(text, &b)
 	}
 	if err != nil {
-		return api.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
+		return fault.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
 		if f, err := wgquick.Parse(string(text)); err != nil || (!f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey)) {
-			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
+			return fault.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}
 	return ask(c, func(s *rpc.Client) error { return finishBatch(c, s, b, dir, api.Enrolment{}) })
@@ -375,7 +376,7 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
-		return api.Hintf(dir.resumeHint(), "%w", err)
+		return fault.Hintf(dir.resumeHint(), "%w", err)
 	}
 	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent --resume may have removed it
 		return err
@@ -406,7 +407,7 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 func abandonBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
 	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
-		return api.Hintf(dir.resumeHint(), "%w", refusal)
+		return fault.Hintf(dir.resumeHint(), "%w", refusal)
 	}
 	exists := map[string]bool{}
 	for _, d := range all {
@@ -425,5 +426,5 @@ func abandonBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir
 		dir.remove(missing)
 	}
 	_ = os.Remove(dir.journal()) // if this fails, the next command reports the journal
-	return api.Hintf(hint, "%w", refusal)
+	return fault.Hintf(hint, "%w", refusal)
 }

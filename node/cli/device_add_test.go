@@ -16,6 +16,7 @@ import (
 	"time"
 	_ "time/tzdata"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -115,7 +116,7 @@ func serveInTempDir(t *testing.T, s rpc.Service) {
 
 // The gateway that was interrupted may have added more devices than the one that is asked now knows of.
 func TestRefusedResumeKeepsPrivateKeys(t *testing.T) {
-	serveInTempDir(t, &failingGateway{errors: []error{api.Errorf(api.Unavailable, "", "dying"), api.Errorf(api.Invalid, "", "other gateways")}})
+	serveInTempDir(t, &failingGateway{errors: []error{fault.Errorf(fault.Unavailable, "", "dying"), fault.Errorf(fault.Invalid, "", "other gateways")}})
 	var said strings.Builder
 	for _, args := range []string{"a b", "--resume"} {
 		Main(strings.Fields("gatemesh --socket socket device add "+args), io.Discard, &said)
@@ -133,8 +134,8 @@ func TestBatchKeepsPrivateKeys(t *testing.T) {
 		resume bool
 	}{
 		"lost answer": {[]error{http.ErrAbortHandler, http.ErrAbortHandler}, true},
-		"disk full":   {[]error{api.Errorf(api.Unavailable, "", "full")}, true},
-		"name taken":  {[]error{api.Errorf(api.Exists, "", "taken")}, false},
+		"disk full":   {[]error{fault.Errorf(fault.Unavailable, "", "full")}, true},
+		"name taken":  {[]error{fault.Errorf(fault.Exists, "", "taken")}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g := &failingGateway{errors: c.errors}

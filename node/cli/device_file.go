@@ -17,6 +17,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -241,11 +242,11 @@ func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
 	}
 	const hint = "give the file that `gatemesh device add` printed; if it is lost, `gatemesh device rekey` makes a new one"
 	if len(b) > maxDeviceFile {
-		return wgquick.File{}, api.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
+		return wgquick.File{}, fault.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
 	}
 	old, err := wgquick.Parse(string(b))
 	if err != nil {
-		return wgquick.File{}, api.Hintf(hint, "cannot use the old file: %v", err)
+		return wgquick.File{}, fault.Hintf(hint, "cannot use the old file: %v", err)
 	}
 	return old, nil
 }
@@ -285,12 +286,12 @@ func checkFileIsOf(c *cli.Context, s *rpc.Client, ref string, old wgquick.File) 
 	hint := fmt.Sprintf("give the device's latest configuration file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
 	if old.Interface.Get("PrivateKey") == "" {
 		if !strings.HasPrefix(old.Interface.Get("Address"), firstOf(d.Addresses)+"/") {
-			return api.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
+			return fault.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
 		}
 		return nil
 	}
 	if !old.HasKeyOf(d.ID) {
-		return api.Hintf(hint, "the private key in the old file does not belong to %s", d.Name)
+		return fault.Hintf(hint, "the private key in the old file does not belong to %s", d.Name)
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -23,7 +24,7 @@ func checkFiles(c *cli.Context, s *rpc.Client, check api.FileCheck, dir string) 
 	for _, d := range a.Devices {
 		// Names are replicated without validation, and two gateways can give the same name to different devices.
 		if name := d.Name + ".conf"; name != filepath.Base(name) || seen[name] {
-			return a, nil, api.Hintf("rename the device "+d.ID, "%q cannot be used as the name of a file", d.Name)
+			return a, nil, fault.Hintf("rename the device "+d.ID, "%q cannot be used as the name of a file", d.Name)
 		}
 		seen[d.Name+".conf"], paths = true, append(paths, filepath.Join(dir, d.Name+".conf"))
 	}
@@ -84,7 +85,7 @@ func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptio
 		}
 		for _, path := range paths {
 			if _, err := os.Lstat(path); err == nil {
-				return api.Hintf("nothing was changed; use --out to choose another directory", "%s exists", path)
+				return fault.Hintf("nothing was changed; use --out to choose another directory", "%s exists", path)
 			}
 		}
 		if a.DryRun = c.Bool("dry-run"); a.DryRun {
@@ -121,7 +122,7 @@ func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.
 	}
 	if err != nil {
 		_ = os.Remove(path) // it is empty
-		return api.Hintf("rekey "+d.Name+" again, because its key may have been replaced, and then the remaining devices", "%w", err)
+		return fault.Hintf("rekey "+d.Name+" again, because its key may have been replaced, and then the remaining devices", "%w", err)
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -74,7 +75,7 @@ func printDrained(o *output, d api.Drained) error {
 	if err != nil || d.Left == 0 {
 		return err
 	}
-	return api.Hintf("these devices keep working while "+it+" runs; stopping that gateway may disconnect them", "%s left behind", count(d.Left, "device"))
+	return fault.Hintf("these devices keep working while "+it+" runs; stopping that gateway may disconnect them", "%s left behind", count(d.Left, "device"))
 }
 
 // connectionsText returns a text such as "3 connections".
@@ -100,7 +101,7 @@ func waitForConnections(o *output, d api.Drained, it string) (err error) {
 			return o.printf("no open connection leaves at %s\n", it)
 		case none:
 		case time.Since(began) >= timeout:
-			return api.Hintf("wait again, or reboot anyway: the connections' programs must then reconnect",
+			return fault.Hintf("wait again, or reboot anyway: the connections' programs must then reconnect",
 				"after %s, %s still has %s", o.String("timeout"), it, connectionsText(d.Connections))
 		case time.Since(noted) >= drainProgress:
 			noted = time.Now()

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"unicode/utf8"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -61,7 +62,7 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 		case "/v1/events":
 			_ = json.NewEncoder(w).Encode(api.Event{Kind: api.EventUp, Gateway: name})
 		default:
-			rpc.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
+			rpc.Refuse(w, fault.Errorf(fault.Unavailable, "", "%s does not answer", name))
 		}
 	})}
 	go func() { _ = server.Serve(listener) }()

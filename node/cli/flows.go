@@ -12,6 +12,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -140,9 +141,9 @@ func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
 	})
 	switch warnOfFlows(o, all); {
 	case err == nil && len(all.Missing) > 0:
-		return api.Hintf("export again when `gatemesh status` shows all gateways", "%s", missingFlows(all.Missing))
+		return fault.Hintf("export again when `gatemesh status` shows all gateways", "%s", missingFlows(all.Missing))
 	case err == nil && all.Damaged:
-		return api.Hintf("check the disk of the gateway that the warning names", "the export is incomplete, because part of the flow log cannot be read")
+		return fault.Hintf("check the disk of the gateway that the warning names", "the export is incomplete, because part of the flow log cannot be read")
 	}
 	return err
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -270,6 +271,6 @@ func printAuditReport(o *output, r api.AuditReport) error {
 		return err
 	}
 	f := r.Faults[0]
-	return api.Hintf("run this command at other gateways: a gateway that passes this check has the original record",
+	return fault.Hintf("run this command at other gateways: a gateway that passes this check has the original record",
 		"record %d of gateway %s %s", f.Seq, f.Gateway, f.Reason)
 }

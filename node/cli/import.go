@@ -18,6 +18,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -117,7 +118,7 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 // present prints the import plan and asks for confirmation. A dry run fails after the report if the import would be refused.
 // Otherwise present does not fail for a temporary obstacle, unless --yes is given: the user can remove it before answering.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
-	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != api.Unavailable) {
+	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != fault.Unavailable) {
 		return o
 	}
 	report := newImportReport(q.Result, plan)
@@ -131,7 +132,7 @@ func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	case err != nil:
 		return err
 	case q.dryRun && len(report.Obstacles) > 0:
-		return api.About("the import would be refused", report.Obstacles[0])
+		return fault.About("the import would be refused", report.Obstacles[0])
 	case q.dryRun && plan.ServerInterface == "":
 		fmt.Fprintln(c.App.ErrWriter, "The server is stopped, or runs in a container or elsewhere. Only this host was checked.\n"+
 			"If the gateway will run on another host, repeat the dry run there.")
@@ -155,7 +156,7 @@ func importRunning(c *cli.Context, path string) error {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, start)
 		case stopped:
-			return api.Hintf("`"+start+"` starts a gateway and imports the server", "%w", rpc.ErrNotRunning)
+			return fault.Hintf("`"+start+"` starts a gateway and imports the server", "%w", rpc.ErrNotRunning)
 		case err != nil:
 			return err
 		}
@@ -199,7 +200,7 @@ func awaitRestart(ctx context.Context, s *rpc.Client) error {
 			return nil
 		}
 		if loop.Sleep(ctx, 50*time.Millisecond) != nil {
-			return api.Hintf("see its log and `gatemesh status`", "the gateway has not restarted with the server's port and MTU")
+			return fault.Hintf("see its log and `gatemesh status`", "the gateway has not restarted with the server's port and MTU")
 		}
 	}
 }
@@ -268,7 +269,7 @@ type importReport struct {
 	Warnings  []importer.Warning  `json:"warnings"`
 	Hooks     []importer.Hook     `json:"hooks"`
 	Changes   []importChange      `json:"changes"`
-	Obstacles []*api.Error        `json:"obstacles"` // why the import would be refused now
+	Obstacles []*fault.Error      `json:"obstacles"` // why the import would be refused now
 }
 
 // importChange describes a change in behaviour that affects the server's clients.
@@ -283,7 +284,7 @@ func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
 	}
 	report := importReport{
 		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan, Changes: importChanges(r, plan),
-		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...), Obstacles: []*api.Error{},
+		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...), Obstacles: []*fault.Error{},
 	}
 	report.Plan.Changes = []api.ImportChange{} // they are among report.Changes
 	for _, m := range r.Missing {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 )
@@ -38,8 +39,8 @@ func flagAdvice(data, config string, container bool) api.FlagAdvice {
 
 // withAdvice completes the hint of err, if it has a hint.
 func withAdvice(err error, advice api.FlagAdvice) error {
-	if refused, ok := errors.AsType[*api.Error](err); ok {
-		return api.Hintf(advice.AddTo(refused.Hint), "%w", err)
+	if refused, ok := errors.AsType[*fault.Error](err); ok {
+		return fault.Hintf(advice.AddTo(refused.Hint), "%w", err)
 	}
 	return err
 }

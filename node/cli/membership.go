@@ -14,6 +14,7 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -64,7 +65,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 		}
 		fmt.Fprint(c.App.ErrWriter, candidateText(found))
 		if found.Connected > 0 && !at.Force {
-			return api.Hintf("adopt the gateways one by one with --force, or first remove that gateway from its cluster",
+			return fault.Hintf("adopt the gateways one by one with --force, or first remove that gateway from its cluster",
 				"%d other gateways are connected to it", found.Connected)
 		}
 		if !c.Bool("yes") {
@@ -93,7 +94,7 @@ func count[N int | uint64](n N, what string) string {
 func printAdded(o *output, a api.AddedGateway) error {
 	err := o.printf("gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n", dash(a.Name), a.ID, a.Joined, a.Saved)
 	if err == nil && !a.Joined {
-		err = api.Hintf("`gatemesh gateway list` shows when the gateway joins; if it cannot join within ten minutes, it returns to its old cluster",
+		err = fault.Hintf("`gatemesh gateway list` shows when the gateway joins; if it cannot join within ten minutes, it returns to its old cluster",
 			"%s has not joined yet", dash(a.Name))
 	}
 	return err
@@ -106,7 +107,7 @@ func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want st
 	case want == fingerprint:
 		return nil
 	case want != "":
-		return api.Hintf("somebody may be intercepting the connection: investigate before you log in",
+		return fault.Hintf("somebody may be intercepting the connection: investigate before you log in",
 			"the gateway at %s has the fingerprint %s, not %s", where, fingerprint, want)
 	}
 	fmt.Fprintf(c.App.ErrWriter, "The gateway at %s has the fingerprint\n\n    %s\n\n", where, fingerprint)

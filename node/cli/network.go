@@ -11,6 +11,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -86,7 +87,7 @@ func printNetworks(o *output, networks []api.Network) error {
 		return err
 	}
 	branches, err := api.ListDevices.Call(o.ctx(), o.client, "", api.DeviceQuery{State: "branch"})
-	if refusal, _ := errors.AsType[*api.Error](err); refusal != nil && refusal.Code == api.Forbidden { // a token's scopes may exclude devices
+	if refusal, _ := errors.AsType[*fault.Error](err); refusal != nil && refusal.Code == fault.Forbidden { // a token's scopes may exclude devices
 		return nil
 	}
 	if err != nil || len(branches) == 0 {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
@@ -48,7 +49,7 @@ func doctorProduction(c *cli.Context, s *rpc.Client) error {
 		fmt.Fprintln(c.App.ErrWriter, "note: check yourself that the gateway starts at boot; doctor sees that only as root on the gateway's host, under systemd")
 	}
 	if open := len(slices.DeleteFunc(checks, passed)); open > 0 {
-		return api.Hintf("follow the hints above and run it again", "not ready for production: %d %s not ok", open, api.ByNumber(open, "check is", "checks are"))
+		return fault.Hintf("follow the hints above and run it again", "not ready for production: %d %s not ok", open, api.ByNumber(open, "check is", "checks are"))
 	}
 	return nil
 }

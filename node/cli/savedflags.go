@@ -9,8 +9,8 @@ import (
 	"path/filepath"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/private"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -25,11 +25,11 @@ func loadSavedFlags(dir string) (savedFlags, error) {
 		return savedFlags{}, nil // opening the store will report any problem with the directory
 	}
 	if err != nil {
-		return nil, api.Hintf("use --data with a directory that this user may write", "data directory: %w", err)
+		return nil, fault.Hintf("use --data with a directory that this user may write", "data directory: %w", err)
 	}
 	r := savedFlags{}
 	if err := json.Unmarshal(b, &r); err != nil {
-		return nil, api.Hintf("remove that file and give the flags again", "saved flags in %s: %w", path, err)
+		return nil, fault.Hintf("remove that file and give the flags again", "saved flags in %s: %w", path, err)
 	}
 	return r, nil
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // secret describes a secret that a command needs. The secret comes from the first of: the file that its flag names as file:PATH, its
@@ -68,7 +68,7 @@ func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
 			if cause := errors.Unwrap(err); cause != nil {
 				err = cause
 			}
-			return "", api.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
+			return "", fault.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
 		}
 		return s.check(text, path)
 	case os.Getenv(s.env) != "":
@@ -76,7 +76,7 @@ func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
 	case s.optional:
 		return "", nil
 	case !term.IsTerminal(int(os.Stdin.Fd())):
-		return "", api.Hintf(s.hint(), "missing %s", s.what)
+		return "", fault.Hintf(s.hint(), "missing %s", s.what)
 	}
 	first, err := s.ask(c, s.what)
 	if err != nil || !s.twice {
@@ -128,7 +128,7 @@ func (s secret) check(text, where string) (string, error) {
 	case s.multiline:
 		return text, nil
 	case line == "" || strings.ContainsAny(line, "\r\n"):
-		return "", api.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
+		return "", fault.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
 	}
 	return line, nil
 }

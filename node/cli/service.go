@@ -15,6 +15,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -119,9 +120,9 @@ func absoluteHook(command []string) (string, error) {
 	}
 	switch {
 	case err != nil:
-		return "", api.Hintf("give the path of an executable file", "--virtual-address-hook: %w", err)
+		return "", fault.Hintf("give the path of an executable file", "--virtual-address-hook: %w", err)
 	case len(strings.Fields(program)) > 1:
-		return "", api.Hintf("move the program", "the path of --virtual-address-hook has a space: %s", program)
+		return "", fault.Hintf("move the program", "the path of --virtual-address-hook has a space: %s", program)
 	}
 	return strings.Join(append([]string{program}, command[1:]...), " "), nil
 }
@@ -137,7 +138,7 @@ func serviceInstall(c *cli.Context) error {
 	}
 	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the other states
 		if _, err := serviceGateway(c.Context, in); !errors.Is(err, rpc.ErrNotRunning) {
-			return api.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
+			return fault.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
 		}
 	}
 	if n := settings["bootstrap-expect"]; n != "" {
@@ -185,7 +186,7 @@ func installAndAwait(ctx context.Context, s gatewayService, settings installer.S
 		}
 		gateway, err = awaitGateway(ctx, s, end, logHint)
 		if err == nil && served && strings.HasPrefix(gateway, gatewayStarting) {
-			return api.Hintf(logHint, "after %v the gateway still waits for its network or its cluster", serviceWait)
+			return fault.Hintf(logHint, "after %v the gateway still waits for its network or its cluster", serviceWait)
 		}
 		return err
 	})
@@ -202,7 +203,7 @@ func awaitGateway(ctx context.Context, s gatewayService, end time.Time, logHint 
 			return text, nil
 		}
 		if state, _ := s.State(ctx); ctx.Err() == nil && (late || state == installer.Failed) {
-			return "", api.Hintf(logHint, "the service did not start")
+			return "", fault.Hintf(logHint, "the service did not start")
 		}
 		if err := loop.Sleep(ctx, servicePoll); err != nil {
 			return "", err
@@ -225,7 +226,7 @@ func serviceGateway(ctx context.Context, in *installer.Installer) (string, error
 	client := rpc.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()
 	st, err := api.ShowStatus.Call(ctx, client, "", nil)
-	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.Unavailable {
+	if refused, ok := errors.AsType[*fault.Error](err); ok && refused.Code == fault.Unavailable {
 		return startingText(refused.Message), nil
 	} else if err != nil {
 		return "", err
@@ -250,7 +251,7 @@ func serviceUninstall(c *cli.Context) error {
 
 func serviceCleanup(c *cli.Context) error {
 	if os.Geteuid() > 0 { // -1 on Windows
-		return api.Hintf("run this with sudo", "this user cannot change the host's firewall")
+		return fault.Hintf("run this with sudo", "this user cannot change the host's firewall")
 	}
 	data, _, err := dataDir(os.Getenv("GATEMESH_DATA"))
 	if err != nil {
@@ -294,9 +295,9 @@ func serviceStatus(c *cli.Context) error {
 	case err != nil:
 		return err
 	case state == installer.NotInstalled:
-		return api.Hintf("`gatemesh service install` installs it", "the service is not installed")
+		return fault.Hintf("`gatemesh service install` installs it", "the service is not installed")
 	case state != installer.Running || silent != nil:
-		return api.Hintf(in.LogHint, "the service's gateway is not running")
+		return fault.Hintf(in.LogHint, "the service's gateway is not running")
 	}
 	return nil
 }

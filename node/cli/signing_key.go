@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -42,7 +43,7 @@ func readSigningKey(c *cli.Context) (ed25519.PrivateKey, error) {
 	text, ok := strings.CutPrefix(strings.TrimSpace(line), signingKeyPrefix)
 	seed, malformed := hex.DecodeString(text)
 	if !ok || malformed != nil || len(seed) != ed25519.SeedSize {
-		return nil, api.Hintf("name a file that `gatemesh key rotate signing` has written", "%s holds no signing key", c.String(signingKey.flag))
+		return nil, fault.Hintf("name a file that `gatemesh key rotate signing` has written", "%s holds no signing key", c.String(signingKey.flag))
 	}
 	return ed25519.NewKeyFromSeed(seed), nil
 }
@@ -68,15 +69,15 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, no
 	case err != nil, key == nil && !offline:
 		return nil, "", err
 	case key == nil:
-		return nil, "", api.Hintf("add --signing-key file:PATH", "the cluster's signing key is offline, and this change needs it")
+		return nil, "", fault.Hintf("add --signing-key file:PATH", "the cluster's signing key is offline, and this change needs it")
 	case !offline:
-		return nil, "", api.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
+		return nil, "", fault.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
 	case !slices.Contains(draft.OfflineKeys, publicText(key)):
-		return nil, "", api.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", c.String(signingKey.flag))
+		return nil, "", fault.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", c.String(signingKey.flag))
 	}
 	proposal, err := checkDraft(draft, change)
 	if err != nil {
-		return nil, "", api.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
+		return nil, "", fault.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
 	}
 	fmt.Fprint(c.App.ErrWriter, draftText(proposal))
 	signature := proposal.Sign(key)
@@ -147,7 +148,7 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 			if errors.Is(err, fs.ErrExist) {
 				hint = "name a file that does not exist yet"
 			}
-			return api.Hintf(hint, "%w to %s: %w", errWriteSigningKey, path, err)
+			return fault.Hintf(hint, "%w to %s: %w", errWriteSigningKey, path, err)
 		}
 	}
 	return nil

@@ -18,6 +18,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -282,7 +283,7 @@ func failedChecks(checks []api.Check, hint string) error {
 	if failed == 0 {
 		return nil
 	}
-	return api.Hintf(hint, "%d of %d checks fail", failed, len(checks))
+	return fault.Hintf(hint, "%d of %d checks fail", failed, len(checks))
 }
 
 // checkOffline runs the checks without a running gateway, using the flags saved at its last start.
@@ -403,7 +404,7 @@ func archivePath(c *cli.Context) (string, error) {
 	case slices.Contains([]string{".tar", ".gz", ".tgz"}, filepath.Ext(path)):
 		return "", usagef("the archive is a zip file; give it a name such as diagnostics.zip")
 	case path != "-" && missing == nil:
-		return "", api.Hintf("remove it, or give another name", "%s exists", path)
+		return "", fault.Hintf("remove it, or give another name", "%s exists", path)
 	}
 	return path, nil
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -87,7 +88,7 @@ func readJoin(s string, cfg *node.Config) error {
 	if path, ok := strings.CutPrefix(s, fileReference); ok {
 		content, err := readSecretFile(path)
 		if err != nil {
-			return api.Hintf("use --join file:PATH with a file that holds the join token", "read join token: %w", err)
+			return fault.Hintf("use --join file:PATH with a file that holds the join token", "read join token: %w", err)
 		}
 		text, where = content, "the content of "+path
 		for _, word := range strings.Fields(text) {
@@ -96,17 +97,17 @@ func readJoin(s string, cfg *node.Config) error {
 			}
 		}
 	} else if strings.HasPrefix(s, "gmk1-") || membership.IsUnusedKey(s) { // as a host name, the key would be logged and sent to DNS
-		return api.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
+		return fault.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		if api.HideSecrets(s) != s {
-			return api.Hintf("give a join token as the only value of --join; give a cluster key with --key", "the --join list contains a secret, such as a join token or a key")
+			return fault.Hintf("give a join token as the only value of --join; give a cluster key with --key", "the --join list contains a secret, such as a join token or a key")
 		}
 		cfg.Join = s
 		return nil
 	}
 	t, err := membership.ParseJoinToken(text)
 	if errors.Is(err, membership.ErrToken) {
-		return api.Hintf("copy the whole join token that `gatemesh token create` prints at a member: gmt1-…",
+		return fault.Hintf("copy the whole join token that `gatemesh token create` prints at a member: gmt1-…",
 			"%s is not a complete join token", where)
 	}
 	cfg.Token = &t

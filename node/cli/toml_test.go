@@ -11,6 +11,7 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -57,7 +58,7 @@ func FuzzConfigFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		cfg, err := fromFile(b, "FILE", known)
 		if err != nil {
-			var hint *api.Error
+			var hint *fault.Error
 			if !strings.HasPrefix(err.Error(), "FILE:") && !errors.As(err, &hint) {
 				t.Fatalf("no place in %q", err)
 			}

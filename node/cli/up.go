@@ -16,6 +16,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/memory"
 	"gatemesh/node"
@@ -242,13 +243,13 @@ func readKey(s string, cfg *node.Config) error {
 	if path, ok := strings.CutPrefix(s, fileReference); ok {
 		content, err := readSecretFile(path)
 		if err != nil {
-			return api.Hintf("use --key file:PATH with a file that holds the key", "read key: %w", err)
+			return fault.Hintf("use --key file:PATH with a file that holds the key", "read key: %w", err)
 		}
 		s, where = content, "the content of "+path
 	}
 	key, err := membership.ParseClusterKey(s)
 	if err != nil {
-		return api.Hintf("copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
+		return fault.Hintf("copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
 			"%s is not a cluster key, or mistyped", where)
 	}
 	cfg.Key, cfg.KeyInUse = &key, !membership.IsUnusedKey(s)

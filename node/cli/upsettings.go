@@ -12,8 +12,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
-	"gatemesh/node/api"
 )
 
 // configEnv is the environment variable that may hold the content of a --config file, encoded in base64.
@@ -41,7 +41,7 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 	if text := os.Getenv(configEnv); text != "" {
 		b, err := base64.StdEncoding.DecodeString(strings.Join(strings.Fields(text), ""))
 		if err != nil {
-			return s, api.Hintf("set it to the output of `gatemesh gateway config --base64`", "%s is not base64", configEnv)
+			return s, fault.Hintf("set it to the output of `gatemesh gateway config --base64`", "%s is not base64", configEnv)
 		}
 		if err := s.read(b, configEnv); err != nil {
 			return s, err

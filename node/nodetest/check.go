@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // Must returns v, and panics if err is not nil.
@@ -28,9 +28,9 @@ func NoError(t *testing.T, err error) {
 	}
 }
 
-// Refused reports whether err is an *api.Error with a hint, whose message contains part.
+// Refused reports whether err is a *fault.Error with a hint, whose message contains part.
 func Refused(err error, part string) bool {
-	var e *api.Error
+	var e *fault.Error
 	return errors.As(err, &e) && strings.Contains(e.Message, part) && e.Hint != ""
 }
 
@@ -45,7 +45,7 @@ func (f *Fleet) OK(err error) {
 // WantRefusal fails the test unless err is an API error with a hint whose message contains the text.
 func (f *Fleet) WantRefusal(err error, text string) {
 	f.T.Helper()
-	if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Message, text) || e.Hint == "" {
+	if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Message, text) || e.Hint == "" {
 		f.T.Errorf("got the error %v, want %q", err, text)
 	}
 }

@@ -10,8 +10,8 @@ import (
 
 	"filippo.io/age"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/memory"
-	"gatemesh/node/api"
 )
 
 // These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error from
@@ -48,7 +48,7 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 }
 
 // Encrypt is like [age.Encrypt], but derives the key of a [PassphraseRecipient] within the memory budget. If there is not enough
-// memory, it writes nothing and returns an *api.Error.
+// memory, it writes nothing and returns a *fault.Error.
 func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted io.WriteCloser, err error) {
 	var size int64
 	if _, ok := to[0].(*age.ScryptRecipient); ok { // age allows no other recipient beside a passphrase
@@ -59,7 +59,7 @@ func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted i
 		return err
 	})
 	if _, short := errors.AsType[*memory.ShortageError](err); short {
-		return nil, api.Errorf(api.Unavailable, "use `gatemesh backup --recipient KEY FILE`, which needs little memory, or raise the memory limit",
+		return nil, fault.Errorf(fault.Unavailable, "use `gatemesh backup --recipient KEY FILE`, which needs little memory, or raise the memory limit",
 			"cannot encrypt with a passphrase: %v", err)
 	}
 	return encrypted, err
@@ -90,7 +90,7 @@ func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error)
 }
 
 // Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. A passphrase's work factor may be at most
-// maxWorkFactor, which must not exceed [MaxWorkFactor]. Errors are of type *api.Error, unless ctx has ended. An error from the reader
+// maxWorkFactor, which must not exceed [MaxWorkFactor]. Errors are of type *fault.Error, unless ctx has ended. An error from the reader
 // names the chunk that failed authentication.
 func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity, maxWorkFactor int) (*io.SectionReader, error) {
 	var budgeted []age.Identity
@@ -104,14 +104,14 @@ func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identit
 	case err != nil && ctx.Err() != nil:
 		return nil, context.Cause(ctx)
 	case errors.As(err, &shortage):
-		return nil, api.Hintf("raise the memory limit, or decrypt the file with `age` on a larger machine and encrypt it again for a recipient",
+		return nil, fault.Hintf("raise the memory limit, or decrypt the file with `age` on a larger machine and encrypt it again for a recipient",
 			"%w here: %w", ErrTooMuchWork, shortage)
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)
 	case errors.Is(err, ErrTooMuchWork):
-		return nil, api.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
+		return nil, fault.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
 	case err != nil:
-		return nil, api.Hintf("nothing was restored; use another copy of this backup",
+		return nil, fault.Hintf("nothing was restored; use another copy of this backup",
 			"%w: %w", ErrMalformed, err)
 	}
 	return io.NewSectionReader(chunks{r, length, size}, 0, size), nil
@@ -123,13 +123,13 @@ func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
 	wanted := slices.Contains(err.StanzaTypes, scrypt)
 	switch {
 	case byPassphrase && wanted:
-		return api.Hintf("use the passphrase that the backup was created with", "wrong passphrase")
+		return fault.Hintf("use the passphrase that the backup was created with", "wrong passphrase")
 	case byPassphrase:
-		return api.Hintf("use --identity", "%w", ErrForRecipients)
+		return fault.Hintf("use --identity", "%w", ErrForRecipients)
 	case wanted:
-		return api.Hintf("omit --identity", "is encrypted with a passphrase")
+		return fault.Hintf("omit --identity", "is encrypted with a passphrase")
 	}
-	return api.Hintf("use --identity with the identity of one of its recipients", "is encrypted for other recipients")
+	return fault.Hintf("use --identity with the identity of one of its recipients", "is encrypted for other recipients")
 }
 
 // chunks adds the file position to age's read errors.
@@ -151,6 +151,6 @@ func (c chunks) ReadAt(p []byte, off int64) (int, error) {
 	}
 	chunk := (off + int64(n)) / ageChunk
 	header := c.file - c.plain - (c.plain+ageChunk-1)/ageChunk*ageOverhead
-	return n, api.Hintf("nothing was restored; use another copy of this backup, or an older one",
+	return n, fault.Hintf("nothing was restored; use another copy of this backup, or an older one",
 		"modified in chunk %d, at byte %d: %w", chunk+1, header+chunk*(ageChunk+ageOverhead), err)
 }

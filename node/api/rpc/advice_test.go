@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -16,7 +17,7 @@ func (advising) FlagAdvice() api.FlagAdvice { return api.FlagAdvice{"--admin": "
 
 func (advising) Routes(r *Router) {
 	r.add(api.ShowStatus.Operation, func(http.ResponseWriter, *http.Request) error {
-		return api.Errorf(api.Unavailable, "start it with --admin :7443", "no page")
+		return fault.Errorf(fault.Unavailable, "start it with --admin :7443", "no page")
 	})
 }
 

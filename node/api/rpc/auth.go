@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -60,7 +61,7 @@ func RemoteHandler(s WebService, identify func(context.Context, api.Caller) cont
 	mux := &Router{service: s, log: log, guard: func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
 	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		Refuse(w, api.Errorf(api.NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway, "the gateway has no such operation"))
+		Refuse(w, fault.Errorf(fault.NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway, "the gateway has no such operation"))
 	})
 	return &mux.mux
 }
@@ -150,9 +151,9 @@ func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 func forbidden(op *api.Operation, role string) error {
 	may := slices.DeleteFunc(slices.Clone(api.Roles), func(r string) bool { return !op.Audience.Has(r) })
 	if len(may) == 0 {
-		return api.Errorf(api.Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
+		return fault.Errorf(fault.Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
 	}
-	return api.Errorf(api.Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
+	return fault.Errorf(fault.Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
 }
 
 // Logins authenticates people. A login's token is kept in an HttpOnly cookie.
@@ -220,7 +221,7 @@ func ServeLogins(mux *Router, s Logins) {
 	mux.add(api.LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		c := api.CallerOf(r.Context())
 		if c.Method == api.ByAPIToken {
-			return api.Errorf(api.Invalid, "revoke it with `gatemesh api-token revoke`", "an API token cannot log out")
+			return fault.Errorf(fault.Invalid, "revoke it with `gatemesh api-token revoke`", "an API token cannot log out")
 		}
 		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
 		return replyWith(w, api.None(nil), s.RevokeLogin(r.Context(), c.Login))
@@ -250,9 +251,9 @@ func ServeOpenID(mux *Router, s OpenIDLogins) {
 	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
 		if err != nil && r.Context().Err() == nil { // a cancelled context means that the browser has disconnected
 			e := asError(err)
-			if e.Code == api.Internal {
+			if e.Code == fault.Internal {
 				mux.log.Error("request", "route", r.Pattern, "err", err)
-				e = api.Errorf(api.Internal, "see the gateway's log", "the gateway could not answer")
+				e = fault.Errorf(fault.Internal, "see the gateway's log", "the gateway could not answer")
 			}
 			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
 			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})

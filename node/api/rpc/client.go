@@ -20,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/private"
 	"gatemesh/node/api"
 )
@@ -139,13 +140,13 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 		return resp, nil
 	}
 	defer resp.Body.Close()
-	var p api.Problem
+	var p api.ErrorResponse
 	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&p)
 	joinLines(&p)
-	e := &api.Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
+	e := &fault.Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
 	if err != nil || e.Message == "" {
 		if resp.StatusCode == http.StatusNotFound {
-			return nil, api.Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
+			return nil, fault.Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
 		}
 		return nil, fmt.Errorf("the gateway at %s answered %s", c.where, resp.Status)
 	}
@@ -225,7 +226,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	}
 	u, err := url.Parse(server)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" || u.RawQuery != "" {
-		return nil, api.Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
+		return nil, fault.Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
 	}
 	config := &tls.Config{RootCAs: trust.Authorities}
 	if trust.Fingerprint != nil {
@@ -272,7 +273,7 @@ func (c *Client) explainRemote(err error) error {
 	}
 	const fingerprint = "`gatemesh status` at the gateway shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
-		return api.Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
+		return fault.Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
@@ -282,10 +283,10 @@ func (c *Client) explainRemote(err error) error {
 		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
 			hint = "the cluster's names or addresses have changed: at a gateway, " + export
 		}
-		return api.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
+		return fault.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
-		return api.Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
+		return fault.Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
 	}
 	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
 }

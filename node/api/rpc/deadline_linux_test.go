@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -84,7 +85,7 @@ func TestClientGivesUp(t *testing.T) {
 			conn, _ := net.Pipe()
 			return conn, nil
 		}}
-		var e *api.Error
+		var e *fault.Error
 		if err := api.RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
 			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "check whether the change was made") {
 			t.Errorf("%#v", err)

@@ -5,24 +5,25 @@ import (
 	"errors"
 	"net/http"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
-var statusOf = map[api.Code]int{
-	api.Invalid:         http.StatusBadRequest,
-	api.NotFound:        http.StatusNotFound,
-	api.Ambiguous:       http.StatusConflict,
-	api.Exists:          http.StatusConflict,
-	api.Stale:           http.StatusConflict,
-	api.Unauthenticated: http.StatusUnauthorized,
-	api.NeedsCode:       http.StatusUnauthorized,
-	api.Forbidden:       http.StatusForbidden,
-	api.TooMany:         http.StatusTooManyRequests,
-	api.Unavailable:     http.StatusServiceUnavailable,
-	api.Internal:        http.StatusInternalServerError,
+var statusOf = map[fault.Code]int{
+	fault.Invalid:         http.StatusBadRequest,
+	fault.NotFound:        http.StatusNotFound,
+	fault.Ambiguous:       http.StatusConflict,
+	fault.Exists:          http.StatusConflict,
+	fault.Stale:           http.StatusConflict,
+	fault.Unauthenticated: http.StatusUnauthorized,
+	fault.NeedsCode:       http.StatusUnauthorized,
+	fault.Forbidden:       http.StatusForbidden,
+	fault.TooMany:         http.StatusTooManyRequests,
+	fault.Unavailable:     http.StatusServiceUnavailable,
+	fault.Internal:        http.StatusInternalServerError,
 }
 
-// Refuse sends an error as a [api.Problem].
+// Refuse sends an error as an [api.ErrorResponse].
 func Refuse(w http.ResponseWriter, err error) {
 	e := *asError(err)
 	e.Message = api.HideSecrets(e.Message)
@@ -32,12 +33,12 @@ func Refuse(w http.ResponseWriter, err error) {
 	}
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(api.Problem{Title: http.StatusText(status), Status: status, Detail: e.Message, Code: e.Code, Hint: e.Hint, Fields: e.Fields}) // fails only if the client has disconnected
+	_ = json.NewEncoder(w).Encode(api.ErrorResponse{Title: http.StatusText(status), Status: status, Detail: e.Message, Code: e.Code, Hint: e.Hint, Fields: e.Fields}) // fails only if the client has disconnected
 }
 
 // asError converts err to an Error with a Code. An error with a Hint method is temporary, and becomes Unavailable.
-func asError(err error) *api.Error {
-	var e *api.Error
+func asError(err error) *fault.Error {
+	var e *fault.Error
 	if errors.As(err, &e) && e.Code != "" {
 		return e
 	}
@@ -46,9 +47,9 @@ func asError(err error) *api.Error {
 		Hint() string
 	}
 	if errors.As(err, &passing) {
-		return api.Errorf(api.Unavailable, passing.Hint(), "%v", err)
+		return fault.Errorf(fault.Unavailable, passing.Hint(), "%v", err)
 	}
-	out := &api.Error{Code: api.Internal, Message: err.Error()}
+	out := &fault.Error{Code: fault.Internal, Message: err.Error()}
 	if e != nil {
 		out.Hint = e.Hint
 	}

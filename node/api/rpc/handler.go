@@ -16,6 +16,7 @@ import (
 	"strings"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/memory"
 	"gatemesh/node/api"
 )
@@ -74,10 +75,10 @@ func (m *Router) add(op *api.Operation, serve func(http.ResponseWriter, *http.Re
 		if err == nil {
 			return
 		}
-		if asError(err).Code == api.Internal && r.Context().Err() == nil {
+		if asError(err).Code == fault.Internal && r.Context().Err() == nil {
 			m.log.Error("request", "route", op.String(), "err", api.HideSecrets(err.Error()))
 			if op.Audience == api.Anybody {
-				err = api.Errorf(api.Internal, "see the gateway's log", "the gateway could not answer")
+				err = fault.Errorf(fault.Internal, "see the gateway's log", "the gateway could not answer")
 			}
 		}
 		refusal := *asError(err)
@@ -131,7 +132,7 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the response
 		_, err = io.Copy(io.Discard, body)
 	}
-	var refusal *api.Error
+	var refusal *fault.Error
 	var large *http.MaxBytesError
 	var syntax *json.SyntaxError
 	var mismatch *json.UnmarshalTypeError
@@ -141,17 +142,17 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 	case errors.As(err, &refusal): // from a recheckedBody
 		return refusal
 	case errors.As(err, &large):
-		return api.Errorf(api.Invalid, "", "request: it is longer than %d bytes", large.Limit)
+		return fault.Errorf(fault.Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
-		return api.Errorf(api.Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
+		return fault.Errorf(fault.Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
 	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)): // malformed base64 comes as a type error
-		return api.Errorf(api.Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
+		return fault.Errorf(fault.Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
-		return api.Errorf(api.Invalid, "", "request: its JSON is missing or incomplete")
+		return fault.Errorf(fault.Invalid, "", "request: its JSON is missing or incomplete")
 	case errors.Is(err, errSecondValue) || strings.HasPrefix(err.Error(), "json: unknown field"):
-		return api.Errorf(api.Invalid, "", "request: %.100s", err)
+		return fault.Errorf(fault.Invalid, "", "request: %.100s", err)
 	}
-	return api.Errorf(api.Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
+	return fault.Errorf(fault.Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
 }
 
 var errSecondValue = errors.New("more than one JSON value")
@@ -164,7 +165,7 @@ func decode(r io.Reader, v any) error {
 		return err
 	}
 	_, err := d.Token()
-	if refusal, ok := errors.AsType[*api.Error](err); ok {
+	if refusal, ok := errors.AsType[*fault.Error](err); ok {
 		return refusal
 	} else if !errors.Is(err, io.EOF) {
 		return errSecondValue
@@ -224,15 +225,15 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			Refuse(w, api.Errorf(api.Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, fault.Errorf(fault.Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, api.DefaultMaxBody))
-		if refusal, ok := errors.AsType[*api.Error](err); ok { // from a recheckedBody
+		if refusal, ok := errors.AsType[*fault.Error](err); ok { // from a recheckedBody
 			Refuse(w, refusal)
 			return
 		} else if err != nil {
-			Refuse(w, api.Errorf(api.Invalid, "", "request: %v", err))
+			Refuse(w, fault.Errorf(fault.Invalid, "", "request: %v", err))
 			return
 		}
 		id := requestID(api.CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
@@ -352,8 +353,8 @@ func parseStored(h http.Header) (s Stored, ok bool) {
 const deadlineHeader = "Gatemesh-Deadline"
 
 var (
-	errCallerGone = api.Errorf(api.Unavailable, "repeat it", "the request was dropped: the client has disconnected")
-	errTooLate    = api.Errorf(api.Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
+	errCallerGone = fault.Errorf(fault.Unavailable, "repeat it", "the request was dropped: the client has disconnected")
+	errTooLate    = fault.Errorf(fault.Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
 )
 
 // setDeadline sets deadlineHeader from the deadline of the request's context.
@@ -420,7 +421,7 @@ func (c *Client) unanswered(ctx context.Context, method string) error {
 	if method != http.MethodGet {
 		hint = "check whether the change was made before you repeat the request; if the gateway has not started the change yet, it will not start it later"
 	}
-	return api.Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
+	return fault.Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
 }
 
 // Serve registers f as the handler of an operation. f gets the path's {ref}, or "" if the path has none.

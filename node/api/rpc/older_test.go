@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 func TestOlderGatewayGetsAHint(t *testing.T) {
@@ -16,7 +16,7 @@ func TestOlderGatewayGetsAHint(t *testing.T) {
 		answer := httptest.NewRecorder()
 		Handler(newThreeUsers(), slog.New(slog.DiscardHandler)).ServeHTTP(answer, httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)))
 		_, err := NewClient("socket").accept(answer.Result(), nil)
-		if e, ok := errors.AsType[*api.Error](err); !ok || e.Hint != olderGateway {
+		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Hint != olderGateway {
 			t.Errorf("%s: %#v", path, err)
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -65,7 +66,7 @@ func selectPage(items any, p api.Page) (page any, total int, err error) {
 		}
 		i := slices.Index(names, name)
 		if i < 0 {
-			return nil, 0, api.Errorf(api.Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
+			return nil, 0, fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
 		}
 		at, compare := sortable[i].Index, comparer(sortable[i].Type)
 		slices.SortStableFunc(matches, func(a, b reflect.Value) int { return compare(a.FieldByIndex(at), b.FieldByIndex(at)) })
@@ -136,7 +137,7 @@ func decodeQuery(values url.Values, q any) (err error) {
 			}
 		}
 		if want != "" {
-			return api.Errorf(api.Invalid, "give "+want, "the parameter %s is malformed", name)
+			return fault.Errorf(fault.Invalid, "give "+want, "the parameter %s is malformed", name)
 		}
 	}
 	return nil
@@ -204,7 +205,7 @@ func mayOmit(t reflect.Type, field string) bool {
 func compareFields(expect string, thing any) error {
 	var want, have map[string]any
 	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {
-		return api.Errorf(api.Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
+		return fault.Errorf(fault.Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
 	}
 	b, err := json.Marshal(thing)
 	if err != nil {
@@ -213,14 +214,14 @@ func compareFields(expect string, thing any) error {
 	if err := json.Unmarshal(b, &have); err != nil {
 		return err
 	}
-	stale := api.Errorf(api.Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
+	stale := fault.Errorf(fault.Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
 	for _, field := range slices.Sorted(maps.Keys(want)) {
 		current, known := have[field]
 		if !known && !mayOmit(reflect.TypeOf(thing), field) {
-			return api.Errorf(api.Invalid, "", "the parameter expect has an unknown field")
+			return fault.Errorf(fault.Invalid, "", "the parameter expect has an unknown field")
 		}
 		if !reflect.DeepEqual(want[field], current) {
-			stale.Fields = append(stale.Fields, api.StaleField{Field: field, Expected: want[field], Current: current})
+			stale.Fields = append(stale.Fields, fault.StaleField{Field: field, Expected: want[field], Current: current})
 		}
 	}
 	if len(stale.Fields) > 0 {

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -87,8 +88,8 @@ func TestSecondEditorSeesBothValues(t *testing.T) {
 		t.Fatalf("first edit: %s", w.Body)
 	}
 	_, err := NewClient("").accept(serve(s, http.MethodPatch, target, `{"role":"admin"}`).Result(), nil)
-	e, ok := errors.AsType[*api.Error](err)
-	if !ok || e.Code != api.Stale || len(e.Fields) != 1 || e.Fields[0] != (api.StaleField{Field: "role", Expected: api.RoleViewer, Current: api.RoleOperator}) {
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok || e.Code != fault.Stale || len(e.Fields) != 1 || e.Fields[0] != (fault.StaleField{Field: "role", Expected: api.RoleViewer, Current: api.RoleOperator}) {
 		t.Errorf("second edit: %+v", e)
 	}
 	if s.all[0].Role != api.RoleOperator {

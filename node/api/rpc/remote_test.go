@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -22,7 +23,7 @@ type oneLogin struct {
 
 func (s *oneLogin) Authenticate(context.Context, string) (api.Caller, error) {
 	if s.ended {
-		return api.Caller{}, api.Errorf(api.Unauthenticated, "", "your login has ended")
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, "", "your login has ended")
 	}
 	return api.Caller{Role: api.RoleAdmin}, nil
 }

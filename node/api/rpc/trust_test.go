@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
@@ -19,7 +19,7 @@ func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
 		"`gatemesh status` at the gateway shows":        x509.UnknownAuthorityError{},
 	} {
 		err := new(Client).explainRemote(&tls.CertificateVerificationError{Err: cause})
-		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
+		if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
 			t.Errorf("%v: got %+v, want a hint that begins with %q", cause, e, want)
 		}
 	}

@@ -21,6 +21,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -295,7 +296,7 @@ func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in i
 	path := "/api" + strings.Replace(op.path, "{ref}", cmp.Or(in.ref, "nothing"), 1) + "?" + in.query
 	resp, body := g.request(token, op.method, path, in.body)
 	fail := func(why string) { g.t.Errorf("%s as %s, %s: %s: %s %.300s", op, role, in.what, why, resp.Status, body) }
-	var p api.Problem
+	var p api.ErrorResponse
 	if resp.StatusCode >= 400 {
 		if resp.Header.Get("Content-Type") != "application/problem+json" || json.Unmarshal(body, &p) != nil || p.Detail == "" {
 			fail("no problem details")
@@ -306,12 +307,12 @@ func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in i
 	}
 	loggedIn := slices.Contains(api.Roles, role)
 	switch allowed := slices.Contains(op.Roles, role) || slices.Contains(op.Roles, "anybody"); {
-	case !allowed && !loggedIn && p.Code != api.Unauthenticated, !allowed && loggedIn && p.Code != api.Forbidden:
+	case !allowed && !loggedIn && p.Code != fault.Unauthenticated, !allowed && loggedIn && p.Code != fault.Forbidden:
 		fail("not kept out")
 	case !allowed:
 	case resp.StatusCode == http.StatusInternalServerError:
 		fail("a fault of the gateway")
-	case in.malformed && p.Code != api.Invalid && p.Code != api.NotFound:
+	case in.malformed && p.Code != fault.Invalid && p.Code != fault.NotFound:
 		fail("not refused as invalid")
 	case resp.StatusCode == http.StatusOK && op.Responses["200"].json() != nil:
 		var v any

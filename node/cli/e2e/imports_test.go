@@ -71,7 +71,7 @@ var mayImport = map[string][]string{
 		"node/api", "node/internal/monitor/devices", "node/internal/monitor/health", "node/internal/network/dns",
 		"node/internal/problem", "node/internal/session", "vpn",
 	},
-	"node/internal/vip":    {"node/api"},
+	"node/internal/vip":    {},
 	"node/internal/access": {"node/internal/problem", "node/api", "node/internal/directory", "node/internal/network/outbound", "cluster"},
 	"node/api":             {},
 	"node/internal/admin": {
@@ -100,9 +100,9 @@ var mayImport = map[string][]string{
 		"vpn/netstack", "vpn/tun",
 	},
 	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
-	"node/internal/network/outbound":     {"node/api", "vpn/filter"},
+	"node/internal/network/outbound":     {"vpn/filter"},
 
-	"node/cli/installer": {"node/api", "node/internal/membership/datadir", "packaging"},
+	"node/cli/installer": {"node/internal/membership/datadir", "packaging"},
 	"docs":               {},
 	"packaging":          {"+node/lab/labtest", "+node/api"},
 
@@ -123,7 +123,7 @@ var mayImport = map[string][]string{
 		"node/internal/access", "node/internal/membership", "node/internal/membership/datadir",
 		"node/internal/service", "node/internal/vip", "vpn/agent/control", "vpn/filter", "vpn/vpntest",
 	},
-	"node/api/agefile":         {"node/api"},
+	"node/api/agefile":         {},
 	"node/api/wgquick":         {"node/api", "node/internal/clientkind"},
 	"node/internal/clientkind": {},
 	"node/lab": {

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
@@ -50,8 +51,8 @@ func newBuilder(path string, opts Options) *builder {
 }
 
 // refusef returns the error for input that cannot be imported.
-func refusef(where, hint, format string, args ...any) *api.Error {
-	return api.Errorf(api.Invalid, printable.Text(hint), "%s: %s", printable.Text(where), sanitize(fmt.Sprintf(format, args...)))
+func refusef(where, hint, format string, args ...any) *fault.Error {
+	return fault.Errorf(fault.Invalid, printable.Text(hint), "%s: %s", printable.Text(where), sanitize(fmt.Sprintf(format, args...)))
 }
 
 func (b *builder) warnf(where, format string, args ...any) {
@@ -64,7 +65,7 @@ func (b *builder) warnf(where, format string, args ...any) {
 }
 
 // miss records that a secret is missing. Only the first error of each kind is kept.
-func (b *builder) miss(secret Secret, err *api.Error) {
+func (b *builder) miss(secret Secret, err *fault.Error) {
 	if !b.misses(secret) {
 		b.Missing = append(b.Missing, Missing{secret, err})
 	}
@@ -117,7 +118,7 @@ func unreadable(path string, err error) error {
 	if cause := errors.Unwrap(err); cause != nil { // omit the repeated path
 		err = cause
 	}
-	return api.Hintf(hint, "reading %s: %w", printable.Text(path), err)
+	return fault.Hintf(hint, "reading %s: %w", printable.Text(path), err)
 }
 
 // choose returns the index of the interface to import, and records its name.

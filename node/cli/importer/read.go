@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strings"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -62,7 +63,7 @@ const (
 // Missing describes a missing secret without which clients could not connect.
 type Missing struct {
 	Secret Secret
-	Err    *api.Error // the error to refuse the import with
+	Err    *fault.Error // the error to refuse the import with
 }
 
 // managers lists the readers for servers whose configuration is more than a plain .conf file. Each reader reports whether it

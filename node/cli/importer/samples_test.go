@@ -14,6 +14,7 @@ import (
 
 	gocmp "github.com/google/go-cmp/cmp"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -47,7 +48,7 @@ func expect(t *testing.T, path string, opts Options, want string) Result {
 		switch words := strings.Fields(line); {
 		case len(words) == 0:
 		case words[0] == "refused":
-			var e *api.Error
+			var e *fault.Error
 			if !errors.As(err, &e) || e.Hint == "" || !hasWords(e.Message+" "+e.Hint, words[1:]) {
 				t.Errorf("got %v, want %q and a hint", err, words)
 			}

@@ -17,7 +17,7 @@ import (
 
 	"github.com/pelletier/go-toml/v2"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/packaging"
 )
 
@@ -64,7 +64,7 @@ func (h host) remove(paths ...string) (all error) {
 // create writes a file that must not exist.
 func (h host) create(path, content string, mode fs.FileMode, undo *undoList) error {
 	if h.exists(path) {
-		return api.Hintf("move the file elsewhere, and pass the settings in it as flags", "%s exists already", path)
+		return fault.Hintf("move the file elsewhere, and pass the settings in it as flags", "%s exists already", path)
 	}
 	return h.replace(path, []byte(content), mode, undo)
 }
@@ -125,11 +125,11 @@ func writeFile(path string, content []byte, mode fs.FileMode) error {
 	return err
 }
 
-// New returns the installer for this host. It returns an *api.Error if the user is not root, or the host has no supported
+// New returns the installer for this host. It returns a *fault.Error if the user is not root, or the host has no supported
 // service manager.
 func New() (*Installer, error) {
 	if os.Geteuid() != 0 {
-		return nil, api.Hintf("run this with sudo", "this user cannot manage services")
+		return nil, fault.Hintf("run this with sudo", "this user cannot manage services")
 	}
 	program, err := os.Executable()
 	if err != nil {
@@ -141,7 +141,7 @@ func New() (*Installer, error) {
 	case h.exists("/run/systemd/system"): // see sd_booted(3)
 		return newSystemd(h), nil
 	}
-	return nil, api.Hintf("have this host's service manager run `gatemesh up`", "neither systemd nor launchd runs on this host")
+	return nil, fault.Hintf("have this host's service manager run `gatemesh up`", "neither systemd nor launchd runs on this host")
 }
 
 // These paths must match the launch daemon's plist. The daemon runs as root, so the program is not in /usr/local/bin, which an

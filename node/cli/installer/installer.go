@@ -13,7 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -153,7 +153,7 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 func (in *Installer) update(ctx context.Context, s Settings, state State, await func(context.Context) error) error {
 	m, ok := in.manager.(updater)
 	if !ok {
-		return api.Hintf("to change a flag, edit "+in.Settings+" and restart the service", "the service is installed already, and %s", state)
+		return fault.Hintf("to change a flag, edit "+in.Settings+" and restart the service", "the service is installed already, and %s", state)
 	}
 	var undo undoList
 	err := m.update(ctx, s, state, &undo)
@@ -175,7 +175,7 @@ func (in *Installer) Uninstall(ctx context.Context) error {
 	case err != nil:
 		return err
 	case state == NotInstalled:
-		return api.Hintf("`gatemesh service install` installs it", "the service is not installed")
+		return fault.Hintf("`gatemesh service install` installs it", "the service is not installed")
 	}
 	return in.manager.uninstall(ctx)
 }

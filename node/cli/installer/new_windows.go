@@ -10,18 +10,18 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"golang.org/x/sys/windows"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/private"
 	"gatemesh/internal/winservice"
-	"gatemesh/node/api"
 )
 
 // WindowsService is the gateway's service.
 var WindowsService = winservice.Service{Name: "gatemesh", DisplayName: "gatemesh gateway", Description: "A gateway of a gatemesh cluster."}
 
-// New returns the installer for this host. It returns an *api.Error unless the process is elevated.
+// New returns the installer for this host. It returns a *fault.Error unless the process is elevated.
 func New() (*Installer, error) {
 	if !windows.GetCurrentProcessToken().IsElevated() {
-		return nil, api.Hintf("run this as administrator", "this user cannot manage services")
+		return nil, fault.Hintf("run this as administrator", "this user cannot manage services")
 	}
 	dir, err1 := WindowsService.Dir()
 	programData, err2 := windows.KnownFolderPath(windows.FOLDERID_ProgramData, 0)
@@ -56,7 +56,7 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 		return fmt.Errorf("encode settings: %w", err)
 	}
 	if err := private.MakeDir(m.data); err != nil {
-		return api.Hintf("if gatemesh did not create that directory, move it elsewhere", "%w", err)
+		return fault.Hintf("if gatemesh did not create that directory, move it elsewhere", "%w", err)
 	}
 	undo.removeIfNew(filepath.Dir(filepath.Dir(m.settings)), m.data)
 	program, err := WindowsService.CopyProgram()
@@ -77,7 +77,7 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 		return nil
 	})
 	if err := WindowsService.Create(ctx, program, "up", "--service", "--data", m.data, "--config", m.settings); err != nil {
-		return api.Hintf(WindowsService.LogHint(), "%w", err)
+		return fault.Hintf(WindowsService.LogHint(), "%w", err)
 	}
 	return nil
 }

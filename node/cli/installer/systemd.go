@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/packaging"
 )
@@ -54,7 +54,7 @@ func StartCommand() string {
 // hasUnit reports whether the unit is where a package or an installation puts it.
 func (d systemd) hasUnit() bool { return d.exists(unitFile) || d.packaged() }
 
-var errForeignUnit = api.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
+var errForeignUnit = fault.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
 
 // packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
 // settings and enables the unit.
@@ -225,7 +225,7 @@ func (d systemd) explain(ctx context.Context, since time.Time, err error) error 
 			hint = text
 		}
 	}
-	return api.Hintf(cmp.Or(hint, systemdLogHint), "the service did not start: %s", cmp.Or(reason, err.Error()))
+	return fault.Hintf(cmp.Or(hint, systemdLogHint), "the service did not start: %s", cmp.Or(reason, err.Error()))
 }
 
 func (d systemd) stop(ctx context.Context) error {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -144,7 +145,7 @@ func lifetime(seconds int, usual, most time.Duration) (time.Duration, error) {
 		return usual, nil
 	}
 	if seconds < 60 || seconds > int(most/time.Second) {
-		return 0, api.Errorf(api.Invalid, "choose from 1 minute to "+strconv.Itoa(int(most/day))+" days",
+		return 0, fault.Errorf(fault.Invalid, "choose from 1 minute to "+strconv.Itoa(int(most/day))+" days",
 			"a lifetime of %d seconds is out of range", seconds)
 	}
 	return time.Duration(seconds) * time.Second, nil
@@ -178,11 +179,11 @@ func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	}
 	switch len(named) {
 	case 0:
-		return cluster.Grant{}, api.Errorf(api.NotFound, lists+" lists them", "there is no %s %q", what, ref)
+		return cluster.Grant{}, fault.Errorf(fault.NotFound, lists+" lists them", "there is no %s %q", what, ref)
 	case 1:
 		return named[0], nil
 	}
-	return cluster.Grant{}, api.Errorf(api.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref, len(named), what)
+	return cluster.Grant{}, fault.Errorf(fault.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref, len(named), what)
 }
 
 const (
@@ -191,14 +192,14 @@ const (
 )
 
 var (
-	errNoLogin = api.Errorf(api.Unauthenticated, "log in, or send an API token", "you are not logged in")
-	errEnded   = api.Errorf(api.Unauthenticated, logInAgain, "your login has ended")
+	errNoLogin = fault.Errorf(fault.Unauthenticated, "log in, or send an API token", "you are not logged in")
+	errEnded   = fault.Errorf(fault.Unauthenticated, logInAgain, "your login has ended")
 )
 
 // Authenticate implements [rpc.Authenticator].
 func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
 	if m.store.Outdated() {
-		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free disk space on this one",
+		return api.Caller{}, fault.Errorf(fault.Unavailable, "use another gateway, and free disk space on this one",
 			"this gateway's disk is full, so the gateway cannot learn whether your login or API token was revoked")
 	}
 	id := cluster.GrantIDOf(token)
@@ -220,7 +221,7 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 		return api.Caller{}, err
 	}
 	if m.contacts.unreachableAfter(g.Created, m.cfg.Now()) {
-		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, logInAgain,
 			"another gateway has been unreachable for 10 minutes, so this gateway cannot know whether your login was revoked there")
 	}
 	return c, nil
@@ -234,14 +235,14 @@ func recordedCaller(g cluster.Grant) api.Caller {
 	}
 }
 
-// callerOf returns the caller that a login belongs to, or an *api.Error that says why the login is no longer valid.
+// callerOf returns the caller that a login belongs to, or a *fault.Error that says why the login is no longer valid.
 func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 	c := recordedCaller(g)
 	switch {
 	case m.expired(g):
-		return c, api.Errorf(api.Unauthenticated, logInAgain, "your login has expired")
+		return c, fault.Errorf(fault.Unauthenticated, logInAgain, "your login has expired")
 	case g.Void:
-		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
+		return c, fault.Errorf(fault.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
 	case g.Method == api.ByPassword:
 		u, err := m.store.User(g.Name)
 		if err != nil || u.Disabled {
@@ -290,17 +291,17 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantAPIToken, id)
 	switch {
 	case errors.Is(err, cluster.ErrNotFound):
-		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is unknown, or was revoked")
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is unknown, or was revoked")
 	case err != nil:
 		return api.Caller{}, err
 	case g.Void:
-		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because a gateway was evicted")
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is suspended, because a gateway was evicted")
 	case m.expired(g):
-		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token has expired")
 	}
 	role, err := m.roleOf(g)
 	if why, suspended := errors.AsType[suspension](err); suspended {
-		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because %s", why)
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is suspended, because %s", why)
 	} else if err != nil {
 		return api.Caller{}, err
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
@@ -59,15 +60,15 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func codeOf(err error) api.Code {
-	var e *api.Error
+func codeOf(err error) fault.Code {
+	var e *fault.Error
 	if errors.As(err, &e) {
 		return e.Code
 	}
 	return ""
 }
 
-func refused(t *testing.T, err error, code api.Code, part string) {
+func refused(t *testing.T, err error, code fault.Code, part string) {
 	t.Helper()
 	if codeOf(err) != code || !strings.Contains(err.Error(), part) {
 		t.Errorf("got %v (%s), want %q (%s)", err, codeOf(err), part, code)
@@ -90,7 +91,7 @@ func (g testGateway) logInAs(name string) (api.NewLogin, context.Context) {
 // hasRole checks the role of a secret; "": it is refused.
 func (g testGateway) hasRole(secret, want string) {
 	g.t.Helper()
-	if c, err := g.Authenticate(g.ctx, secret); c.Role != want || (want == "" && codeOf(err) != api.Unauthenticated) {
+	if c, err := g.Authenticate(g.ctx, secret); c.Role != want || (want == "" && codeOf(err) != fault.Unauthenticated) {
 		g.t.Errorf("role %q, want %q; %v", c.Role, want, err)
 	}
 }
@@ -111,12 +112,12 @@ func TestLoginsFollowTheirUser(t *testing.T) {
 		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Role: &viewer}))
 		g.hasRole(first.Token, api.RoleViewer)
 
-		refused(t, g.ChangeOwnPassword(anna, api.PasswordChange{Old: "falsch", New: password}), api.Invalid, "password is wrong")
+		refused(t, g.ChangeOwnPassword(anna, api.PasswordChange{Old: "falsch", New: password}), fault.Invalid, "password is wrong")
 		must(t, g.ChangeOwnPassword(anna, api.PasswordChange{Old: password, New: password}))
 		g.hasRole(first.Token, "")
 		g.hasRole(second.Token, api.RoleViewer)
 		err := g.ChangeOwnPassword(api.WithCaller(g.ctx, first.Caller), api.PasswordChange{Old: password, New: password})
-		refused(t, err, api.Unauthenticated, "ended")
+		refused(t, err, fault.Unauthenticated, "ended")
 
 		u, err := g.store.User("anna")
 		must(t, errors.Join(err, g.store.RemoveUser(g.ctx, "anna"), g.store.AddUser(g.ctx, "anna", u.Role, u.Verifier)))
@@ -145,11 +146,11 @@ func TestKnownBrowserGetsPastTheLock(t *testing.T) {
 		for _, name := range []string{"anna", "nobody"} {
 			for range maxNameFailures {
 				_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: "falsch"})
-				refused(t, err, api.Unauthenticated, "wrong name or password")
+				refused(t, err, fault.Unauthenticated, "wrong name or password")
 			}
 			for _, cookie := range []string{"", eve.Browser, anna.Browser + "0"} {
 				_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: password, Browser: cookie})
-				refused(t, err, api.TooMany, "locked for another 10 minutes")
+				refused(t, err, fault.TooMany, "locked for another 10 minutes")
 			}
 		}
 		_, err := g.Login(g.ctx, api.Credentials{Name: "anna", Password: password, Browser: anna.Browser})
@@ -193,28 +194,28 @@ func TestOneTimeCodes(t *testing.T) {
 			_, err := g.SetTOTP(anna, c)
 			return err
 		}
-		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), api.Invalid, "code is wrong")
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), fault.Invalid, "code is wrong")
 		must(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}))
 		g.hasRole(other.Token, "")
 		g.hasRole(own.Token, api.RoleAdmin)
-		refused(t, logIn(password, "", ""), api.NeedsCode, "is needed")
-		refused(t, logIn(password, code(0), ""), api.NeedsCode, "used before")
-		refused(t, logIn("falsch", code(5*time.Minute), ""), api.Unauthenticated, "wrong name or password")
-		refused(t, logIn(password, code(-10*time.Minute), ""), api.NeedsCode, "about 10 minutes behind the gateway's")
-		refused(t, logIn(password, code(time.Minute), ""), api.NeedsCode, "about 1 minute ahead of the gateway's")
+		refused(t, logIn(password, "", ""), fault.NeedsCode, "is needed")
+		refused(t, logIn(password, code(0), ""), fault.NeedsCode, "used before")
+		refused(t, logIn("falsch", code(5*time.Minute), ""), fault.Unauthenticated, "wrong name or password")
+		refused(t, logIn(password, code(-10*time.Minute), ""), fault.NeedsCode, "about 10 minutes behind the gateway's")
+		refused(t, logIn(password, code(time.Minute), ""), fault.NeedsCode, "about 1 minute ahead of the gateway's")
 		time.Sleep(time.Minute)
-		refused(t, logIn(password, code(0), ""), api.NeedsCode, "used before")
+		refused(t, logIn(password, code(0), ""), fault.NeedsCode, "used before")
 		must(t, logIn(password, code(30*time.Second), ""))
 
 		time.Sleep(2 * time.Minute)
 		for range maxCodeFailures {
-			refused(t, logIn(password, "x", ""), api.NeedsCode, "code is wrong")
+			refused(t, logIn(password, "x", ""), fault.NeedsCode, "code is wrong")
 		}
-		refused(t, logIn(password, code(0), ""), api.TooMany, "one-time codes")
+		refused(t, logIn(password, code(0), ""), fault.TooMany, "one-time codes")
 		must(t, logIn(password, code(0), own.Browser))
 
-		refused(t, setTOTP(api.TOTPChange{Password: password}), api.Invalid, "is needed")
-		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), api.Exists, "already")
+		refused(t, setTOTP(api.TOTPChange{Password: password}), fault.Invalid, "is needed")
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), fault.Exists, "already")
 		must(t, setTOTP(api.TOTPChange{Password: password, Code: code(30 * time.Second)}))
 		must(t, logIn(password, "", ""))
 		g.hasRole(other.Token, "")
@@ -231,7 +232,7 @@ func TestSetupLink(t *testing.T) {
 		useless := func(c api.LinkCode) {
 			t.Helper()
 			_, err := g.LoginWithCode(g.ctx, c)
-			refused(t, err, api.Unauthenticated, "link")
+			refused(t, err, fault.Unauthenticated, "link")
 			g.hasRole(c.Code, "")
 		}
 		useless(api.LinkCode{})
@@ -247,7 +248,7 @@ func TestSetupLink(t *testing.T) {
 		g.hasRole(l.Token, api.RoleAdmin)
 		g.addUser("anna", api.RoleAdmin)
 		_, err = g.SetupLink(g.ctx, "https://a")
-		refused(t, err, api.Exists, "has an administrator")
+		refused(t, err, fault.Exists, "has an administrator")
 		must(t, g.store.RemoveUser(g.ctx, "anna"))
 		g.hasRole(l.Token, "")
 	})
@@ -277,16 +278,16 @@ func TestLoginLink(t *testing.T) {
 			code := link()
 			g.hasRole(code.Code, "")
 			void(code)
-			if _, err := g.LoginWithCode(g.ctx, code); codeOf(err) != api.Unauthenticated {
+			if _, err := g.LoginWithCode(g.ctx, code); codeOf(err) != fault.Unauthenticated {
 				t.Errorf("a link that is %s: got %v, want a refusal", name, err)
 			}
 		}
 		code := link()
 		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Disabled: new(true)}))
 		_, err := g.LoginWithCode(g.ctx, code)
-		refused(t, err, api.Unauthenticated, "link")
+		refused(t, err, fault.Unauthenticated, "link")
 		_, err = g.CreateLoginLink(g.ctx, "anna", "https://a")
-		refused(t, err, api.Invalid, "disabled")
+		refused(t, err, fault.Invalid, "disabled")
 	})
 }
 
@@ -315,7 +316,7 @@ func TestAPITokens(t *testing.T) {
 		must(t, err)
 		g.hasRole(first.Secret, api.RoleOperator)
 		_, err = g.CreateAPIToken(g.ctx, want)
-		refused(t, err, api.Exists, `"ci"`)
+		refused(t, err, fault.Exists, `"ci"`)
 		time.Sleep(time.Minute)
 		g.hasRole(first.Secret, "")
 		second, err := g.CreateAPIToken(g.ctx, want)
@@ -327,7 +328,7 @@ func TestAPITokens(t *testing.T) {
 			"out of range":               {Name: "x", Role: api.RoleAdmin, TTL: -1},
 		} {
 			_, err = g.CreateAPIToken(g.ctx, bad)
-			refused(t, err, api.Invalid, reason)
+			refused(t, err, fault.Invalid, reason)
 		}
 	})
 }
@@ -367,11 +368,11 @@ func TestOwnDevices(t *testing.T) {
 		namesake := api.WithCaller(g.ctx, l.Caller)
 
 		must(t, errors.Join(g.addOwn(anna, "laptop", 1), g.addOwn(anna, "laptop", 1), g.addOwn(namesake, "laptop", 2)))
-		refused(t, g.addOwn(namesake, "mine", 1), api.Invalid, "key cannot be used")
-		refused(t, g.addOwn(anna, "b.laptop", 3), api.Invalid, "name")
+		refused(t, g.addOwn(namesake, "mine", 1), fault.Invalid, "key cannot be used")
+		refused(t, g.addOwn(anna, "b.laptop", 3), fault.Invalid, "name")
 		must(t, g.addOwn(anna, "phone", 3))
-		refused(t, g.addOwn(anna, "tablet", 4), api.Forbidden, "limit of devices")
-		refused(t, g.addOwn(api.WithCaller(g.ctx, api.Caller{ID: l.ID, Method: api.ByAPIToken}), "x", 4), api.Forbidden, "may not")
+		refused(t, g.addOwn(anna, "tablet", 4), fault.Forbidden, "limit of devices")
+		refused(t, g.addOwn(api.WithCaller(g.ctx, api.Caller{ID: l.ID, Method: api.ByAPIToken}), "x", 4), fault.Forbidden, "may not")
 		g.owns(anna, "anna.laptop anna.phone")
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])
 
@@ -392,10 +393,10 @@ func TestInvitation(t *testing.T) {
 		l, err := g.LoginWithCode(g.ctx, code)
 		must(t, err)
 		_, err = g.LoginWithCode(g.ctx, code)
-		refused(t, err, api.Unauthenticated, "used before")
+		refused(t, err, fault.Unauthenticated, "used before")
 		time.Sleep(time.Minute)
 		_, err = g.LoginWithCode(g.ctx, late)
-		refused(t, err, api.Unauthenticated, "expired")
+		refused(t, err, fault.Unauthenticated, "expired")
 
 		guest := api.WithCaller(g.ctx, l.Caller)
 		must(t, g.addOwn(guest, "other", 1))
@@ -403,7 +404,7 @@ func TestInvitation(t *testing.T) {
 		if d, err := g.store.FindDevice("guest"); err != nil || d.Note != "n" || g.store.DiscardDevice(g.ctx, d.Key) != nil {
 			t.Fatalf("%+v, %v", d, err)
 		}
-		refused(t, g.addOwn(guest, "", 2), api.Forbidden, "one device")
+		refused(t, g.addOwn(guest, "", 2), fault.Forbidden, "one device")
 		g.hasRole(l.Token, api.RoleUser)
 		must(t, g.RevokeInvitation(g.ctx, "guest"))
 		g.hasRole(l.Token, "")
@@ -451,11 +452,11 @@ func TestOneTimeCodesInADirectory(t *testing.T) {
 			return c
 		}
 		_, err = g.SetTOTP(as(old, true), api.TOTPChange{Secret: s.Secret, Code: code()})
-		refused(t, err, api.Unauthenticated, "from the last 5 minutes")
+		refused(t, err, fault.Unauthenticated, "from the last 5 minutes")
 		resumed, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "anna", Authenticated: time.Now().Add(-time.Hour)})
 		must(t, err)
 		_, err = g.SetTOTP(as(resumed.Token, true), api.TOTPChange{Secret: s.Secret, Code: code()})
-		refused(t, err, api.Unauthenticated, "has not authenticated you")
+		refused(t, err, fault.Unauthenticated, "has not authenticated you")
 		if g.maxProviderAge() == 0 {
 			t.Error("the provider is not asked to authenticate the person again")
 		}
@@ -472,21 +473,21 @@ func TestOneTimeCodesInADirectory(t *testing.T) {
 		}
 		second, used := logIn(), code()
 		_, err = g.SetTOTP(as(second, true), api.TOTPChange{Secret: s.Secret, Code: used})
-		refused(t, err, api.Forbidden, "still needs a one-time code")
-		refused(t, confirm(as(second, true), api.OneTimeCode{}), api.Invalid, "is needed")
-		refused(t, confirm(as(second, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
+		refused(t, err, fault.Forbidden, "still needs a one-time code")
+		refused(t, confirm(as(second, true), api.OneTimeCode{}), fault.Invalid, "is needed")
+		refused(t, confirm(as(second, true), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
 		must(t, confirm(as(second, true), api.OneTimeCode{Code: used}))
 		as(second, false)
 		third := logIn()
-		refused(t, confirm(as(third, true), api.OneTimeCode{Code: used}), api.Invalid, "used before")
+		refused(t, confirm(as(third, true), api.OneTimeCode{Code: used}), fault.Invalid, "used before")
 		must(t, confirm(as(third, true), api.OneTimeCode{Code: recovery.Codes[0]}))
 
 		// Somebody who gets past the provider cannot lock out a browser that has confirmed a login.
 		waiting := logIn()
 		for range maxCodeFailures {
-			refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: "x"}), api.Invalid, "is wrong")
+			refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
 		}
-		refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: code(), Browser: g.markBrowser("anna", "")}), api.TooMany, "too many")
+		refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: code(), Browser: g.markBrowser("anna", "")}), fault.TooMany, "too many")
 		must(t, confirm(as(logIn(), true), api.OneTimeCode{Code: code(), Browser: browser}))
 
 		third = logIn()

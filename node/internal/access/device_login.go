@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
@@ -26,10 +27,10 @@ const (
 	detailAuthenticated = "authenticated"
 )
 
-// freshLoginOf returns the caller's login, or an *api.Error if that login cannot create device logins.
+// freshLoginOf returns the caller's login, or a *fault.Error if that login cannot create device logins.
 func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	if c.Method != api.ByPassword && c.Method != api.ByLDAP && c.Method != api.ByOIDC {
-		return cluster.Grant{}, api.Errorf(api.Forbidden, "log in on the web page", "only a person's own login can connect a device")
+		return cluster.Grant{}, fault.Errorf(fault.Forbidden, "log in on the web page", "only a person's own login can connect a device")
 	}
 	if c.TOTPMissing {
 		return cluster.Grant{}, c.CodeError()
@@ -42,14 +43,14 @@ func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	return g, m.checkFresh(g, "connecting a device")
 }
 
-// checkFresh returns an *api.Error unless the person has authenticated recently. The action is the subject of the message.
+// checkFresh returns a *fault.Error unless the person has authenticated recently. The action is the subject of the message.
 func (m *Manager) checkFresh(login cluster.Grant, action string) error {
 	now := m.cfg.Now()
 	if now.Sub(login.Created).Abs() > freshLogin {
-		return api.Errorf(api.Unauthenticated, logInAgain, "%s needs a login from the last %.0f minutes", action, freshLogin.Minutes())
+		return fault.Errorf(fault.Unauthenticated, logInAgain, "%s needs a login from the last %.0f minutes", action, freshLogin.Minutes())
 	}
 	if at, err := time.Parse(time.RFC3339, login.Details[detailAuthenticated]); err == nil && now.Sub(at) > freshLogin {
-		return api.Errorf(api.Unauthenticated, "log in again; if that does not help, first log out at the OpenID provider",
+		return fault.Errorf(fault.Unauthenticated, "log in again; if that does not help, first log out at the OpenID provider",
 			"the OpenID provider has not authenticated you in the last %.0f minutes", freshLogin.Minutes())
 	}
 	return nil
@@ -61,7 +62,7 @@ func (m *Manager) IsFresh(c api.Caller) bool {
 	return err == nil
 }
 
-// CheckRecentLogin returns an *api.Error if the caller's login is too old to add a device of their own. While any device needs a
+// CheckRecentLogin returns a *fault.Error if the caller's login is too old to add a device of their own. While any device needs a
 // login, that takes a login that could unlock a device. Otherwise the thief of a locked laptop could use its browser to add a device
 // that needs no login.
 func (m *Manager) CheckRecentLogin(c api.Caller) error {
@@ -155,7 +156,7 @@ func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 	all, err := m.store.Grants(cluster.GrantDeviceLogin)
 	for _, g := range all {
 		c, err := m.callerOf(g)
-		if _, ended := errors.AsType[*api.Error](err); err != nil && !ended {
+		if _, ended := errors.AsType[*fault.Error](err); err != nil && !ended {
 			return nil, err
 		}
 		if key, malformed := cluster.ParseKey(g.Details[cluster.DetailDeviceKey]); err == nil && malformed == nil && !c.TOTPMissing {

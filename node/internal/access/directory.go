@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
@@ -41,7 +42,7 @@ func (m *Manager) usableDirectory() api.Directory {
 	return d
 }
 
-// CompleteDirectory fills the empty secrets of d from the stored settings where that is allowed. It returns an *api.Error if the
+// CompleteDirectory fills the empty secrets of d from the stored settings where that is allowed. It returns a *fault.Error if the
 // result is invalid.
 func (m *Manager) CompleteDirectory(d api.Directory) (api.Directory, error) {
 	d = directory.KeepSecrets(d, m.usableDirectory())
@@ -76,7 +77,7 @@ func encodeDirectory(settings any, server string, groups map[string]string) (clu
 	}
 	b, err := json.Marshal(settings)
 	if len(b) > cluster.MaxValue/2 {
-		err = api.Errorf(api.Invalid, "use fewer groups, or a shorter CA", "the directory's settings are too large")
+		err = fault.Errorf(fault.Invalid, "use fewer groups, or a shorter CA", "the directory's settings are too large")
 	}
 	return cluster.Directory{Summary: printable.Text(strings.Join(summary, " ")), Settings: b}, err
 }
@@ -134,13 +135,13 @@ func (m *Manager) noteFault(ctx context.Context, method string, err error) {
 	if ctx.Err() != nil { // the caller has cancelled
 		return
 	}
-	fault, _ := errors.AsType[*directory.Fault](err)
+	failure, _ := errors.AsType[*directory.Fault](err)
 	m.faults.mu.Lock()
 	was := m.faults.byMethod[method]
-	m.faults.byMethod[method] = fault
+	m.faults.byMethod[method] = failure
 	m.faults.mu.Unlock()
-	if fault != nil && was == nil {
-		m.cfg.Warn("directory cannot be used", "method", method, "err", fault)
+	if failure != nil && was == nil {
+		m.cfg.Warn("directory cannot be used", "method", method, "err", failure)
 	}
 }
 
@@ -156,15 +157,15 @@ func (m *Manager) onDirectoryChange(setting string) {
 func (m *Manager) CheckDirectories() (checks []api.Check) {
 	for _, method := range slices.Sorted(maps.Keys(directorySettings)) {
 		m.faults.mu.Lock()
-		fault := m.faults.byMethod[method]
+		failure := m.faults.byMethod[method]
 		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
 		if stored := m.store.Directory(directorySettings[method]); stored.Suspended {
 			text := fmt.Sprintf("the directory's settings are ignored, because they predate an eviction or a replacement of all keys, "+
 				"and a thief may have written them (%s); directory users cannot log in, and their accounts are not rechecked", stored.Summary)
 			checks = append(checks, problem.Directory.About(method, text, "use `gatemesh directory` to enter the settings again or to remove them"))
-		} else if fault != nil {
-			checks = append(checks, problem.Directory.About(method, fault.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
+		} else if failure != nil {
+			checks = append(checks, problem.Directory.About(method, failure.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
 				"local users can log in; `gatemesh directory test` shows details"))
 		}
 	}
@@ -226,7 +227,7 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 func (m *Manager) codesOf(method string, p directory.Person) (cluster.Codes, error) {
 	codes, err := m.store.Codes(cluster.Account{Name: printable.Text(p.Name), Person: cluster.PersonID(method, p.ID)})
 	if err == nil && codes.Stale {
-		err = api.Errorf(api.Forbidden, "ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
+		err = fault.Errorf(fault.Forbidden, "ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
 			"your one-time codes are older than the last eviction, so the evicted gateway may know their secret")
 	}
 	return codes, err
@@ -314,7 +315,7 @@ func (m *Manager) askLDAP(ctx context.Context, l directory.LDAP, who attempt, c 
 func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) error) (api.Directory, error) {
 	d := m.usableDirectory()
 	if d.OIDC == nil {
-		return d, api.Errorf(api.NotFound, "log in with name and password", "the cluster has no OpenID provider")
+		return d, fault.Errorf(fault.NotFound, "log in with name and password", "the cluster has no OpenID provider")
 	}
 	who := attempt{host: hostOf(api.CallerOf(ctx).Address)}
 	err := m.limits.provider.do(ctx, m.limits.rank(who), func() error { return ask(m.OpenID(*d.OIDC)) })

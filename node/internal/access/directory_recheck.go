@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -415,7 +416,7 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 	}
 	o, err := m.store.Owner(c.ID)
 	if o.Disabled {
-		return api.Errorf(api.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
+		return fault.Errorf(fault.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
 	}
 	if err != nil || o.ID != "" { // keep an existing record: the caller's login may be older
 		return err

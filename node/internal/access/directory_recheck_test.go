@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
@@ -367,7 +368,7 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 		p.answers["anna"] = errNoRole
 		p.round("")
 		_, err := g.Authenticate(g.ctx, secret)
-		refused(t, err, api.Unauthenticated, "anna is disabled")
+		refused(t, err, fault.Unauthenticated, "anna is disabled")
 		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: ") || !strings.Contains(got, "child (anna)") {
 			t.Error(got)
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -56,12 +57,12 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 		id := cluster.GrantIDOf(w.Secret)
 		if w.Secret != "" {
 			if other, taken := nameOf[id]; taken && other != w.Name {
-				return plan, api.Errorf(api.Invalid, "give each key its own secret", "enrol key %.70q has the secret of %.70q", w.Name, other)
+				return plan, fault.Errorf(fault.Invalid, "give each key its own secret", "enrol key %.70q has the secret of %.70q", w.Name, other)
 			}
 			nameOf[id] = w.Name
 		}
 		if err := m.planEnrolKey(&plan, w, omitted[w.Name]); err != nil {
-			return plan, api.About(fmt.Sprintf("enrol key %.70q", w.Name), err)
+			return plan, fault.About(fmt.Sprintf("enrol key %.70q", w.Name), err)
 		}
 		delete(omitted, w.Name)
 	}
@@ -72,7 +73,7 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 		}
 	}
 	if len(all)+len(plan.Add)-len(plan.Revoke) > max(maxEnrolKeys, len(all)) {
-		return plan, api.Errorf(api.Invalid, "remove some", "a cluster has at most %d enrol keys", maxEnrolKeys)
+		return plan, fault.Errorf(fault.Invalid, "remove some", "a cluster has at most %d enrol keys", maxEnrolKeys)
 	}
 	return plan, m.store.TryEnrolKeys(plan.EnrolKeyEdits)
 }
@@ -102,7 +103,7 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 	}
 	switch {
 	case kept >= 0 && old.Void && len(change.Fields) > 0:
-		return api.Errorf(api.Invalid, "give it a new secret", "it is suspended, and cannot be changed")
+		return fault.Errorf(fault.Invalid, "give it a new secret", "it is suspended, and cannot be changed")
 	case kept >= 0 && (len(change.Fields) > 0 || g.FromFile != old.FromFile):
 		plan.Change = append(plan.Change, g)
 	case kept >= 0:
@@ -139,13 +140,13 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 	if c.Expires != "" {
 		at, err := time.Parse(time.RFC3339, c.Expires)
 		if err != nil || at.After(m.cfg.Now().Add(maxEnrolKeyLife)) {
-			return g, api.Errorf(api.Invalid, "write a date within 10 years, such as 2030-12-31", "its expiry is not valid")
+			return g, fault.Errorf(fault.Invalid, "write a date within 10 years, such as 2030-12-31", "its expiry is not valid")
 		}
 		g.Expires = at.UTC().Truncate(time.Second)
 	}
 	if c.Uses != nil {
 		if g.Enrol.Uses = *c.Uses; *c.Uses < 1 || *c.Uses > api.MaxEnrolUses {
-			return g, api.Errorf(api.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "it cannot have %d uses", *c.Uses)
+			return g, fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "it cannot have %d uses", *c.Uses)
 		}
 	}
 	if c.Approve != nil {
@@ -171,11 +172,11 @@ func (m *Manager) checkNewEnrolKey(g cluster.Grant, secret string) error {
 	const hint = "save the output of `openssl rand -hex 16` in a file, and write secret = \"file:PATH\""
 	switch {
 	case secret == "":
-		return api.Errorf(api.Invalid, hint, "it does not exist, and has no secret")
+		return fault.Errorf(fault.Invalid, hint, "it does not exist, and has no secret")
 	case !enrolSecret.MatchString(secret):
-		return api.Errorf(api.Invalid, hint, "its secret must have 26 to 64 ASCII characters, without spaces")
+		return fault.Errorf(fault.Invalid, hint, "its secret must have 26 to 64 ASCII characters, without spaces")
 	case m.expired(g):
-		return api.Errorf(api.Invalid, "write a date, such as expires = 2030-12-31", "a new key needs an expiry in the future")
+		return fault.Errorf(fault.Invalid, "write a date, such as expires = 2030-12-31", "a new key needs an expiry in the future")
 	}
 	return nil
 }
@@ -201,10 +202,10 @@ func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, err 
 		return key, err
 	}
 	if g.ID != cluster.GrantIDOf(secret) {
-		return key, api.Errorf(api.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
+		return key, fault.Errorf(fault.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
 	}
 	if key = m.enrolKey(g); key.State != api.TokenOpen {
-		return key, api.Errorf(api.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
+		return key, fault.Errorf(fault.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
 	}
 	return key, nil
 }

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -17,14 +18,14 @@ const (
 	maxJoinHostFailures = 10
 )
 
-var errWrongJoinPassword = api.Errorf(api.Unauthenticated,
+var errWrongJoinPassword = fault.Errorf(fault.Unauthenticated,
 	fmt.Sprintf("after %d wrong passwords a user is locked for %s; the lock applies only at that gateway, and only to the client's address",
 		maxJoinNameFailures, Minutes(lockout)),
 	"wrong user name or password")
 
 // AuthorizeJoin succeeds if c are the credentials of a local administrator, who may add a gateway from the given address. It returns
 // that administrator as the parent for the gateway's join token. It calls permitted after the password was found correct and before
-// the one-time code is consumed, and returns any error from that call. Other refusals are an *api.Error, with the code NeedsCode if the
+// the one-time code is consumed, and returns any error from that call. Other refusals are a *fault.Error, with the code NeedsCode if the
 // one-time code is missing or wrong.
 func (m *Manager) AuthorizeJoin(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
 	u, err := m.store.User(c.Name)
@@ -43,7 +44,7 @@ func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User
 		return err
 	}
 	if u.Stale {
-		return api.Errorf(api.Forbidden, "set a new password at a member: `gatemesh user password "+u.Name+"`",
+		return fault.Errorf(fault.Forbidden, "set a new password at a member: `gatemesh user password "+u.Name+"`",
 			"the password is older than the last eviction: the evicted gateway may know it")
 	}
 	if err := permitted(); err != nil {
@@ -51,7 +52,7 @@ func (m *Manager) checkJoin(ctx context.Context, from netip.Addr, u cluster.User
 	}
 	required := m.store.RequiresTOTP(u.Role)
 	if required && u.TOTP == "" {
-		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a join token: `gatemesh token create`",
+		return fault.Errorf(fault.Forbidden, "set up one-time codes on the web page, or use a join token: `gatemesh token create`",
 			"administrators must use one-time codes, and the user has none")
 	}
 	return m.checkCode(ctx, u.Codes(), c.Code, false)
@@ -73,8 +74,8 @@ func (m *Manager) checkJoinPassword(ctx context.Context, who attempt, u cluster.
 	if errors.Is(err, errWrongPassword) {
 		return errWrongJoinPassword
 	}
-	if limited, ok := errors.AsType[*api.Error](err); ok {
-		return api.Errorf(limited.Code, "wait, log in at another gateway, or use a join token: `gatemesh token create`", "%s", limited.Message)
+	if limited, ok := errors.AsType[*fault.Error](err); ok {
+		return fault.Errorf(limited.Code, "wait, log in at another gateway, or use a join token: `gatemesh token create`", "%s", limited.Message)
 	}
 	return err
 }

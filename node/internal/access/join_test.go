@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -35,10 +36,10 @@ func TestLockoutCoversBothPorts(t *testing.T) {
 		withGateway(t, func(t *testing.T, g testGateway) {
 			g.addUser("anna", api.RoleAdmin)
 			for i := range c.limit {
-				refused(t, c.guess(g, c.name(i), "falsch"), api.Unauthenticated, "name or password")
+				refused(t, c.guess(g, c.name(i), "falsch"), fault.Unauthenticated, "name or password")
 			}
-			refused(t, atAdmin(g, "anna", password), api.TooMany, "locked for another 10 minutes")
-			refused(t, atMesh(g, "anna", password), api.TooMany, "locked for another 10 minutes")
+			refused(t, atAdmin(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
+			refused(t, atMesh(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
 			must(t, g.join(elsewhere, "anna", password))
 			time.Sleep(lockout)
 			must(t, errors.Join(atMesh(g, "anna", password), atAdmin(g, "anna", password)))
@@ -53,7 +54,7 @@ func TestOnlyAdministratorsAddGateways(t *testing.T) {
 		g.addUser("otto", api.RoleOperator)
 		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Disabled: &disabled}))
 		for _, name := range []string{"anna", "otto", "nobody"} {
-			refused(t, g.join("192.0.2.1", name, password), api.Unauthenticated, "wrong user name or password")
+			refused(t, g.join("192.0.2.1", name, password), fault.Unauthenticated, "wrong user name or password")
 		}
 	})
 }
@@ -66,7 +67,7 @@ func TestGuessesAtTheMeshPortAreSlow(t *testing.T) {
 		var checked atomic.Int64
 		for i := range 200 {
 			guessers.Go(func() {
-				if codeOf(g.join(fmt.Sprint("198.51.100.", i%100), "anna", "falsch")) == api.Unauthenticated {
+				if codeOf(g.join(fmt.Sprint("198.51.100.", i%100), "anna", "falsch")) == fault.Unauthenticated {
 					checked.Add(1)
 				}
 			})
@@ -92,6 +93,6 @@ func TestMeshLoginsHaveTheirOwnHashSlot(t *testing.T) {
 			hashSlots <- struct{}{}
 			defer func() { <-hashSlots }()
 		}
-		refused(t, g.join("192.0.2.1", "anna", "falsch"), api.Unauthenticated, "wrong user name or password")
+		refused(t, g.join("192.0.2.1", "anna", "falsch"), fault.Unauthenticated, "wrong user name or password")
 	})
 }

@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // Wrong passwords lock out the client that sent them, never the account; otherwise anybody could lock an administrator out. A client
@@ -135,7 +135,7 @@ func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error
 }
 
 func lockedError(d time.Duration) error {
-	return api.Errorf(api.TooMany, "wait, use a browser in which you have logged in before, or log in at another gateway",
+	return fault.Errorf(fault.TooMany, "wait, use a browser in which you have logged in before, or log in at another gateway",
 		"too many wrong passwords came from your address; it is locked for another %s", Minutes(d))
 }
 
@@ -174,7 +174,7 @@ const (
 	maxWait    = 10 * time.Second
 )
 
-var errBusy = api.Errorf(api.TooMany, "try again; a browser in which you have logged in before is served first",
+var errBusy = fault.Errorf(fault.TooMany, "try again; a browser in which you have logged in before is served first",
 	"the gateway is busy checking other passwords")
 
 // queue is a priority queue for a few slots of expensive work. Ranks are evaluated only when a slot becomes free or the queue is
@@ -282,7 +282,7 @@ type writeLimits struct {
 }
 
 // take counts one write by a person, who is identified by an [api.Caller.ID]. If the person's budget is used up, it returns an
-// *api.Error with the code TooMany.
+// *fault.Error with the code TooMany.
 func (w *writeLimits) take(person, kind string, now time.Time) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -310,7 +310,7 @@ func (w *writeLimits) check(person, kind string, now time.Time) error {
 }
 
 func tooManyWrites(kind string) error {
-	return api.Errorf(api.TooMany, "try again in a minute", "your account has made too many %s", kind)
+	return fault.Errorf(fault.TooMany, "try again in a minute", "your account has made too many %s", kind)
 }
 
 // prune deletes the buckets that are full.

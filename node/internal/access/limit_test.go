@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // hashTime is how long a hash takes that runs on two cores.
@@ -119,7 +119,7 @@ func TestQueueKeepsItsSlots(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Duration(i%15)*time.Second) // as slots come free
 				defer cancel()
 				err := q.do(ctx, func() int { return i }, func() error { time.Sleep(time.Second); return nil })
-				if codeOf(err) == api.TooMany {
+				if codeOf(err) == fault.TooMany {
 					busy.Add(1)
 				}
 			})

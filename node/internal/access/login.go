@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
@@ -110,7 +111,7 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 	out := []api.Login{}
 	for _, g := range all {
 		c, err := m.callerOf(g)
-		if _, ended := errors.AsType[*api.Error](err); ended {
+		if _, ended := errors.AsType[*fault.Error](err); ended {
 			continue
 		} else if err != nil {
 			return nil, err
@@ -151,12 +152,12 @@ func (m *Manager) revoke(ctx context.Context, kind cluster.GrantKind, ref, what,
 	return m.store.RevokeGrants(ctx, kind, g.ID)
 }
 
-// CheckRole returns an *api.Error unless role is valid for a person.
+// CheckRole returns a *fault.Error unless role is valid for a person.
 func CheckRole(role string) error { return checkRole(role, api.Roles) }
 
 func checkRole(role string, of []string) error {
 	if !slices.Contains(of, role) {
-		return api.Errorf(api.Invalid, "use one of "+strings.Join(of, ", "), "%.64q is not a valid role here", role)
+		return fault.Errorf(fault.Invalid, "use one of "+strings.Join(of, ", "), "%.64q is not a valid role here", role)
 	}
 	return nil
 }
@@ -164,7 +165,7 @@ func checkRole(role string, of []string) error {
 // maxTyped is the maximum length of a name or a password, in bytes.
 const maxTyped = 256
 
-var errWrongPassword = api.Errorf(api.Unauthenticated,
+var errWrongPassword = fault.Errorf(fault.Unauthenticated,
 	"an administrator can set a user's password: `gatemesh user password NAME`", "wrong name or password")
 
 // Login implements [rpc.Logins]. The name of a local user is never looked up in the directory.
@@ -199,10 +200,10 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 		return api.NewLogin{}, err
 	}
 	if u.Disabled {
-		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
+		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
 	if u.Stale { // a stale password may be known to an evicted gateway, which could log in and read the new cluster key
-		return api.NewLogin{}, api.Errorf(api.Forbidden, "ask an administrator to set a new password, or set one yourself on a gateway with `gatemesh user password "+u.Name+"`",
+		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "ask an administrator to set a new password, or set one yourself on a gateway with `gatemesh user password "+u.Name+"`",
 			"your password is older than the last eviction, so the evicted gateway may know it")
 	}
 	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
@@ -234,7 +235,7 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByPassword {
-		return cluster.User{}, api.Errorf(api.Invalid, "directory accounts are managed in the directory (LDAP or OpenID)", "the cluster stores no password for your account")
+		return cluster.User{}, fault.Errorf(fault.Invalid, "directory accounts are managed in the directory (LDAP or OpenID)", "the cluster stores no password for your account")
 	}
 	u, err := m.store.User(c.Name)
 	if err != nil || cluster.PersonID(c.Method, u.ID) != c.ID {
@@ -256,7 +257,7 @@ func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.Use
 	err = m.checkPassword(ctx, attempt{name: u.Name, host: hostOf(c.Address), browser: c.Login}, u, password)
 	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still valid
 		m.cfg.Warn("change of an account refused: wrong password", "user", u.Name, "from", c.Address)
-		err = api.Errorf(api.Invalid, "enter the password that you logged in with", "the password is wrong")
+		err = fault.Errorf(fault.Invalid, "enter the password that you logged in with", "the password is wrong")
 	}
 	return u, err
 }
@@ -295,7 +296,7 @@ type setup struct {
 	expires time.Time // zero if there is no link and no login
 }
 
-var errHasAdmin = api.Errorf(api.Exists,
+var errHasAdmin = fault.Errorf(fault.Exists,
 	"log in; `gatemesh user password NAME` replaces a lost password, and `gatemesh user add --role admin NAME` adds an administrator",
 	"the cluster is set up already: it has an administrator")
 
@@ -351,7 +352,7 @@ func (m *Manager) setupEnd() time.Time {
 func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin, error) {
 	token := newSecret(loginPrefix)
 	if !m.endSetupIfDone() || !m.setup.spend(cluster.GrantIDOf(code), cluster.GrantIDOf(token), m.setupEnd()) {
-		return api.NewLogin{}, api.Errorf(api.Unauthenticated,
+		return api.NewLogin{}, fault.Errorf(fault.Unauthenticated,
 			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
 	}
 	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "use", "setup link"); err != nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -69,18 +70,18 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 			return nil
 		}
 		if _, err := m.store.Device(key); err == nil {
-			return api.Errorf(api.Invalid, "generate another key pair", "this key cannot be used")
+			return fault.Errorf(fault.Invalid, "generate another key pair", "this key cannot be used")
 		}
 	}
 	switch {
 	case c.Method == api.ByInvitation:
 		return m.addInvited(ctx, want.PublicKey, add)
 	case own.Limit == 0:
-		return api.Errorf(api.Forbidden, "ask an administrator for a device", "you may not add devices of your own")
+		return fault.Errorf(fault.Forbidden, "ask an administrator for a device", "you may not add devices of your own")
 	case len(own.Devices) >= own.Limit:
-		return api.Errorf(api.Forbidden, "remove one that you no longer use", "you have reached your limit of devices: %d", own.Limit)
+		return fault.Errorf(fault.Forbidden, "remove one that you no longer use", "you have reached your limit of devices: %d", own.Limit)
 	case !ownName.MatchString(want.Name):
-		return api.Errorf(api.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
+		return fault.Errorf(fault.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
 	}
 	if err := m.CheckRecentLogin(c); err != nil {
 		return err
@@ -104,7 +105,7 @@ func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDe
 		return err
 	}
 	if i.Added != "" {
-		return api.Errorf(api.Forbidden, "ask the sender for a new invitation", "the invitation was for one device, which has already been added")
+		return fault.Errorf(fault.Forbidden, "ask the sender for a new invitation", "the invitation was for one device, which has already been added")
 	}
 	details, err := api.DetailsOf(i.Details)
 	if err == nil {

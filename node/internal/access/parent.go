@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
@@ -40,7 +41,7 @@ func (m *Manager) Parent(ctx context.Context) (cluster.Parent, error) {
 	}
 }
 
-// setParent records the caller as the parent of a new grant. It returns an *api.Error if the grant would not work.
+// setParent records the caller as the parent of a new grant. It returns a *fault.Error if the grant would not work.
 func (m *Manager) setParent(ctx context.Context, g *cluster.Grant) (err error) {
 	g.From, g.Role = creator(ctx), cmp.Or(g.Role, api.CallerOf(ctx).Role, api.RoleAdmin)
 	if g.Parent, err = m.Parent(ctx); err != nil {
@@ -48,7 +49,7 @@ func (m *Manager) setParent(ctx context.Context, g *cluster.Grant) (err error) {
 	}
 	_, err = m.roleOf(*g)
 	if why, ok := errors.AsType[suspension](err); ok {
-		return api.Errorf(api.Forbidden, "create it as a person, or at a gateway's control socket", "the %s would not work, because %s", g.Kind, why)
+		return fault.Errorf(fault.Forbidden, "create it as a person, or at a gateway's control socket", "the %s would not work, because %s", g.Kind, why)
 	}
 	return err
 }

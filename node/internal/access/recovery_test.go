@@ -8,6 +8,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -16,7 +17,7 @@ func TestRecoveryCodes(t *testing.T) {
 		g.addUser("anna", api.RoleAdmin)
 		own, anna := g.logInAs("anna")
 		_, err := g.RenewRecoveryCodes(g.ctx, "anna")
-		refused(t, err, api.Invalid, "has no one-time codes")
+		refused(t, err, fault.Invalid, "has no one-time codes")
 		switchOn := func() []string {
 			s, err := g.NewTOTP(anna)
 			must(t, err)
@@ -31,30 +32,30 @@ func TestRecoveryCodes(t *testing.T) {
 			return err
 		}
 		first := switchOn()
-		refused(t, logIn("falsch", first[0]), api.Unauthenticated, "wrong name or password")
+		refused(t, logIn("falsch", first[0]), fault.Unauthenticated, "wrong name or password")
 		for g.writes.take(own.ID, loginWrites, time.Now()) == nil {
 		}
-		refused(t, logIn(password, first[0]), api.TooMany, "too many logins") // and spends no code
+		refused(t, logIn(password, first[0]), fault.TooMany, "too many logins") // and spends no code
 		clear(g.writes.buckets)
 		must(t, logIn(password, strings.ToUpper(first[0])))
-		refused(t, logIn(password, first[0]), api.NeedsCode, "used before")
+		refused(t, logIn(password, first[0]), fault.NeedsCode, "used before")
 		if c, err := g.Authenticate(g.ctx, own.Token); err != nil || c.RecoveryCodes != cluster.RecoveryCodes-1 {
 			t.Errorf("%+v, %v", c, err)
 		}
 
 		_, err = g.RenewOwnRecoveryCodes(anna, api.Confirmation{Password: password})
-		refused(t, err, api.Invalid, "is needed")
+		refused(t, err, fault.Invalid, "is needed")
 		second, err := g.RenewOwnRecoveryCodes(anna, api.Confirmation{Password: password, Code: first[1]})
 		must(t, err)
-		refused(t, logIn(password, first[2]), api.NeedsCode, "is wrong")
+		refused(t, logIn(password, first[2]), fault.NeedsCode, "is wrong")
 
 		// After a lost phone, a recovery code lets the user set up another.
 		_, err = g.SetTOTP(anna, api.TOTPChange{Password: password, Code: second.Codes[0]})
 		must(t, err)
 		third := switchOn()
 		for _, old := range second.Codes[1 : 1+maxCodeFailures] {
-			refused(t, logIn(password, old), api.NeedsCode, "is wrong")
+			refused(t, logIn(password, old), fault.NeedsCode, "is wrong")
 		}
-		refused(t, logIn(password, third[0]), api.TooMany, "one-time codes")
+		refused(t, logIn(password, third[0]), fault.TooMany, "one-time codes")
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -69,13 +70,13 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	}
 	switch i := slices.IndexFunc(all, func(o cluster.Grant) bool { return o.Name == g.Name }); {
 	case i >= 0 && m.isOpen(all[i]):
-		return api.Errorf(api.Exists, "choose another name, or revoke the existing one first", "there is an %s %q already", what, g.Name)
+		return fault.Errorf(fault.Exists, "choose another name, or revoke the existing one first", "there is an %s %q already", what, g.Name)
 	case i >= 0:
 		if err := m.store.RevokeGrants(ctx, g.Kind, all[i].ID); err != nil {
 			return err
 		}
 	case len(all) >= most:
-		return api.Errorf(api.Unavailable, "revoke some", "there are %d %ss, which is the maximum", len(all), what)
+		return fault.Errorf(fault.Unavailable, "revoke some", "there are %d %ss, which is the maximum", len(all), what)
 	}
 	return m.grant(ctx, g, secret, ttl)
 }
@@ -160,7 +161,7 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 		return out, "", err
 	}
 	if k.Uses < 0 || k.Uses > api.MaxEnrolUses {
-		return out, "", api.Errorf(api.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "a key cannot have %d uses", k.Uses)
+		return out, "", fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "a key cannot have %d uses", k.Uses)
 	}
 	tags, err := cluster.Tags("").With(k.Tags, nil)
 	if err != nil {
@@ -228,7 +229,7 @@ const (
 	invitedTime    = time.Hour // time to add the device after opening the link
 )
 
-var errInvitation = api.Errorf(api.Unauthenticated, "ask the sender for a new invitation",
+var errInvitation = fault.Errorf(fault.Unauthenticated, "ask the sender for a new invitation",
 	"the invitation was used before, was revoked, or has expired")
 
 // CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *cluster.NameError or a

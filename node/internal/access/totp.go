@@ -14,6 +14,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -29,10 +30,10 @@ const (
 )
 
 var (
-	errNoCode    = api.Errorf(api.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
-	errWrongCode = api.Errorf(api.NeedsCode, "if you have lost your phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
+	errNoCode    = fault.Errorf(fault.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
+	errWrongCode = fault.Errorf(fault.NeedsCode, "if you have lost your phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
 		"the one-time code is wrong")
-	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next code", "this one-time code was used before")
+	errUsedCode = fault.Errorf(fault.NeedsCode, "wait for the next code", "this one-time code was used before")
 )
 
 func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
@@ -52,7 +53,7 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 			if step > present {
 				way = "ahead of"
 			}
-			return step, api.Errorf(api.NeedsCode,
+			return step, fault.Errorf(fault.NeedsCode,
 				"correct the clock that is wrong; the gateway's time is "+now.UTC().Format("15:04:05 MST"),
 				"a clock is off: your authenticator's clock is about %s %s the gateway's",
 				Minutes(time.Duration(off/2)*time.Minute), way)
@@ -62,7 +63,7 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 }
 
 // checkCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
-// returns nil if the user needs no code. A refusal is an *api.Error with the code NeedsCode or TooMany.
+// returns nil if the user needs no code. A refusal is a *fault.Error with the code NeedsCode or TooMany.
 func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, knownBrowser bool) error {
 	if u.TOTP == "" {
 		return nil
@@ -72,7 +73,7 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, k
 	}
 	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
-		return api.Errorf(api.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
+		return fault.Errorf(fault.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
 			"too many wrong one-time codes; try again in %s", Minutes(locked))
 	}
 	err := m.spendCode(ctx, u, code, now)
@@ -163,7 +164,7 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	c := api.CallerOf(ctx)
 	if !c.TOTP || !c.TOTPMissing {
-		return "", api.Errorf(api.Invalid, "", "your login awaits no one-time code")
+		return "", fault.Errorf(fault.Invalid, "", "your login awaits no one-time code")
 	}
 	codes, err := m.ownCodes(ctx)
 	if err == nil {
@@ -206,7 +207,7 @@ var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
 // SetTOTP implements [api.SetTOTP]. It ends the user's other logins.
 func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
-		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
+		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
 	}
 	u, err := m.confirmForCodes(ctx, c.Password)
 	if err != nil {
@@ -219,7 +220,7 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	case c.Secret == "":
 		err = m.checkCode(ctx, u, c.Code, true)
 	case u.TOTP != "":
-		err = api.Errorf(api.Exists, "first disable one-time codes, with a code from the old authenticator app", "you have one-time codes already")
+		err = fault.Errorf(fault.Exists, "first disable one-time codes, with a code from the old authenticator app", "you have one-time codes already")
 	default:
 		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
 		recovery, change.RecoveryCodes = newRecoveryCodes()
@@ -238,8 +239,8 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 
 // keepLogin converts a NeedsCode error to Invalid, so that the client does not conclude that its login has expired.
 func keepLogin(err error) error {
-	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode {
-		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)
+	if refused, ok := errors.AsType[*fault.Error](err); ok && refused.Code == fault.NeedsCode {
+		return fault.Errorf(fault.Invalid, refused.Hint, "%s", refused.Message)
 	}
 	return err
 }
@@ -248,7 +249,7 @@ func keepLogin(err error) error {
 // slow hash.
 const recoveryCodeLength = 16
 
-var errWrongRecoveryCode = api.Errorf(api.NeedsCode, "each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
+var errWrongRecoveryCode = fault.Errorf(fault.NeedsCode, "each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
 	"the recovery code is wrong, or was used before")
 
 // newRecoveryCodes returns codes for the user, and their hashes for the store.
@@ -295,7 +296,7 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 
 func (m *Manager) renewRecoveryCodes(ctx context.Context, u cluster.Codes) (api.RecoveryCodes, error) {
 	if u.TOTP == "" {
-		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", u.Name)
+		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", u.Name)
 	}
 	codes, hashes := newRecoveryCodes()
 	if err := m.store.ChangeAccount(ctx, u.Account, cluster.UserChange{RecoveryCodes: hashes}); err != nil {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -43,7 +44,7 @@ func TestWritesPerPersonAreLimited(t *testing.T) {
 			for i := 0; i < 100 && err == nil; i++ {
 				err = write()
 			}
-			if codeOf(err) != api.TooMany {
+			if codeOf(err) != fault.TooMany {
 				t.Errorf("%s, 100 times: %v", what, err)
 			}
 			g.skip(time.Minute)

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 func TestResponseIsWithheldAfterARenewal(t *testing.T) {
@@ -20,7 +20,7 @@ func TestResponseIsWithheldAfterARenewal(t *testing.T) {
 			if before != "" {
 				_, _ = io.WriteString(w, before)
 			}
-			changed = api.Errorf(api.Unavailable, "", "renewed")
+			changed = fault.Errorf(fault.Unavailable, "", "renewed")
 			w.Header().Set("Set-Cookie", "new key")
 			_, _ = io.WriteString(w, "new key")
 		}), pin).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))

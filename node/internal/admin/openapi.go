@@ -50,7 +50,7 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 		Parameters: parameters(op, schemas),
 		Security:   []map[string][]string{{"token": {}}, {"login": {}}},
 		Responses: map[string]*huma.Response{"default": {Description: "refused: RFC 9457", Content: map[string]*huma.MediaType{
-			"application/problem+json": {Schema: schemas.Schema(reflect.TypeFor[api.Problem](), true, "")},
+			"application/problem+json": {Schema: schemas.Schema(reflect.TypeFor[api.ErrorResponse](), true, "")},
 		}}},
 	}
 	if op.Audience == api.Anybody {

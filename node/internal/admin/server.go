@@ -32,6 +32,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -139,7 +140,7 @@ func Handler(cfg Config) http.Handler {
 
 	sameOrigin := http.NewCrossOriginProtection()
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		rpc.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
+		rpc.Refuse(w, fault.Errorf(fault.Forbidden, "use the gateway's own page", "the request comes from another site"))
 	}))
 	if u := cfg.Proxy.URL; u != nil { // the proxy may send another Host
 		_ = sameOrigin.AddTrustedOrigin("https://" + u.Host) // fails only without a host

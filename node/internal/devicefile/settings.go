@@ -10,6 +10,7 @@ import (
 	"strconv"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
@@ -19,12 +20,12 @@ import (
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
 const deviceKeepalive = 25
 
-// WithOptions returns f with the options in o applied. It returns an *api.Error if no device could use the result.
+// WithOptions returns f with the options in o applied. It returns a *fault.Error if no device could use the result.
 func WithOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, error) {
 	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
 	if o.For != nil {
 		if err := clientkind.Check(*o.For); err != nil {
-			return f, api.Errorf(api.Invalid, "", "%v", err)
+			return f, fault.Errorf(fault.Invalid, "", "%v", err)
 		}
 		f.Kind = *o.For
 	} else if o.QR && clientkind.Of(f.Kind).Format != clientkind.App {
@@ -35,16 +36,16 @@ func WithOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 	}
 	f.DNS = *cmp.Or(o.DNS, &f.DNS)
 	if _, err := cluster.ParseDNS(f.DNS); err != nil {
-		return f, api.Errorf(api.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
+		return f, fault.Errorf(fault.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
 	}
 	if o.Endpoint != nil {
 		f.Endpoint, f.Gateway = *o.Endpoint, gateway.ID{}
 		if _, ok := ParseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
-			return f, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--endpoint %.80q is not HOST:PORT", f.Endpoint)
+			return f, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820", "--endpoint %.80q is not HOST:PORT", f.Endpoint)
 		}
 	}
 	if err := (api.FileOptions{AllowedIPs: f.AllowedIPs, MTU: &f.MTU, IPv4Only: &f.IPv4Only}).Check(); err != nil {
-		return f, api.Errorf(api.Invalid, "the options of the device's previous file apply unless you override them", "%v", err)
+		return f, fault.Errorf(fault.Invalid, "the options of the device's previous file apply unless you override them", "%v", err)
 	}
 	return f, nil
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 )
@@ -76,7 +77,7 @@ var (
 )
 
 func noRole(name string) error {
-	return api.Errorf(api.Forbidden, "ask an administrator to add you to a group with access", "%q is in no group that may use this VPN", name)
+	return fault.Errorf(fault.Forbidden, "ask an administrator to add you to a group with access", "%q is in no group that may use this VPN", name)
 }
 
 // Fault is the error for a directory that cannot be used. Its text is meant for administrators. API clients receive the error
@@ -90,7 +91,7 @@ type Fault struct {
 func (f *Fault) Error() string { return f.Summary + ": " + f.Detail }
 
 func (f *Fault) Unwrap() error {
-	return api.Errorf(api.Unavailable, "local users can still log in; an administrator can run `gatemesh directory test` for details", "%s", f.Summary)
+	return fault.Errorf(fault.Unavailable, "local users can still log in; an administrator can run `gatemesh directory test` for details", "%s", f.Summary)
 }
 
 // explain converts any server error to a Fault. server is the name used in messages, such as "the LDAP server".
@@ -102,7 +103,7 @@ func explain(server string, err error) *Fault {
 		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
 		return &Fault{"the certificate of " + server + " is not trusted", printable.Line(detail, maxText), hint}
 	}
-	if closed, ok := errors.AsType[*api.Error](err); ok && closed.Code == api.Forbidden { // refused by outbound.Dialer
+	if closed, ok := errors.AsType[*fault.Error](err); ok && closed.Code == fault.Forbidden { // refused by outbound.Dialer
 		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
 	}
 	detail := printable.Line(err.Error(), maxText)
@@ -196,19 +197,19 @@ func validateLDAP(s api.LDAP) error {
 	u, ok := parseURL(s.URL)
 	switch {
 	case !ok || (u.Scheme != "ldap" && u.Scheme != "ldaps") || strings.Trim(u.Path, "/") != "":
-		return api.Errorf(api.Invalid, "write ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS", "the LDAP server's URL is not valid")
+		return fault.Errorf(fault.Invalid, "write ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS", "the LDAP server's URL is not valid")
 	case s.BindDN == "":
-		return api.Errorf(api.Invalid, "name an account that may read people and groups", "the bind DN is missing")
+		return fault.Errorf(fault.Invalid, "name an account that may read people and groups", "the bind DN is missing")
 	case s.BindPassword == "":
-		return api.Errorf(api.Invalid, "the stored password is reused only if URL, CA and bind DN are unchanged", "the bind password is missing")
+		return fault.Errorf(fault.Invalid, "the stored password is reused only if URL, CA and bind DN are unchanged", "the bind password is missing")
 	case !isDN(s.BaseDN):
-		return api.Errorf(api.Invalid, "write it like dc=example,dc=com", "the base DN %q is not valid", s.BaseDN)
+		return fault.Errorf(fault.Invalid, "write it like dc=example,dc=com", "the base DN %q is not valid", s.BaseDN)
 	case s.Filter != "" && !isFilter(s.Filter):
-		return api.Errorf(api.Invalid, "write it like (&(objectClass=person)(mail={name}))", "the filter %q is not valid", s.Filter)
+		return fault.Errorf(fault.Invalid, "write it like (&(objectClass=person)(mail={name}))", "the filter %q is not valid", s.Filter)
 	}
 	for _, group := range slices.Sorted(maps.Keys(s.Groups)) {
 		if group != api.EveryGroup && !isDN(group) {
-			return api.Errorf(api.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com", "the group %q is not a valid DN", group)
+			return fault.Errorf(fault.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com", "the group %q is not a valid DN", group)
 		}
 	}
 	return nil
@@ -238,15 +239,15 @@ func validateOIDC(s api.OIDC) error {
 	u, ok := parseURL(s.Issuer)
 	switch {
 	case !ok || (u.Scheme != "https" && !isLoopbackHTTP(u)):
-		return api.Errorf(api.Invalid, "write https://HOST[/PATH]; http:// is for loopback only", "the issuer's URL is not valid")
+		return fault.Errorf(fault.Invalid, "write https://HOST[/PATH]; http:// is for loopback only", "the issuer's URL is not valid")
 	case s.Name == "" || s.Name != printable.Line(s.Name, maxName):
-		return api.Errorf(api.Invalid, "give a name of up to 64 characters to show on the login page", "the provider's name is missing or not valid")
+		return fault.Errorf(fault.Invalid, "give a name of up to 64 characters to show on the login page", "the provider's name is missing or not valid")
 	case slices.ContainsFunc(s.Scopes, func(scope string) bool { return !scopeToken.MatchString(scope) }):
-		return api.Errorf(api.Invalid, "write them like profile,email,groups,offline_access", "a scope is not valid")
+		return fault.Errorf(fault.Invalid, "write them like profile,email,groups,offline_access", "a scope is not valid")
 	case s.ClientID == "":
-		return api.Errorf(api.Invalid, "register gatemesh at the provider as a web application", "the client ID is missing")
+		return fault.Errorf(fault.Invalid, "register gatemesh at the provider as a web application", "the client ID is missing")
 	case s.ClientSecret == "":
-		return api.Errorf(api.Invalid, "the stored secret is reused only if issuer, CA and client ID are unchanged", "the client secret is missing")
+		return fault.Errorf(fault.Invalid, "the stored secret is reused only if issuer, CA and client ID are unchanged", "the client secret is missing")
 	}
 	return nil
 }
@@ -265,20 +266,20 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	names := slices.Sorted(maps.Keys(groups))
 	switch {
 	case slices.ContainsFunc(slices.Concat(fields, names), func(f string) bool { return len(f) > maxField }):
-		return api.Errorf(api.Invalid, "", "a setting of the directory is longer than %d bytes", maxField)
+		return fault.Errorf(fault.Invalid, "", "a setting of the directory is longer than %d bytes", maxField)
 	case len(ca) > maxCA:
-		return api.Errorf(api.Invalid, "give only the certificate of the CA that signed the server's certificate",
+		return fault.Errorf(fault.Invalid, "give only the certificate of the CA that signed the server's certificate",
 			"the CA is longer than %d bytes", maxCA)
 	case strings.Contains(ca, "PRIVATE KEY"):
-		return api.Errorf(api.Invalid, "give only the certificate", "the CA has a private key in it")
+		return fault.Errorf(fault.Invalid, "give only the certificate", "the CA has a private key in it")
 	case ca != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(ca)):
-		return api.Errorf(api.Invalid, "a PEM certificate begins with -----BEGIN CERTIFICATE-----", "the CA is not a PEM certificate")
+		return fault.Errorf(fault.Invalid, "a PEM certificate begins with -----BEGIN CERTIFICATE-----", "the CA is not a PEM certificate")
 	case len(groups) == 0 || len(groups) > maxGroups:
-		return api.Errorf(api.Invalid, "to give a role to everybody, use the group *", "1 to %d groups must have a role", maxGroups)
+		return fault.Errorf(fault.Invalid, "to give a role to everybody, use the group *", "1 to %d groups must have a role", maxGroups)
 	}
 	for _, name := range names {
 		if name == "" || !slices.Contains(api.Roles, groups[name]) {
-			return api.Errorf(api.Invalid, "the roles are "+strings.Join(api.Roles, ", "),
+			return fault.Errorf(fault.Invalid, "the roles are "+strings.Join(api.Roles, ", "),
 				"the group %q cannot have the role %.64q", name, groups[name])
 		}
 	}

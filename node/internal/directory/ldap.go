@@ -22,6 +22,7 @@ import (
 	ber "github.com/go-asn1-ber/asn1-ber"
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
@@ -194,13 +195,13 @@ func (l LDAP) bind(ctx context.Context, dn, password string) error {
 
 // refusals maps Active Directory error codes to errors. It holds only the codes that the server returns after a correct
 // password. The server returns code 775 (account locked) to anybody, so that code is treated as ErrWrongPassword.
-var refusals = map[string]*api.Error{
-	"530": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
-	"531": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
-	"532": api.Errorf(api.Forbidden, "change it, then log in again", "your password has expired"),
-	"533": api.Errorf(api.Forbidden, "ask your account's administrator", "your account is disabled"),
-	"701": api.Errorf(api.Forbidden, "ask your account's administrator", "your account has expired"),
-	"773": api.Errorf(api.Forbidden, "change it, then log in again", "your password must be changed"),
+var refusals = map[string]*fault.Error{
+	"530": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
+	"531": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
+	"532": fault.Errorf(fault.Forbidden, "change it, then log in again", "your password has expired"),
+	"533": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account is disabled"),
+	"701": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account has expired"),
+	"773": fault.Errorf(fault.Forbidden, "change it, then log in again", "your password must be changed"),
 }
 
 var reasonInText = regexp.MustCompile(`, data ([0-9a-f]+),`)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory/directorytest"
 )
@@ -37,9 +38,9 @@ func login(t *testing.T, l LDAP, name string) Person {
 }
 
 // wantSent checks the part of an error that the API sends.
-func wantSent(t *testing.T, err error, code api.Code, text string) {
+func wantSent(t *testing.T, err error, code fault.Code, text string) {
 	t.Helper()
-	e, ok := errors.AsType[*api.Error](err)
+	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || e.Code != code || !strings.Contains(e.Message, text) || strings.Contains(e.Message+e.Hint, "127.") {
 		t.Errorf("got %v, sent as %+v; want %s, %q and no address", err, e, code, text)
 	}
@@ -56,7 +57,7 @@ func wantWrong(t *testing.T, l LDAP, name, password string) {
 func wantRefused(t *testing.T, l LDAP, name, reason string) {
 	t.Helper()
 	_, err := l.Login(t.Context(), name, password, always)
-	wantSent(t, err, api.Forbidden, reason)
+	wantSent(t, err, fault.Forbidden, reason)
 	wantWrong(t, l, name, "wrong")
 }
 
@@ -151,12 +152,12 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		blind, misspelt := l, l
 		blind.Filter, misspelt.Groups = "(&(cn={name})(sn=Nobody))", map[string]string{dn("vpn-usres"): api.RoleUser}
 		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
-		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "returns no user entries")
-		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "one of the configured groups")
+		wantSent(t, blind.VerifyRefusal(t.Context(), false), fault.Unavailable, "returns no user entries")
+		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), fault.Unavailable, "one of the configured groups")
 		groupless := l
 		groupless.Filter = "(&(cn={name})(!(memberOf=*)))"
 		must(t, groupless.VerifyRefusal(t.Context(), false))
-		wantSent(t, groupless.VerifyRefusal(t.Context(), true), api.Unavailable, "returns no user entries")
+		wantSent(t, groupless.VerifyRefusal(t.Context(), true), fault.Unavailable, "returns no user entries")
 	})
 	t.Run("a successor inherits nothing", func(t *testing.T) {
 		s.AddPerson(t, "sam", password)
@@ -191,7 +192,7 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 			wrong := l
 			wrong.URL, wrong.CA = url, string(other)
 			_, err := wrong.Login(t.Context(), "alice", password, always)
-			wantSent(t, err, api.Unavailable, "the certificate of the LDAP server is not trusted")
+			wantSent(t, err, fault.Unavailable, "the certificate of the LDAP server is not trusted")
 			wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "which this gateway does not know")
 		}
 	})
@@ -256,9 +257,9 @@ func TestOpenLDAP(t *testing.T) {
 		p := login(t, l, "alice")
 		s.Stop()
 		_, err := l.Login(t.Context(), "alice", password, always)
-		wantSent(t, err, api.Unavailable, "the LDAP server cannot be reached")
+		wantSent(t, err, fault.Unavailable, "the LDAP server cannot be reached")
 		_, err = l.Recheck(t.Context(), p.Handle)
-		wantSent(t, err, api.Unavailable, "the LDAP server cannot be reached")
+		wantSent(t, err, fault.Unavailable, "the LDAP server cannot be reached")
 		wantWrong(t, l, "alice", "") // refused before the server is asked
 	})
 }
@@ -343,7 +344,7 @@ func TestLDAPWithoutTLSGetsNoPassword(t *testing.T) {
 		heard, _ = io.ReadAll(c)
 	})
 	_, err := l.Login(t.Context(), "alice", password, always)
-	wantSent(t, err, api.Unavailable, "offers no encryption")
+	wantSent(t, err, fault.Unavailable, "offers no encryption")
 	if wait(); !bytes.Equal(heard, []byte(startTLSRequest)) {
 		t.Errorf("the server has heard %q", heard)
 	}
@@ -380,7 +381,7 @@ func TestSilentLDAPServer(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), c.limit)
 			defer cancel()
 			_, err := l.Login(ctx, "alice", password, always)
-			wantSent(t, err, api.Unavailable, c.want)
+			wantSent(t, err, fault.Unavailable, c.want)
 			wait() // for the connection to be closed
 		})
 	}

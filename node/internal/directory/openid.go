@@ -17,6 +17,7 @@ import (
 	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
@@ -67,7 +68,7 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
 }
 
-var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or was started in another browser")
+var errStale = fault.Errorf(fault.Unauthenticated, "log in again", "this login has taken too long, or was started in another browser")
 
 // Finish handles the provider's callback and returns the authenticated person. The error is a [Fault], or has the code
 // Unauthenticated or Forbidden.
@@ -76,7 +77,7 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
 		return Person{}, errStale
 	case back.Error == "access_denied":
-		return Person{}, api.Errorf(api.Forbidden, "try again, or ask your account's administrator", "%s has denied you access", o.Name)
+		return Person{}, fault.Errorf(fault.Forbidden, "try again, or ask your account's administrator", "%s has denied you access", o.Name)
 	case back.Error != "" || back.Code == "":
 		return Person{}, &Fault{
 			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings at the provider",
@@ -99,7 +100,7 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 		return Person{}, o.fault(err)
 	}
 	if Role(o.Groups, person.Groups) == "" {
-		return Person{}, api.Errorf(api.Forbidden, "ask an administrator to add you to a group with access, or to check `gatemesh directory oidc --scope`",
+		return Person{}, fault.Errorf(fault.Forbidden, "ask an administrator to add you to a group with access, or to check `gatemesh directory oidc --scope`",
 			"%q is in no group that may use this VPN; %s", person.Name, person.groupsSent)
 	}
 	return person, nil

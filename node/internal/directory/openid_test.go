@@ -17,6 +17,7 @@ import (
 	"github.com/coreos/go-oidc/v3/oidc"
 	"github.com/coreos/go-oidc/v3/oidc/oidctest"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory/directorytest"
 )
@@ -45,9 +46,9 @@ func TestOpenIDProvider(t *testing.T) {
 	})
 	t.Run("refused", func(t *testing.T) {
 		_, err := o.Finish(t.Context(), origin, p.Visit(t, begin(t), "nora"))
-		wantSent(t, err, api.Forbidden, `"nora" is in no group`)
+		wantSent(t, err, fault.Forbidden, `"nora" is in no group`)
 		_, err = o.Finish(t.Context(), origin, p.Visit(t, begin(t), "stranger"))
-		wantSent(t, err, api.Forbidden, "Lab has denied you access")
+		wantSent(t, err, fault.Forbidden, "Lab has denied you access")
 	})
 	t.Run("a code is good once, in the browser that has asked", func(t *testing.T) {
 		back, other := p.Visit(t, begin(t), "alice"), begin(t).Secret
@@ -57,13 +58,13 @@ func TestOpenIDProvider(t *testing.T) {
 			{Code: back.Code, State: o.derive("state", other), Secret: other},
 		} {
 			_, err := o.Finish(t.Context(), origin, forged)
-			wantSent(t, err, api.Unauthenticated, "another browser")
+			wantSent(t, err, fault.Unauthenticated, "another browser")
 		}
 		back = p.Visit(t, begin(t), "alice")
 		_, err := o.Finish(t.Context(), origin, back)
 		must(t, err)
 		_, err = o.Finish(t.Context(), origin, back)
-		wantSent(t, err, api.Unauthenticated, "too long")
+		wantSent(t, err, fault.Unauthenticated, "too long")
 	})
 	t.Run("recheck", func(t *testing.T) {
 		first := login(t, "vera")
@@ -94,7 +95,7 @@ func TestOpenIDProvider(t *testing.T) {
 		person := login(t, "alice")
 		p.Stop()
 		_, err := o.Recheck(t.Context(), person.Handle)
-		wantSent(t, err, api.Unavailable, "the OpenID provider cannot be reached")
+		wantSent(t, err, fault.Unavailable, "the OpenID provider cannot be reached")
 	})
 }
 
@@ -175,7 +176,7 @@ func TestOpenIDAnswers(t *testing.T) {
 	}
 	o.CA = ""
 	_, err = o.Begin(t.Context(), origin)
-	wantSent(t, err, api.Unavailable, "the certificate of the OpenID provider is not trusted")
+	wantSent(t, err, fault.Unavailable, "the certificate of the OpenID provider is not trusted")
 }
 
 // TestRefreshTokenRefusals has a provider answer for one refresh token and for all others.

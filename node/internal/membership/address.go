@@ -13,9 +13,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 )
 
 const (
@@ -56,11 +56,11 @@ func (m *Manager) resolveMembers(ctx context.Context, token *JoinToken, list str
 }
 
 // resolveList resolves a comma-separated list of host[:port] and returns the distinct addresses and the first error. For a
-// malformed entry it returns an *api.Error and no addresses.
+// malformed entry it returns a *fault.Error and no addresses.
 func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.AddrPort, first error) {
 	for target := range strings.SplitSeq(list, ",") {
 		addrs, err := resolveWith(ctx, m.cfg.Resolve, strings.TrimSpace(target), MaxJoinAddresses)
-		if _, malformed := errors.AsType[*api.Error](err); malformed {
+		if _, malformed := errors.AsType[*fault.Error](err); malformed {
 			return nil, err
 		}
 		if first == nil {
@@ -75,7 +75,7 @@ func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.Add
 	return all, first
 }
 
-// resolve returns the addresses of host[:port]. The port defaults to the mesh port. An *api.Error means that target is
+// resolve returns the addresses of host[:port]. The port defaults to the mesh port. A *fault.Error means that target is
 // malformed.
 func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
 	return resolveWith(ctx, net.DefaultResolver.LookupNetIP, target, maxResolved)
@@ -89,7 +89,7 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 	}
 	port, err := strconv.ParseUint(text, 10, 16)
 	if err != nil || host == "" {
-		return nil, api.Hintf("use --join HOST or --join HOST:PORT", "%q is not HOST:PORT", target)
+		return nil, fault.Hintf("use --join HOST or --join HOST:PORT", "%q is not HOST:PORT", target)
 	}
 	if a, err := netip.ParseAddr(host); err == nil {
 		return []netip.AddrPort{netip.AddrPortFrom(a, uint16(port))}, nil

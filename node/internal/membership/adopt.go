@@ -19,6 +19,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -50,7 +51,7 @@ func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.
 // cluster and joins this cluster.
 func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt, parent cluster.Parent) (out api.AddedGateway, err error) {
 	if a.Fingerprint == "" {
-		return out, api.Errorf(api.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
+		return out, fault.Errorf(fault.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
 	}
 	var id gateway.ID // the gateway's ID after the adoption
 	var token IssuedToken
@@ -89,22 +90,22 @@ func (m *Manager) contactCandidate(
 ) ([]byte, error) {
 	code, err := ParseAdoptionCode(a.Code)
 	if err != nil {
-		return nil, api.Errorf(api.Invalid, "`gatemesh gateway adoption-code` at the other gateway shows the code: gmc1- and six groups of four characters",
+		return nil, fault.Errorf(fault.Invalid, "`gatemesh gateway adoption-code` at the other gateway shows the code: gmc1- and six groups of four characters",
 			"not an adoption code, or mistyped")
 	}
 	cfg := mesh.AdoptConfig{Key: m.cfg.Identity, Secret: code.secret(), Network: m.cfg.Network}
 	if a.Fingerprint != "" {
 		id, err := gateway.ParseID(a.Fingerprint)
 		if err != nil {
-			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it", "that is not a fingerprint")
+			return nil, fault.Errorf(fault.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it", "that is not a fingerprint")
 		}
 		cfg.Gateway = id
 	}
 	ctx, cancel := context.WithTimeout(ctx, adoptTimeout)
 	defer cancel()
 	addrs, err := resolve(ctx, a.Address)
-	if _, ok := errors.AsType[*api.Error](err); ok {
-		return nil, api.Errorf(api.Invalid, "give HOST or HOST:PORT", "%v", err)
+	if _, ok := errors.AsType[*fault.Error](err); ok {
+		return nil, fault.Errorf(fault.Invalid, "give HOST or HOST:PORT", "%v", err)
 	}
 	if err != nil {
 		return nil, err
@@ -132,7 +133,7 @@ func (m *Manager) contactCandidate(
 // checkOtherCluster refuses a gateway of this cluster.
 func (m *Manager) checkOtherCluster(info adoptionInfo) error {
 	if string(info.Cluster) == string(m.cluster.ID[:]) {
-		return api.Errorf(api.Exists, "`gatemesh gateway list` shows it", "that gateway is already in this cluster")
+		return fault.Errorf(fault.Exists, "`gatemesh gateway list` shows it", "that gateway is already in this cluster")
 	}
 	return nil
 }
@@ -141,7 +142,7 @@ func (m *Manager) checkOtherCluster(info adoptionInfo) error {
 func (m *Manager) checkWouldAdmit(ctx context.Context, at netip.AddrPort) error {
 	_, err := m.checkJoinRules(ctx, mesh.Newcomer{Addr: at})
 	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
-		return api.Errorf(api.Unavailable, refused.Hint, "%s", refused.Reason)
+		return fault.Errorf(fault.Unavailable, refused.Hint, "%s", refused.Reason)
 	}
 	return err
 }
@@ -168,7 +169,7 @@ func (m *Manager) waitAdmitted(ctx context.Context, id gateway.ID) bool {
 
 // adoptError adds a hint to an error of contactCandidate.
 func adoptError(where string, err error) error {
-	var known *api.Error
+	var known *fault.Error
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
@@ -177,16 +178,16 @@ func adoptError(where string, err error) error {
 	case errors.As(err, &known):
 		return known
 	case errors.As(err, &refused):
-		return api.Errorf(api.Unavailable, refused.Hint, "the gateway at %s refuses: %s", where, refused.Reason)
+		return fault.Errorf(fault.Unavailable, refused.Hint, "the gateway at %s refuses: %s", where, refused.Reason)
 	case errors.Is(err, mesh.ErrWrongCode):
-		return api.Errorf(api.Invalid, "run `gatemesh gateway adoption-code` at that gateway to see the code",
+		return fault.Errorf(fault.Invalid, "run `gatemesh gateway adoption-code` at that gateway to see the code",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
-		return api.Errorf(api.Unavailable, "try again when `gatemesh status` works on that gateway", "the gateway at %s cannot be adopted", where)
+		return fault.Errorf(fault.Unavailable, "try again when `gatemesh status` works on that gateway", "the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
-		return api.Errorf(api.Invalid, "inspect the gateway again; somebody may be intercepting the connection", "%v", other)
+		return fault.Errorf(fault.Invalid, "inspect the gateway again; somebody may be intercepting the connection", "%v", other)
 	}
-	return api.Errorf(api.Unavailable,
+	return fault.Errorf(fault.Unavailable,
 		"use the gateway's mesh address, TCP port "+mesh.DefaultListen[1:]+" by default; if the connection broke off, "+
 			"`gatemesh gateway list` shows whether it joins",
 		"no gateway to adopt answers at %s: %v", where, err)
@@ -339,7 +340,7 @@ func (h *adoptionHandler) Accept(ctx context.Context, secret [32]byte, offer []b
 		}
 		return o.checkDeviceLoss(devices)
 	})
-	if busy, ok := errors.AsType[*api.Error](err); ok {
+	if busy, ok := errors.AsType[*fault.Error](err); ok {
 		return nil, &mesh.RefusedError{Reason: busy.Message, Hint: busy.Hint}
 	}
 	if err != nil {
@@ -473,7 +474,7 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 	}
 	c, err := ParseAdoptionCode(string(b))
 	if err != nil {
-		return "", api.Errorf(api.Unavailable, "`gatemesh gateway adoption-code --renew` makes a new one", "%s does not contain an adoption code",
+		return "", fault.Errorf(fault.Unavailable, "`gatemesh gateway adoption-code --renew` makes a new one", "%s does not contain an adoption code",
 			filepath.Join(dir, datadir.AdoptionFile))
 	}
 	return c, nil

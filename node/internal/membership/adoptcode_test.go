@@ -10,7 +10,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -71,7 +71,7 @@ func TestAdoptionCodeFile(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, datadir.AdoptionFile), []byte("my own code\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	var hint *api.Error
+	var hint *fault.Error
 	if c, err := readAdoptionCode(dir); c != "" || !errors.As(err, &hint) {
 		t.Errorf("of one's own choice: %q, %v", c, err)
 	}

@@ -13,9 +13,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 )
 
 // Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the cluster.
@@ -80,7 +80,7 @@ func (c *candidacy) elect(r round) error {
 	candidates = slices.Compact(candidates)
 	switch {
 	case len(otherKey) > max(1, len(candidates)): // give up only if most gateways have a different key
-		return api.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", otherKey[0])
+		return fault.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", otherKey[0])
 	case len(otherKey) > 0:
 		return fmt.Errorf("the gateway at %s has another cluster key", slices.MinFunc(otherKey, netip.AddrPort.Compare))
 	case rest.err != nil || len(rest.results) > 0:

@@ -13,10 +13,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -77,7 +77,7 @@ func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
 		if !logged[err.Error()] && len(logged) < maxLoggedFailures {
 			logged[err.Error()] = true
 			hint := e.hint
-			if known, ok := errors.AsType[*api.Error](err); ok {
+			if known, ok := errors.AsType[*fault.Error](err); ok {
 				hint = known.Hint + "; " + hint
 			}
 			m.log.Warn("cannot join the cluster yet, retrying", "err", err, "hint", hint)
@@ -108,7 +108,7 @@ func (e entry) evaluate(r round, now time.Time) error {
 	}
 	err := r.failure(e.token)
 	if e.token != nil && severityOf(err) == temporary && now.After(e.token.expires().Add(maxClockSkew)) {
-		return api.Hintf(newTokenHint, "the join token has expired at %s, and no gateway answers: %v", e.token.expires().Format(time.RFC3339), err)
+		return fault.Hintf(newTokenHint, "the join token has expired at %s, and no gateway answers: %v", e.token.expires().Format(time.RFC3339), err)
 	}
 	return err
 }
@@ -300,11 +300,11 @@ func (m *Manager) firstToAnswer(ctx context.Context, token *JoinToken, address s
 	err := round{targets: targets, results: results, err: unresolved}.failure(token)
 	switch {
 	case token != nil:
-		return found, api.Errorf(api.Unavailable, meshPortHint, "none of the gateways in the join token answers: %v", err)
+		return found, fault.Errorf(fault.Unavailable, meshPortHint, "none of the gateways in the join token answers: %v", err)
 	case severityOf(err) == final: // the address is malformed
 		return found, err
 	}
-	return found, api.Errorf(api.Unavailable, addressHint, "no gateway answers at %s: %v", address, err)
+	return found, fault.Errorf(fault.Unavailable, addressHint, "no gateway answers at %s: %v", address, err)
 }
 
 const (

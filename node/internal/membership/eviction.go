@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -322,7 +323,7 @@ func (m *Manager) checkEvicted() error {
 		return m.evictedError(*e)
 	}
 	if m.store.Departed(m.self) {
-		return api.Hintf("the other gateways have the cluster's data; join them with an empty data directory",
+		return fault.Hintf("the other gateways have the cluster's data; join them with an empty data directory",
 			"%s holds the data of a gateway that has left its cluster", m.cfg.Data)
 	}
 	return nil
@@ -344,5 +345,5 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 		text += fmt.Sprintf(", according to %v", e.By)
 		hint += "; if those members are wrong, start this gateway once with --forget-eviction"
 	}
-	return api.Hintf(hint, "%s", text)
+	return fault.Hintf(hint, "%s", text)
 }

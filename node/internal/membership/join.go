@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -111,7 +112,7 @@ const LostStoreHint = "start with --key and --join to copy the data from another
 	"if there is none, restore a backup into an empty data directory, or start with an empty one"
 
 // ErrLostStore means that the gateway has been a member, that its store is empty, and that no flag names a cluster to join.
-var ErrLostStore = api.Hintf("put the store back, or "+LostStoreHint, "this gateway has been a member of a cluster, but its store is gone")
+var ErrLostStore = fault.Hintf("put the store back, or "+LostStoreHint, "this gateway has been a member of a cluster, but its store is gone")
 
 const portHint = "members listen on TCP port 7946 unless --join specifies another"
 
@@ -132,7 +133,7 @@ func (m *Manager) flagSecret() joinSecret { return joinSecret{m.cfg.Key, m.cfg.T
 // key, it returns neither a member nor an error at exactly one of them.
 func (m *Manager) membersOnLAN(ctx context.Context) ([]joinTarget, error) {
 	if _, off := m.cfg.LAN.(discovery.Empty); off && m.cfg.KeyInUse {
-		return nil, api.Hintf(joinHint, "multicast DNS is off, so the cluster with this key cannot be found")
+		return nil, fault.Hintf(joinHint, "multicast DNS is off, so the cluster with this key cannot be found")
 	}
 	var members []netip.AddrPort
 	cfg, err := m.discoveryConfig(*m.cfg.Key, 0)
@@ -141,10 +142,10 @@ func (m *Manager) membersOnLAN(ctx context.Context) ([]joinTarget, error) {
 		members, err = discovery.Find(ctx, cfg)
 	}
 	if err != nil {
-		return nil, api.Hintf(joinHint, "search the LAN: %w", err)
+		return nil, fault.Hintf(joinHint, "search the LAN: %w", err)
 	}
 	if len(members) == 0 && m.cfg.KeyInUse {
-		return nil, gradedError{api.Errorf(api.Unavailable, joinHint+", or let UDP port 5353 pass",
+		return nil, gradedError{fault.Errorf(fault.Unavailable, joinHint+", or let UDP port 5353 pass",
 			"no gateway with this key answers by multicast DNS"), temporary}
 	}
 	return targetsAt(members), nil
@@ -181,7 +182,7 @@ func (m *Manager) checkFlags(c Cluster) error {
 		return err
 	}
 	if t := m.cfg.Token; t != nil && string(t.Cluster) != string(c.ID[:]) {
-		return api.Hintf("omit --join; to move this gateway to another cluster, run `gatemesh gateway reset` first",
+		return fault.Hintf("omit --join; to move this gateway to another cluster, run `gatemesh gateway reset` first",
 			"this gateway is already in a cluster, and the join token is for a different one")
 	}
 	pool, err := m.store.Pool() // includes earlier prefixes: a unit file may still name the first pool
@@ -191,7 +192,7 @@ func (m *Manager) checkFlags(c Cluster) error {
 	p := m.cfg.Pool
 	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // p may be missing from the pool because an import replaced it
 	if p.IsValid() && !replaced && !slices.Contains(pool.Prefixes, p.Masked()) {
-		return api.Hintf("omit --pool; to change the cluster's pool, run `gatemesh cluster set pool PREFIX`",
+		return fault.Hintf("omit --pool; to change the cluster's pool, run `gatemesh cluster set pool PREFIX`",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
 	}
 	return nil
@@ -207,7 +208,7 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 		key = *m.cfg.Key
 	}
 	if err := m.cfg.CheckPool(pool); err != nil {
-		return Cluster{}, api.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
+		return Cluster{}, fault.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
 	}
 	m.cluster = newCluster(pool)
 	err := m.admit(ctx, cluster.Admission{Key: m.publicKey(), Name: m.name, Ephemeral: m.cfg.Ephemeral})
@@ -241,7 +242,7 @@ func (m *Manager) firstPool() netip.Prefix {
 // The data directory records a join until the join is finished. Otherwise a gateway that is stopped during a join would create
 // its own cluster from the data received so far.
 
-var errPartialJoin = api.Hintf("start with the same --join or --key to finish the join, or use another --data directory",
+var errPartialJoin = fault.Hintf("start with the same --join or --key to finish the join, or use another --data directory",
 	"the data directory holds part of a cluster from an interrupted join")
 
 // recordJoin records the current join in the data directory. clusterID names the cluster whose data the store holds or is about to
@@ -266,7 +267,7 @@ func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
 		if m.cfg.Join != "" && m.cfg.Key == nil && m.cfg.Token == nil && m.cfg.Login == nil {
-			return api.Hintf("add --key with the key that `gatemesh key show` prints at a member, or use a join token from `gatemesh token create`",
+			return fault.Hintf("add --key with the key that `gatemesh key show` prints at a member, or use a join token from `gatemesh token create`",
 				"--join HOST needs the key of the cluster")
 		}
 		return nil

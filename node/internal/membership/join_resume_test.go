@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -73,7 +73,7 @@ func TestUnfinishedJoin(t *testing.T) {
 		t.Fatalf("a finished join is resumed: %v, %v", m.cfg.Key, err)
 	}
 	m.cfg.Join = "192.0.2.1"
-	var hint *api.Error
+	var hint *fault.Error
 	if err := m.resumeJoin(); !errors.As(err, &hint) {
 		t.Fatalf("a join without a key: %v", err)
 	}

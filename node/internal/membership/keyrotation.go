@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -23,7 +24,7 @@ import (
 const keyCheckInterval = 10 * time.Second
 
 // errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
-var errNoKey = api.Errorf(api.Unavailable, "try again in a minute, or create a key with `gatemesh key rotate cluster`",
+var errNoKey = fault.Errorf(fault.Unavailable, "try again in a minute, or create a key with `gatemesh key rotate cluster`",
 	"no cluster key is valid")
 
 // clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
@@ -74,7 +75,7 @@ func (m *Manager) checkKeyFlag() error {
 			"hint", "to move this gateway to another cluster, run `gatemesh gateway reset` first")
 		return nil
 	}
-	return api.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",
+	return fault.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",
 		"this gateway is in a cluster with another key")
 }
 

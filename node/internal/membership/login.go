@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -50,11 +51,11 @@ func loginRefusal(err error, code string) *mesh.RefusedError {
 	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
 		return refused
 	}
-	known, ok := errors.AsType[*api.Error](err)
+	known, ok := errors.AsType[*fault.Error](err)
 	switch {
 	case !ok:
 		return &mesh.RefusedError{Reason: "the login could not be checked", Hint: "try again in a minute; the log of that gateway says why"}
-	case known.Code == api.NeedsCode && code == "":
+	case known.Code == fault.NeedsCode && code == "":
 		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`"}
 	}
 	return &mesh.RefusedError{Reason: known.Message, Hint: known.Hint}
@@ -88,7 +89,7 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 		return err
 	}
 	token, err := m.login(ctx, m.cfg.Identity, member, c)
-	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode && m.cfg.Login.Code != nil {
+	if refused, ok := errors.AsType[*fault.Error](err); ok && refused.Code == fault.NeedsCode && m.cfg.Login.Code != nil {
 		if c.Code, err = m.cfg.Login.Code(); err != nil {
 			return err
 		}

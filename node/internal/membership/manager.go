@@ -178,7 +178,7 @@ func New(cfg Config) *Manager {
 func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
 
 // Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block for as
-// long as no member answers. An *api.Error has a hint for the user.
+// long as no member answers. A *fault.Error has a hint for the user.
 func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	m.chooseName()
 	var err error

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -31,12 +32,12 @@ type gradedError struct {
 
 func (e gradedError) Unwrap() error { return e.error }
 
-// severityOf returns the severity of a gradedError. Of other errors, an *api.Error is final.
+// severityOf returns the severity of a gradedError. Of other errors, a *fault.Error is final.
 func severityOf(err error) severity {
 	if graded, ok := errors.AsType[gradedError](err); ok {
 		return graded.severity
 	}
-	if _, ok := errors.AsType[*api.Error](err); ok {
+	if _, ok := errors.AsType[*fault.Error](err); ok {
 		return final
 	}
 	return temporary
@@ -59,7 +60,7 @@ func (r round) failure(token *JoinToken) error {
 		for _, a := range slices.Compact(targetAddrs(r.targets)) {
 			at = append(at, a.String())
 		}
-		return gradedError{api.Errorf(api.Invalid,
+		return gradedError{fault.Errorf(fault.Invalid,
 			"create another join token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
 			"the gateway at %v is not the one that issued the join token", api.NameFew(at)), mismatch}
 	}
@@ -78,13 +79,13 @@ func (r round) failure(token *JoinToken) error {
 var errNoMember = errors.New("no member of the cluster was found")
 
 // explainRefusal adds a hint and a severity to the error of a request to the member at the given address. A wrong secret gets the code
-// api.Invalid, because api.Unauthenticated would suggest a failed login at this gateway.
+// fault.Invalid, because fault.Unauthenticated would suggest a failed login at this gateway.
 func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
 	case errors.As(err, &refused):
-		e := api.Errorf(api.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"), "the gateway at %s refuses: %s", at, refused.Reason)
+		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"), "the gateway at %s refuses: %s", at, refused.Reason)
 		switch {
 		case refused.Final:
 			return gradedError{e, final}
@@ -92,16 +93,16 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 			e.Hint = "update the older of the two gateways"
 			return gradedError{e, mismatch}
 		case refused.Reason == needsCode:
-			e.Code = api.NeedsCode
+			e.Code = fault.NeedsCode
 		}
 		return gradedError{e, temporary}
 	case errors.Is(err, mesh.ErrWrongKey) && token != nil:
-		return gradedError{api.Errorf(api.Invalid, newTokenHint, "the join token is for another cluster, not the one at %s", at), mismatch}
+		return gradedError{fault.Errorf(fault.Invalid, newTokenHint, "the join token is for another cluster, not the one at %s", at), mismatch}
 	case errors.Is(err, mesh.ErrWrongKey):
-		return gradedError{api.Errorf(api.Invalid, "use the key that `gatemesh key show` prints at a member of that cluster",
+		return gradedError{fault.Errorf(fault.Invalid, "use the key that `gatemesh key show` prints at a member of that cluster",
 			"the cluster at %s has another key", at), mismatch}
 	case errors.As(err, &other):
-		return gradedError{api.Errorf(api.Invalid, "somebody may be intercepting the connection; the password was not sent", "%v", other), mismatch}
+		return gradedError{fault.Errorf(fault.Invalid, "somebody may be intercepting the connection; the password was not sent", "%v", other), mismatch}
 	case errors.Is(err, errPartialJoin):
 		return gradedError{err, mismatch}
 	}

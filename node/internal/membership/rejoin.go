@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
@@ -86,8 +87,8 @@ func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 		return api.Joining{}, err
 	}
 	out, err := m.rejoin(ctx, j)
-	if known, ok := errors.AsType[*api.Error](err); err != nil && (!ok || known.Code == "") {
-		err = api.Errorf(api.Unavailable, addressHint, "%v", err)
+	if known, ok := errors.AsType[*fault.Error](err); err != nil && (!ok || known.Code == "") {
+		err = fault.Errorf(fault.Unavailable, addressHint, "%v", err)
 	}
 	return out, err
 }
@@ -108,7 +109,7 @@ func (m *Manager) rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 			return api.Joining{Fingerprint: member.id.String()}, nil
 		}
 		if member.id, err = gateway.ParseID(j.Fingerprint); err != nil {
-			return api.Joining{}, api.Errorf(api.Invalid, "it is 32 hex digits", "that is not a fingerprint")
+			return api.Joining{}, fault.Errorf(fault.Invalid, "it is 32 hex digits", "that is not a fingerprint")
 		}
 		if next.secret.token, err = m.login(ctx, next.identity, member, api.Credentials{Name: j.User, Password: j.Password, Code: j.Code}); err != nil {
 			return api.Joining{}, err
@@ -131,12 +132,12 @@ func checkJoin(j api.Join) error {
 	byLogin := j.Address != "" && j.Token == "" && j.Key == ""
 	switch {
 	case !byToken && !byKey && !byLogin:
-		return api.Errorf(api.Invalid, "give one of these: a join token, the cluster key, or an address with a user and a password",
+		return fault.Errorf(fault.Invalid, "give one of these: a join token, the cluster key, or an address with a user and a password",
 			"the request must specify exactly one join method")
 	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a DNS lookup would leak the secret
-		return api.Errorf(api.Invalid, addressHint, "the address is not HOST or HOST:PORT")
+		return fault.Errorf(fault.Invalid, addressHint, "the address is not HOST or HOST:PORT")
 	case j.Fingerprint != "" && (j.User == "" || j.Password == "" || len(j.User) > 64 || len(j.Password) > 256 || len(j.Code) > 16):
-		return api.Errorf(api.Invalid, "give the credentials of an administrator of the other cluster", "user, password or code is missing or too long")
+		return fault.Errorf(fault.Invalid, "give the credentials of an administrator of the other cluster", "user, password or code is missing or too long")
 	}
 	return nil
 }
@@ -150,9 +151,9 @@ func (m *Manager) checkNothingToLose(ctx context.Context) error {
 	case err != nil:
 		return err
 	case devices > 0:
-		return api.Errorf(api.Invalid, hint, "this gateway has devices already")
+		return fault.Errorf(fault.Invalid, hint, "this gateway has devices already")
 	case len(members) > 1:
-		return api.Errorf(api.Invalid, hint, "this gateway's cluster has other gateways already")
+		return fault.Errorf(fault.Invalid, hint, "this gateway's cluster has other gateways already")
 	}
 	return nil
 }
@@ -163,14 +164,14 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 	case j.Token != "":
 		token, err := ParseJoinToken(j.Token)
 		if err != nil {
-			return joinSecret{}, api.Errorf(api.Invalid, "copy the whole join token that `gatemesh token create` prints: gmt1-…",
+			return joinSecret{}, fault.Errorf(fault.Invalid, "copy the whole join token that `gatemesh token create` prints: gmt1-…",
 				"that is not a join token, or mistyped")
 		}
 		return joinSecret{token: &token}, nil
 	case j.Key != "":
 		key, err := ParseClusterKey(j.Key)
 		if err != nil {
-			return joinSecret{}, api.Errorf(api.Invalid, "copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
+			return joinSecret{}, fault.Errorf(fault.Invalid, "copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
 				"that is not a cluster key, or mistyped")
 		}
 		return joinSecret{key: &key}, nil
@@ -181,14 +182,14 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 // findMember returns a gateway of another cluster that answers: one that the token names, one at address, or one on the LAN.
 func (m *Manager) findMember(ctx context.Context, s joinSecret, address string) (joinTarget, error) {
 	if s.token != nil && string(s.token.Cluster) == string(m.cluster.ID[:]) {
-		return joinTarget{}, api.Errorf(api.Invalid, "create a join token in the other cluster", "the join token is for this gateway's own cluster")
+		return joinTarget{}, fault.Errorf(fault.Invalid, "create a join token in the other cluster", "the join token is for this gateway's own cluster")
 	}
 	if s.key != nil && address == "" {
 		return m.otherClusterOnLAN(ctx, *s.key)
 	}
 	member, err := m.firstToAnswer(ctx, s.token, address)
 	if err == nil && member.id == m.self {
-		err = api.Errorf(api.Invalid, "give the address of a gateway in the other cluster", "that is the address of this gateway")
+		err = fault.Errorf(fault.Invalid, "give the address of a gateway in the other cluster", "that is the address of this gateway")
 	}
 	return member, err
 }
@@ -212,7 +213,7 @@ func (m *Manager) otherClusterOnLAN(ctx context.Context, key ClusterKey) (joinTa
 	if found, _ := m.identify(ctx, targets); found.addr.IsValid() {
 		return found, nil
 	}
-	return joinTarget{}, api.Errorf(api.Unavailable, "check the key, or "+addressHint, "no other cluster with that key answers on this LAN")
+	return joinTarget{}, fault.Errorf(fault.Unavailable, "check the key, or "+addressHint, "no other cluster with that key answers on this LAN")
 }
 
 // rejoinAtStart moves this gateway to the cluster that --join or --key names, provided that the gateway is alone in its current
@@ -230,7 +231,7 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 		return nil
 	}
 	keyErr := m.checkKeyFlag()
-	if _, otherKey := errors.AsType[*api.Error](keyErr); keyErr != nil && !otherKey {
+	if _, otherKey := errors.AsType[*fault.Error](keyErr); keyErr != nil && !otherKey {
 		return keyErr
 	}
 	foreign := token != nil || keyErr != nil

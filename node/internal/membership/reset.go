@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 
 	"gatemesh/cluster"
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -79,7 +79,7 @@ var errLeaving = &cluster.ReadOnlyReason{
 //
 // If check is not nil, it is called after the store has become read-only. If check returns an error, nothing is scheduled.
 func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved string, err error) {
-	busy := api.Errorf(api.Unavailable, "wait until it has left", "the gateway is leaving its cluster already")
+	busy := fault.Errorf(fault.Unavailable, "wait until it has left", "the gateway is leaving its cluster already")
 	if !m.resetMu.TryLock() {
 		return "", busy
 	}

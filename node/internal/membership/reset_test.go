@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -31,9 +31,9 @@ func TestResetsExcludeEachOther(t *testing.T) {
 	if m.store.Refusal() == nil {
 		t.Error("changes are still accepted")
 	}
-	var busy *api.Error
+	var busy *fault.Error
 	if _, err := m.scheduleReset(datadir.Reset{Seed: "second"}, nil); !errors.As(err, &busy) ||
-		busy.Code != api.Unavailable {
+		busy.Code != fault.Unavailable {
 		t.Errorf("a second reset: %v", err)
 	}
 	d, err := datadir.Open(dir)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -27,7 +28,7 @@ const readmitPause = 5 * time.Second
 // gateway is not a member. A complete restore makes the gateway a member, so any recorded restore must be incomplete.
 func (m *Manager) checkRestoreComplete() error {
 	if m.cfg.Dir.State().Restored != "" {
-		return api.Hintf("empty the directory, and restore the backup again",
+		return fault.Hintf("empty the directory, and restore the backup again",
 			"a restore into %s was interrupted", m.cfg.Data)
 	}
 	return nil
@@ -69,7 +70,7 @@ func (m *Manager) CheckNotRestored(except gateway.ID) error {
 	if m.cfg.Dir.State().Restored == "" || !slices.ContainsFunc(m.unlinkedMembers(), func(n gateway.ID) bool { return n != except }) {
 		return nil
 	}
-	return api.Errorf(api.Unavailable, "run this at another member; if all others are gone, first run `gatemesh gateway remove` for each",
+	return fault.Errorf(fault.Unavailable, "run this at another member; if all others are gone, first run `gatemesh gateway remove` for each",
 		"this gateway was restored from a backup and has reached no member yet, so its old data would replace theirs")
 }
 
@@ -165,7 +166,7 @@ func findOther(store *cluster.Store, self gateway.ID, ref string) (cluster.Gatew
 		for _, other := range all {
 			names = append(names, api.OneLine(other.Name))
 		}
-		return g, api.Errorf(api.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
+		return g, fault.Errorf(fault.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
 	}
 	return g, err
 }
@@ -282,10 +283,10 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	case !ok:
 		return errPartialJoin
 	case !s.Member.IsZero() && old.Node != s.Member:
-		return api.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
+		return fault.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
 	}
 	if err := m.store.CheckEntered(); err != nil {
-		return api.Hintf("start with an empty data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
+		return fault.Hintf("start with an empty data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
 			"the store cannot be used with a new key: %w", err)
 	}
 	ctx = cluster.WithActor(ctx, replaceActor)

@@ -18,6 +18,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -263,7 +264,7 @@ type IssuedToken struct {
 }
 
 // IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero fields in
-// the request get defaults, and invalid fields cause an *api.Error. The token works only while Config.CheckParent
+// the request get defaults, and invalid fields cause a *fault.Error. The token works only while Config.CheckParent
 // accepts its parent.
 func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, parent cluster.Parent, only *gateway.ID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
@@ -299,19 +300,19 @@ func checkNewToken(t *api.NewToken) error {
 	t.Uses = cmp.Or(t.Uses, 1)
 	switch ttl := time.Duration(t.TTL) * time.Second; {
 	case t.TTL < int(minTokenTTL.Seconds()) || t.TTL > int(maxTokenTTL.Seconds()):
-		return api.Errorf(api.Invalid, "use --ttl from 1m to 720h", "a join token cannot be valid for %v", ttl)
+		return fault.Errorf(fault.Invalid, "use --ttl from 1m to 720h", "a join token cannot be valid for %v", ttl)
 	case t.Uses < 1 || t.Uses > cluster.MaxUses:
-		return api.Errorf(api.Invalid, fmt.Sprintf("use --uses 1 to %d", cluster.MaxUses),
+		return fault.Errorf(fault.Invalid, fmt.Sprintf("use --uses 1 to %d", cluster.MaxUses),
 			"a join token cannot have %d uses", t.Uses)
 	case len(t.Label) > 255:
-		return api.Errorf(api.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
+		return fault.Errorf(fault.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
 	case len(t.Address) > maxTokenMembers/2:
-		return api.Errorf(api.Invalid, "give fewer addresses", "%d addresses are too many for a join token", len(t.Address))
+		return fault.Errorf(fault.Invalid, "give fewer addresses", "%d addresses are too many for a join token", len(t.Address))
 	}
 	if t.Host != "" {
 		p, err := cluster.ParseHost(t.Host)
 		if err != nil {
-			return api.Errorf(api.Invalid, "give --host a prefix such as 192.0.2.0/24, or one address",
+			return fault.Errorf(fault.Invalid, "give --host a prefix such as 192.0.2.0/24, or one address",
 				"%q is not an address prefix", t.Host)
 		}
 		t.Host = p.String()
@@ -325,7 +326,7 @@ func checkNewToken(t *api.NewToken) error {
 		_, notIP := netip.ParseAddr(host)
 		bad := host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) || len(a) > maxMemberAddr-8
 		if err != nil || bad || port == 0 {
-			return api.Errorf(api.Invalid, "give --address HOST or HOST:PORT", "%q is not an address of this gateway", a)
+			return fault.Errorf(fault.Invalid, "give --address HOST or HOST:PORT", "%q is not an address of this gateway", a)
 		}
 		t.Address[i] = net.JoinHostPort(host, text)
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -27,7 +28,7 @@ func (e *Ends) Parse(which, text string) (cluster.Selector, error) {
 	end, err := cluster.ParseSelector(text)
 	if err != nil {
 		const hint = "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
-		return end, api.Errorf(api.Invalid, hint, "%s %.80q: %v", which, text, err)
+		return end, fault.Errorf(fault.Invalid, hint, "%s %.80q: %v", which, text, err)
 	}
 	if end.Kind == cluster.SelectUser || end.Kind == cluster.SelectGroup {
 		return e.bindPeople(end)
@@ -53,7 +54,7 @@ func (e *Ends) ofRule(fromText, toText string) (from, to cluster.Selector, err e
 		return from, to, err
 	}
 	if len(from.Ports) > 0 {
-		return from, to, api.Errorf(api.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination can have ports", fromText)
+		return from, to, fault.Errorf(fault.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination can have ports", fromText)
 	}
 	to, err = e.Parse("to", toText)
 	return from, to, err
@@ -68,7 +69,7 @@ func (e *Ends) OfFlow(fromText, toText string) (from, to cluster.Selector, err e
 		return from, to, err
 	}
 	if err := CheckFlow(from, to); err != nil {
-		return from, to, api.Errorf(api.Invalid, "write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
+		return from, to, fault.Errorf(fault.Invalid, "write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
 			"from %s to %s: %v", fromText, toText, err)
 	}
 	return from, to, nil
@@ -80,12 +81,12 @@ func (e *Ends) CheckExists(end cluster.Selector, orForce string) error {
 	case e.Compiled.Exists(end):
 	case end.Kind == cluster.SelectTag:
 		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
-		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint), "no device has the tag %q", end.Name)
+		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint), "no device has the tag %q", end.Name)
 	case end.Kind == cluster.SelectGroup:
 		return e.checkGroup(end, orForce)
 	case end.Kind == cluster.SelectNetwork:
 		names := slices.Sorted(maps.Keys(e.Compiled.Networks))
-		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
+		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
@@ -38,14 +39,14 @@ func FindPerson(people cluster.People, name string) (cluster.Person, error) {
 		names = append(names, people.Selector(p).String())
 	}
 	if len(found) > 1 {
-		return cluster.Person{}, api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
+		return cluster.Person{}, fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
 	}
 	for _, p := range people {
 		names = append(names, p.Name)
 	}
 	slices.Sort(names)
 	hint := api.DidYouMean(name, names, "add the user first; a person in a directory must log in once")
-	return cluster.Person{}, api.Errorf(api.NotFound, hint, "no person is called %.70q", name)
+	return cluster.Person{}, fault.Errorf(fault.NotFound, hint, "no person is called %.70q", name)
 }
 
 // FindGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to. An unknown name without a source is
@@ -68,7 +69,7 @@ func FindGroup(groups []api.Group, text string) (id string, err error) {
 	case len(found) == 1:
 		return found[0].ID, nil
 	case len(found) > 1:
-		return "", api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
+		return "", fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
 	case source == cluster.SourceOIDC:
 		return text, nil
 	}
@@ -85,7 +86,7 @@ func UnknownGroup(groups []api.Group, text, orForce string) error {
 		names[i] = g.Name
 	}
 	hint := "add a user to the group; for a directory's group, have a member log in, or write group:ldap/DN or group:oidc/NAME" + orForce
-	return api.Errorf(api.NotFound, api.DidYouMean(text, names, hint), "no known person is in the group %.200q", text)
+	return fault.Errorf(fault.NotFound, api.DidYouMean(text, names, hint), "no known person is in the group %.200q", text)
 }
 
 // bindPeople resolves a user selector to one person and a group selector to one source, so that no namesake gets their access.

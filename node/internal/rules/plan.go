@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -43,7 +44,7 @@ func (p *Plan) AddChange(want api.RuleChange) error {
 func (p *Plan) SetDefaults(d api.RuleDefaults) error {
 	for _, v := range []string{d.Devices, d.Networks} {
 		if v != "" && v != api.Allow && v != api.Deny {
-			return api.Errorf(api.Invalid, "use allow or deny", "a default cannot be %.20q", v)
+			return fault.Errorf(fault.Invalid, "use allow or deny", "a default cannot be %.20q", v)
 		}
 	}
 	p.Change.Defaults = cluster.Defaults{Devices: cluster.Verdict(d.Devices), Networks: cluster.Verdict(d.Networks)}
@@ -71,7 +72,7 @@ func (p *Plan) Add(rules []api.NewRule) error {
 		}
 		r, err := cluster.NewRule(from, to, w.Note, cluster.Verdict(w.Expect))
 		if err != nil {
-			return api.Errorf(api.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
+			return fault.Errorf(fault.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
 		}
 		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
 			return errDisabledExpectation
@@ -99,11 +100,11 @@ func (p *Plan) findIDs(refs []string) (all []string, err error) {
 		other := func(id string) bool { return len(ref) < MinID || !strings.HasPrefix(id, ref) }
 		switch found := slices.DeleteFunc(slices.Clone(ids), other); len(found) {
 		case 0:
-			return nil, api.Errorf(api.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
+			return nil, fault.Errorf(fault.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
 		case 1:
 			all = append(all, found[0])
 		default:
-			return nil, api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
+			return nil, fault.Errorf(fault.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
 		}
 	}
 	return all, nil
@@ -121,7 +122,7 @@ func (p *Plan) Remove(refs []string) error {
 	return err
 }
 
-var errDisabledExpectation = api.Errorf(api.Invalid, "remove it instead", "an expectation cannot be disabled")
+var errDisabledExpectation = fault.Errorf(fault.Invalid, "remove it instead", "an expectation cannot be disabled")
 
 // SetDisabled plans to disable or enable existing rules.
 func (p *Plan) SetDisabled(refs []string, disabled bool) error {
@@ -130,11 +131,11 @@ func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 		i := slices.IndexFunc(p.Compiled.Rules, func(r cluster.Rule) bool { return r.ID == id })
 		switch {
 		case slices.Contains(p.Compiled.Unreadable, id):
-			return api.Errorf(api.Invalid, "update this gateway", "this version cannot read rule %.8s", id)
+			return fault.Errorf(fault.Invalid, "update this gateway", "this version cannot read rule %.8s", id)
 		case i < 0:
 			return errDisabledExpectation
 		case p.puts(id) || slices.Contains(p.Change.Remove, id):
-			return api.Errorf(api.Invalid, "", "the request changes rule %.8s twice", id)
+			return fault.Errorf(fault.Invalid, "", "the request changes rule %.8s twice", id)
 		}
 		r := p.Compiled.Rules[i]
 		r.Disabled = disabled
@@ -148,9 +149,9 @@ func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 func (p *Plan) CheckLimits() error {
 	switch was, is := p.Compiled.Rulebook, p.Compiled.With(p.Change); {
 	case len(is.Rules) > max(cluster.MaxRules, len(was.Rules)):
-		return api.Errorf(api.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", cluster.MaxRules)
+		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", cluster.MaxRules)
 	case len(is.Expectations) > max(cluster.MaxExpectations, len(was.Expectations)):
-		return api.Errorf(api.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
+		return fault.Errorf(fault.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
 	}
 	return nil
 }
@@ -174,9 +175,9 @@ func CheckBreaches(before, after *Compiled) error {
 	}
 	e := broken[0].Expectation
 	if !slices.ContainsFunc(before.Expectations, func(old cluster.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
-		return api.Errorf(api.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
+		return fault.Errorf(fault.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
 	}
-	return api.Errorf(api.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
+	return fault.Errorf(fault.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
 		"%s", BreachText(after, "would break", broken))
 }
 
@@ -208,7 +209,7 @@ func CheckUnnamed(c *Compiled, rules []cluster.Rule, networks ...string) error {
 			}
 		}
 		if len(naming) > 0 {
-			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, api.NameFew(naming))
+			return fault.Errorf(fault.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, api.NameFew(naming))
 		}
 	}
 	return nil

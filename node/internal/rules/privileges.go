@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -69,7 +70,7 @@ func (p *Privileges) MayWrite(was, is cluster.Device) error {
 		return err
 	}
 	if was.Blocked && !is.Blocked {
-		return api.Errorf(api.Forbidden, "it needs the role admin",
+		return fault.Errorf(fault.Forbidden, "it needs the role admin",
 			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted", p.Role, was.Name)
 	}
 	is.Name = was.Name // for the messages
@@ -103,7 +104,7 @@ func (p *Privileges) MayHaveMade(action string, d cluster.Device) error {
 	case reason == "":
 		return nil
 	}
-	return api.Errorf(api.Forbidden, hint, "the role %s may not %s %s: %s", p.Role, action, d.Name, reason)
+	return fault.Errorf(fault.Forbidden, hint, "the role %s may not %s %s: %s", p.Role, action, d.Name, reason)
 }
 
 // mayAssign reports whether the role may assign a tag.
@@ -140,11 +141,11 @@ func (p *Privileges) mayKeepLogin(was, is cluster.Device) error {
 	const hint = "it needs the role admin"
 	for _, r := range p.Compiled.LoginPolicy.Requirements {
 		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && was.Tags.Has(tag) && !is.Tags.Has(tag) {
-			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.Role, tag)
+			return fault.Errorf(fault.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.Role, tag)
 		}
 	}
 	if _, required := p.Compiled.Login(was.Key); required && is.OwnerID != was.OwnerID {
-		return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
+		return fault.Errorf(fault.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
 	}
 	return nil
 }
@@ -174,7 +175,7 @@ func (t NameTrust) Check(d cluster.Device) error {
 	if d.NamedBy == cluster.NamedByDevice {
 		by = "the device itself"
 	}
-	return api.Errorf(api.Invalid, fmt.Sprintf("check that it is the device that you mean, and confirm the name: `gatemesh device rename %s %[1]s`", d.Name),
+	return fault.Errorf(fault.Invalid, fmt.Sprintf("check that it is the device that you mean, and confirm the name: `gatemesh device rename %s %[1]s`", d.Name),
 		"the name %s was chosen by %s, not by an administrator", d.Name, by)
 }
 

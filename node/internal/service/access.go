@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/filter"
@@ -41,7 +42,7 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 	}
 	all, err := c.Access(ctx, subject, q.To != "", devices)
 	if errors.Is(err, rules.ErrTooMuchAccess) {
-		return nil, api.Errorf(api.Invalid, "ask about one address", "%v", err)
+		return nil, fault.Errorf(fault.Invalid, "ask about one address", "%v", err)
 	}
 	return describeAccess(c, all, inactive), err
 }
@@ -49,7 +50,7 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 // accessSubject parses the source or destination that a query asks about.
 func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (cluster.Selector, error) {
 	if (q.From == "") == (q.To == "") {
-		return cluster.Selector{}, api.Errorf(api.Invalid, "", "give either a source or a destination")
+		return cluster.Selector{}, fault.Errorf(fault.Invalid, "", "give either a source or a destination")
 	}
 	which, text, ends := "from", q.From, s.ruleEnds(c)
 	if q.To != "" {
@@ -60,7 +61,7 @@ func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (cluster.S
 		return subject, err
 	}
 	if err := rules.CheckSubject(subject); err != nil {
-		return subject, api.Errorf(api.Invalid, "", "%s %.80q: %v", which, text, err)
+		return subject, fault.Errorf(fault.Invalid, "", "%s %.80q: %v", which, text, err)
 	}
 	return subject, ends.CheckExists(subject, "")
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -62,7 +63,7 @@ func (s *Service) AuditSize() int64 { return s.auditSize.Load() }
 // ListAudit implements [api.ListAudit].
 func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRecord, error) {
 	if q.Level != "" && q.Level != "all" && q.Level != "security" {
-		return nil, api.Errorf(api.Invalid, "use all or security", "there is no level %q", q.Level)
+		return nil, fault.Errorf(fault.Invalid, "use all or security", "there is no level %q", q.Level)
 	}
 	names := s.store.GatewayNames()
 	found, err := s.store.SearchAudit(cluster.AuditQuery{

@@ -12,6 +12,7 @@ import (
 	"filippo.io/age"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/memory"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
@@ -58,7 +59,7 @@ func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, erro
 // checkOwnBackup returns the API error for the result of reading a backup, which must belong to the given cluster.
 func checkOwnBackup(b cluster.Backup, own membership.Cluster, err error) error {
 	if err == nil && b.Cluster != own.ID {
-		err = api.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
+		err = fault.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
 			"the backup is from cluster %s, but this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
 	return backupError(err)
@@ -96,9 +97,9 @@ func (w spaceCheckedWriter) Write(b []byte) (int, error) {
 
 // backupError converts an error about an unusable backup to an API error.
 func backupError(err error) error {
-	var hint *api.Error
+	var hint *fault.Error
 	if err = ExplainBackup(err); errors.As(err, &hint) {
-		return &api.Error{Code: api.Invalid, Message: err.Error(), Hint: hint.Hint}
+		return &fault.Error{Code: fault.Invalid, Message: err.Error(), Hint: hint.Hint}
 	}
 	return err
 }
@@ -108,16 +109,16 @@ func ExplainBackup(err error) error {
 	var bad *cluster.BackupError
 	switch {
 	case errors.Is(err, cluster.ErrOtherEpoch):
-		return api.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
+		return fault.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
 			"the backup is of another epoch: a gateway was evicted, or all keys were replaced, in between")
 	case errors.Is(err, cluster.ErrOldBackup):
-		return api.Hintf("nothing was restored; use the build that made it, or make a new backup with this version", "%w", err)
+		return fault.Hintf("nothing was restored; use the build that made it, or make a new backup with this version", "%w", err)
 	case !errors.As(err, &bad):
 		return err
 	case bad.Newer:
-		return api.Hintf("use the gatemesh version that created the backup, or a newer one", "%w", err)
+		return fault.Hintf("use the gatemesh version that created the backup, or a newer one", "%w", err)
 	}
-	return api.Hintf("use another copy of this backup, or an older one; nothing was restored", "%w", err)
+	return fault.Hintf("use another copy of this backup, or an older one; nothing was restored", "%w", err)
 }
 
 // CheckBackup reads a whole backup and returns a summary of its contents.
@@ -131,7 +132,7 @@ func Summary(b cluster.Backup) api.Restored {
 	return api.Restored{Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells, Devices: b.Devices}
 }
 
-var errNoPassphrase = api.Errorf(api.Invalid, "a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
+var errNoPassphrase = fault.Errorf(fault.Invalid, "a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
 
 // EncryptedBackup implements [api.EncryptedBackup].
 func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
@@ -182,13 +183,13 @@ func decryptError(err error) error {
 	var shortage *memory.ShortageError
 	switch {
 	case errors.As(err, &shortage):
-		return api.Errorf(api.Unavailable, shortage.Hint(), "the file %v", err)
+		return fault.Errorf(fault.Unavailable, shortage.Hint(), "the file %v", err)
 	case errors.Is(err, agefile.ErrForRecipients):
-		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`", "the file %v", err)
+		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):
-		return api.Errorf(api.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
+		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrMalformed): // age's error quotes the file, which may hold a secret
-		return api.Errorf(api.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is not a backup, or it is damaged")
+		return fault.Errorf(fault.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is not a backup, or it is damaged")
 	}
 	return backupError(err)
 }

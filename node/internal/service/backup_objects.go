@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -133,14 +134,14 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 		kind, _, _ := strings.Cut(entry, ":")
 		_, malformed := path.Match(entry, "")
 		if malformed != nil || len(entry) > maxPattern || !slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
-			return m, api.Errorf(api.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *", "%.70q selects no kind of object", entry)
+			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *", "%.70q selects no kind of object", entry)
 		}
 		if c.used[entry] = false; api.IsPattern(entry) {
 			c.patterns = append(c.patterns, entry)
 		}
 	}
 	if len(c.patterns) > api.MaxPatterns {
-		return m, api.Errorf(api.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
+		return m, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
 	}
 	m.Devices = slices.DeleteFunc(m.Devices, func(d cluster.RemovedDevice) bool {
 		return !c.has(api.ObjectDevice, cluster.KeyString(d.Key), d.Name, d.Tags)
@@ -148,7 +149,7 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 	m.Networks = slices.DeleteFunc(m.Networks, func(n cluster.Network) bool { return !c.has(api.ObjectNetwork, n.Name, n.Name, "") })
 	m.Rules = slices.DeleteFunc(m.Rules, func(r cluster.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "") })
 	if i := slices.IndexFunc(entries, func(entry string) bool { return !c.used[entry] }); i >= 0 {
-		return m, api.Errorf(api.NotFound, "nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
+		return m, fault.Errorf(fault.NotFound, "nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
 			"%.70q matches nothing that the backup has and the cluster lacks", entries[i])
 	}
 	return m, nil

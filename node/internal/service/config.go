@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -227,7 +228,7 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 	if len(names) == 0 || a.Remove || a.DryRun {
 		return nil
 	}
-	return api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+	return fault.Errorf(fault.Invalid, "add --merge to keep them, or --remove to remove them",
 		"%d %s are not in the file: %s", len(names), what, api.NameFew(names))
 }
 
@@ -246,10 +247,10 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 			for _, x := range cluster.AdminSettings {
 				names = append(names, x.Name)
 			}
-			return nil, nil, api.Errorf(api.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
+			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
 		}
 		if err := setting.Check(want[name]); err != nil {
-			return nil, nil, api.Errorf(api.Invalid, "", "setting %q %v", name, err)
+			return nil, nil, fault.Errorf(fault.Invalid, "", "setting %q %v", name, err)
 		}
 		is := s.store.AdminSetting(name)
 		if is != cluster.NormalSetting(name, want[name]) {
@@ -305,7 +306,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 		if err != nil {
 			return nil, err
 		}
-		if err := api.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key)); err != nil {
+		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key)); err != nil {
 			return nil, err
 		}
 		d.Created = now // a rule identifies a new device by its key and creation time
@@ -329,13 +330,13 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact}
 	d.Networks = convertNetworks[cluster.BranchNetwork](w.Networks)
 	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(cluster.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
-		return d, api.Errorf(api.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
+		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
 	}
 	if w.Key == "" {
-		return d, api.Errorf(api.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
+		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
 	}
 	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
-		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
+		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: its key is not a WireGuard public key", w.Name)
 	}
 	if d.Details, err = cluster.NormalDetails(w.Texts()); err != nil {
@@ -344,7 +345,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	for _, s := range w.Addresses {
 		a, err := netip.ParseAddr(s)
 		if err != nil {
-			return d, api.Errorf(api.Invalid, "", "device %q: %q is not an address", w.Name, s)
+			return d, fault.Errorf(fault.Invalid, "", "device %q: %q is not an address", w.Name, s)
 		}
 		d.Addresses = append(d.Addresses, a)
 	}
@@ -356,7 +357,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 		return d, nil
 	}
 	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
-		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
+		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
 	}
 	return d, nil
 }
@@ -396,9 +397,9 @@ func configError(err error) error {
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &exists) && exists.Field != "user":
-		return api.Errorf(api.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
+		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
 	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // added, changed or removed since the plan
-		return api.Errorf(api.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
+		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return deviceError("", err)
 }
@@ -487,7 +488,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 		if len(answer) == 0 {
 			return nil
 		}
-		return api.Errorf(api.Invalid, "choose another prefix", "gateway %s refuses: %.400q", gateway, answer)
+		return fault.Errorf(fault.Invalid, "choose another prefix", "gateway %s refuses: %.400q", gateway, answer)
 	}
 	ctx, cancel := context.WithTimeout(ctx, poolWait)
 	defer cancel()

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent/control"
 )
@@ -62,7 +63,7 @@ func applyRefused(ctx context.Context, t *testing.T, s *testService, a api.Confi
 	synctest.Wait()
 	before := s.store.Digest()
 	_, err := s.ApplyConfig(ctx, a)
-	e, ok := errors.AsType[*api.Error](err)
+	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, s.store.Digest()) {
 		t.Errorf("got %v, want %q and an unchanged store", err, says)
 	}

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -38,7 +39,7 @@ func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
 	}
 	person, err := rules.FindPerson(all, *w.Owner)
 	w.Owner = new(person.ID + " " + person.Name)
-	return api.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
+	return fault.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
 }
 
 // ownedPlan holds the effects of disabled, enabled and removed owners on a document's devices.
@@ -141,7 +142,7 @@ func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
 				is.Key != d.Key || (is.PresharedKey != nil && *is.PresharedKey != d.PresharedKey)
 		}
 		if disconnects {
-			return api.Errorf(api.Invalid, "apply the file from elsewhere, or add --force",
+			return fault.Errorf(fault.Invalid, "apply the file from elsewhere, or add --force",
 				"this change would lock you out: it disconnects %s, through which you reach this gateway", d.Name)
 		}
 	}

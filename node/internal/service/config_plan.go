@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -45,7 +46,7 @@ func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust rules
 		}
 		same := byName[w.Name]
 		if len(same) != 1 {
-			return nil, api.Errorf(api.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
+			return nil, fault.Errorf(fault.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
 				"device %q has no key in the file, and %d devices have that name", w.Name, len(same))
 		}
 		if err := trust.Check(same[0]); err != nil {
@@ -69,7 +70,7 @@ func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	}
 	for _, e := range edits {
 		if names[e.New.Name] {
-			return nil, api.Errorf(api.Exists, "rename one of them", "the name %q is already used by a device that is not in the file", e.New.Name)
+			return nil, fault.Errorf(fault.Exists, "rename one of them", "the name %q is already used by a device that is not in the file", e.New.Name)
 		}
 		for _, a := range e.New.Addresses {
 			if other, ok := addresses[a]; ok {
@@ -109,7 +110,7 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	for i, want := range a.Config.Networks {
 		same := func(n api.NewNetwork) bool { return n.Name == want.Name }
 		if slices.ContainsFunc(a.Config.Networks[:i], same) {
-			return plan, api.Errorf(api.Invalid, "names are unique", "network %.70q is in the file twice", want.Name)
+			return plan, fault.Errorf(fault.Invalid, "names are unique", "network %.70q is in the file twice", want.Name)
 		}
 		n, err := parseNetwork(want, gateways)
 		if err != nil {
@@ -135,7 +136,7 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 		}
 	}
 	if len(plan.Remove) > 0 && !a.Remove && !a.DryRun {
-		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+		return plan, fault.Errorf(fault.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d networks are not in the file: %s", len(plan.Remove), api.NameFew(plan.Remove))
 	}
 	plan.Force = true // checkTogether validates the resulting branches
@@ -148,7 +149,7 @@ func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.D
 	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
 	for _, n := range networks.Put {
 		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
-			return api.Errorf(api.Invalid, "ranges must not overlap: choose another range",
+			return fault.Errorf(fault.Invalid, "ranges must not overlap: choose another range",
 				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
 		}
 	}
@@ -205,7 +206,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 		return p, nil
 	}
 	if n := cluster.MaxRules + cluster.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
-		return nil, api.Errorf(api.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
+		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
 	}
 	p.Find, p.People = findAfter(edits, s.deviceCalled), people
 	if err := p.SetDefaults(want.Defaults); err != nil {
@@ -253,7 +254,7 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 		case ok:
 			return d, nil
 		case freed[name]:
-			return d, api.Errorf(api.Invalid, "change that rule, too", "a rule names device %q, which the file removes or renames", name)
+			return d, fault.Errorf(fault.Invalid, "change that rule, too", "a rule names device %q, which the file removes or renames", name)
 		}
 		return find(name)
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/agent/control"
@@ -29,12 +30,12 @@ func checkSections(c api.Config) error {
 
 func checkSection[T any](noun string, all []T, name func(T) string) error {
 	if len(all) > maxSection {
-		return api.Errorf(api.Invalid, "split it, and apply the parts with --merge", "the file has more than %d %ss", maxSection, noun)
+		return fault.Errorf(fault.Invalid, "split it, and apply the parts with --merge", "the file has more than %d %ss", maxSection, noun)
 	}
 	seen := map[string]bool{}
 	for _, x := range all {
 		if seen[name(x)] {
-			return api.Errorf(api.Invalid, "names are unique", "%s %.70q is in the file twice", noun, name(x))
+			return fault.Errorf(fault.Invalid, "names are unique", "%s %.70q is in the file twice", noun, name(x))
 		}
 		seen[name(x)] = true
 	}
@@ -134,7 +135,7 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 		if at := existing.Index(r.Devices); at >= 0 {
 			want[i].Devices = existing[at].Devices
 		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
-			return nil, api.About("setting "+cluster.SettingRequireLogin, err)
+			return nil, fault.About("setting "+cluster.SettingRequireLogin, err)
 		}
 	}
 	settings[cluster.SettingRequireLogin] = want.String()

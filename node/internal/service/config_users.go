@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
 )
@@ -33,7 +34,7 @@ func (s *Service) hashPasswords(ctx context.Context, a api.ConfigApply) (map[str
 	hashes := map[string]string{}
 	for _, w := range a.Config.Users {
 		if hashes[w.Name], err = passwordHash(ctx, w, have[w.Name], a.DryRun); err != nil {
-			return nil, api.About(fmt.Sprintf("user %.70q", w.Name), err)
+			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), err)
 		}
 	}
 	return hashes, nil
@@ -54,7 +55,7 @@ func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRu
 	password := cmp.Or(w.Password, w.InitialPassword)
 	switch {
 	case w.Password != "" && w.InitialPassword != "":
-		return "", api.Errorf(api.Invalid, "keep either password or initial-password", "two passwords are given")
+		return "", fault.Errorf(fault.Invalid, "keep either password or initial-password", "two passwords are given")
 	case password == "", w.InitialPassword != "" && old.ID != "":
 		return "", nil
 	}
@@ -95,7 +96,7 @@ func (s *Service) planUsers(a api.ConfigApply, hashes map[string]string) (*userP
 	p.after = maps.Clone(p.before)
 	for _, w := range a.Config.Users {
 		if err := s.planUser(p, w, omitted[w.Name], hashes[w.Name]); err != nil {
-			return nil, api.About(fmt.Sprintf("user %.70q", w.Name), userError(w.Name, err))
+			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), userError(w.Name, err))
 		}
 		delete(omitted, w.Name)
 	}
@@ -119,7 +120,7 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 			return err
 		}
 		if hash == "" {
-			return api.Errorf(api.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`, "a new user needs a password")
+			return fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`, "a new user needs a password")
 		}
 		old, w.Role, change.What = cluster.User{Name: w.Name, ID: edit.ID}, cmp.Or(w.Role, api.RoleUser), api.Added
 	} else if w.InitialPassword != "" { // the user may have been added since hashPasswords
@@ -178,7 +179,7 @@ func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err
 		return slices.ContainsFunc(slices.Collect(maps.Values(all)), access.IsAdmin)
 	}
 	if hasAdmin(p.before) && !hasAdmin(p.after) && (!force || caller.Role != "") {
-		return api.Errorf(api.Invalid, "keep an enabled user with the role admin, or add --force on a gateway's machine",
+		return fault.Errorf(fault.Invalid, "keep an enabled user with the role admin, or add --force on a gateway's machine",
 			"this change would remove, disable or demote the last administrator")
 	}
 	author := caller.ID
@@ -188,7 +189,7 @@ func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err
 		author = parent.Person
 	}
 	if u := p.before[author]; access.IsAdmin(u) && !access.IsAdmin(p.after[author]) && !force {
-		return api.Errorf(api.Invalid, "apply the file as another administrator, or add --force",
+		return fault.Errorf(fault.Invalid, "apply the file as another administrator, or add --force",
 			"this change would lock you out: your access depends on %s being an enabled administrator", u.Name)
 	}
 	return err

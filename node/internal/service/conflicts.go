@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -99,7 +100,7 @@ func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
 // ResolveConflict implements [api.ResolveConflict].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
-		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
+		return api.Conflict{}, fault.Errorf(fault.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
 	}
 	names := s.store.GatewayNames()
 	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
@@ -108,11 +109,11 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &choice):
-		return api.Conflict{}, api.Errorf(api.Invalid, choice.Advice, "%v", choice)
+		return api.Conflict{}, fault.Errorf(fault.Invalid, choice.Advice, "%v", choice)
 	case errors.As(err, &exists):
-		return api.Conflict{}, api.Errorf(api.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
+		return api.Conflict{}, fault.Errorf(fault.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
 	case errors.Is(err, cluster.ErrNotFound):
-		return api.Conflict{}, api.Errorf(api.NotFound, "`gatemesh cluster conflicts` lists them", "no conflict has an id that begins with %q", id)
+		return api.Conflict{}, fault.Errorf(fault.NotFound, "`gatemesh cluster conflicts` lists them", "no conflict has an id that begins with %q", id)
 	case err != nil:
 		return api.Conflict{}, deviceError(id, err)
 	}

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -76,10 +77,10 @@ func checkModes(n cluster.Network, gateways []cluster.Gateway) error {
 		switch g := gatewayOf(id, gateways); {
 		case g.CanRoute():
 		case n.Routed:
-			return api.Errorf(api.Invalid, "use --masquerade, or start that gateway as root with --dataplane tun",
+			return fault.Errorf(fault.Invalid, "use --masquerade, or start that gateway as root with --dataplane tun",
 				"network %q cannot be routed via gateway %s, which runs in userspace and can only masquerade", n.Name, g.Name)
 		case len(n.NAT) > 0:
-			return api.Errorf(api.Invalid, "start that gateway as root with --dataplane tun",
+			return fault.Errorf(fault.Invalid, "start that gateway as root with --dataplane tun",
 				"network %q cannot have a NAT address via gateway %s, which runs in userspace", n.Name, g.Name)
 		}
 	}
@@ -100,11 +101,11 @@ func checkNATAddress(n cluster.Network, a netip.Addr, gateways []cluster.Gateway
 	}
 	for _, g := range gateways {
 		if g.HasAddress(a) && !slices.Contains(g.Virtual, a) {
-			return api.Errorf(api.Invalid, "choose a free address in "+n.Prefixes[i].String(), "NAT address %s is taken by gateway %s", a, g.Name)
+			return fault.Errorf(fault.Invalid, "choose a free address in "+n.Prefixes[i].String(), "NAT address %s is taken by gateway %s", a, g.Name)
 		}
 	}
 	if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-		return api.Errorf(api.Invalid, "if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
+		return fault.Errorf(fault.Invalid, "if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
 			"NAT address %s is not a virtual address of %s", a, api.Listed(lacking))
 	}
 	return nil

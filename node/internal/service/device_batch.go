@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/devicefile"
@@ -74,11 +75,11 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 		return nil
 	}
 	if !bytes.Equal(b.Gateways, hashGateways(want)) {
-		return api.Errorf(api.Invalid, "plan again", "the gateways have changed since the files were written")
+		return fault.Errorf(fault.Invalid, "plan again", "the gateways have changed since the files were written")
 	}
 	err = s.addingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
 	if errors.Is(err, cluster.ErrDevicesChanged) {
-		return api.Errorf(api.Exists, "plan again", "%v", err)
+		return fault.Errorf(fault.Exists, "plan again", "%v", err)
 	} else if err != nil {
 		return configError(err)
 	}
@@ -89,14 +90,14 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 // parseBatch returns the devices of a batch with their configuration files. On success there is at least one.
 func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
-		return nil, api.Errorf(api.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
+		return nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
 	file, gateways, err := s.planCommonFile(cluster.Key{}, b.File, nil)
 	if err != nil {
 		return nil, err
 	}
 	if file.Endpoint == "" {
-		return nil, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
+		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
 	}
 	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
@@ -109,7 +110,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
 	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
-			return nil, api.Errorf(api.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
+			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
 		w, err := parseBatchDevice(d, b.Details)
 		w.File = file
@@ -159,14 +160,14 @@ func hashGateways(want []cluster.DesiredDevice) []byte {
 // batchError is like deviceError but adds the device's position in the input.
 func batchError(b api.DeviceBatch, err error) error {
 	var refused *cluster.BatchError
-	var e *api.Error
+	var e *fault.Error
 	if !errors.As(err, &refused) || !errors.As(deviceError("", refused.Err), &e) {
 		return deviceError("", err)
 	}
 	if errors.Is(err, cluster.ErrPoolFull) {
 		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
 	}
-	return api.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
+	return fault.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
 }
 
 // SetDetails implements [api.SetDetails].
@@ -211,11 +212,11 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 	case err != nil:
 		return change, deviceError("", err)
 	case c.Networks != nil && len(devices) > 1:
-		return change, api.Errorf(api.Invalid, "select a single device", "a network can be behind only one device")
+		return change, fault.Errorf(fault.Invalid, "select a single device", "a network can be behind only one device")
 	case c.Name != nil && len(devices) > 1:
-		return change, api.Errorf(api.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
+		return change, fault.Errorf(fault.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
 	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
-		return change, api.Errorf(api.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+		return change, fault.Errorf(fault.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
 	case len(devices) == 1 && d.Enrolment.Pending && lifts(change) && !c.Approve:
 		return change, errAwaitsApproval(d)
 	case endsAccess && !c.Force:
@@ -225,7 +226,7 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 }
 
 func errAwaitsApproval(d cluster.Device) error {
-	return api.Errorf(api.Invalid, "`gatemesh device approve "+d.Name+"` approves it", "%s awaits approval", d.Name)
+	return fault.Errorf(fault.Invalid, "`gatemesh device approve "+d.Name+"` approves it", "%s awaits approval", d.Name)
 }
 
 // lifts reports whether change c enables or approves devices.
@@ -257,7 +258,7 @@ func alters(c cluster.DeviceChange, d cluster.Device) bool {
 // selectionError is like deviceError, for a write to selected devices.
 func selectionError(err error) error {
 	if errors.Is(err, cluster.ErrNotFound) {
-		return api.Errorf(api.NotFound, "it was removed meanwhile; try again without it", "%v", err)
+		return fault.Errorf(fault.NotFound, "it was removed meanwhile; try again without it", "%v", err)
 	}
 	return deviceError("", err)
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -130,7 +131,7 @@ func (s *Service) planFileWith(
 func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
-		return api.Enrolment{}, api.Errorf(api.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
+		return api.Enrolment{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
 	settings, err := s.fileSettings()
@@ -293,14 +294,14 @@ func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err er
 	return ok && failure.IsNotFound, err
 }
 
-// checkResolves returns an *api.Error for an endpoint whose host name does not exist.
+// checkResolves returns a *fault.Error for an endpoint whose host name does not exist.
 func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 	name := hostNameOf(endpoint)
 	if name == "" {
 		return nil
 	}
 	if unknown, _ := s.lookUp(ctx, name); unknown {
-		return api.Errorf(api.Invalid, "check the spelling, or create the DNS record first", "host name %s does not resolve", name)
+		return fault.Errorf(fault.Invalid, "check the spelling, or create the DNS record first", "host name %s does not resolve", name)
 	}
 	s.hostNames.unknown.Delete(name)
 	return nil
@@ -357,7 +358,7 @@ func (s *Service) checkHostNames() (all []api.Check) {
 }
 
 // newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It tries the
-// cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns an *api.Error if
+// cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns a *fault.Error if
 // all of them are unusable, because their names do not resolve.
 func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable func(endpoint string) bool) (string, gateway.ID, error) {
 	public := s.publicEndpoint()
@@ -373,7 +374,7 @@ func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable
 			return g.Public, g.Node, nil
 		}
 	}
-	return "", gateway.ID{}, api.Errorf(api.Unavailable,
+	return "", gateway.ID{}, fault.Errorf(fault.Unavailable,
 		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve the name, add the name to /etc/hosts on the gateways",
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -82,7 +83,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	ends, existing := s.ruleEnds(c), c.LoginPolicy.Requirements
 	devices, err := cluster.ParseSelector(want.Devices)
 	if err != nil || (devices.Kind != cluster.SelectTag && devices.Kind != cluster.SelectGroup) {
-		return r, api.Errorf(api.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
+		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
 	}
 	written := devices.Name
 	if existing.Index(devices) < 0 { // resolve the short name of a directory group
@@ -92,13 +93,13 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	}
 	exists := existing.Index(devices) >= 0
 	if want.Lifetime == 0 && !exists {
-		return r, api.Errorf(api.NotFound, "`gatemesh rule login list` lists the requirements", "no login is required for %s", devices)
+		return r, fault.Errorf(fault.NotFound, "`gatemesh rule login list` lists the requirements", "no login is required for %s", devices)
 	} else if want.Lifetime == 0 {
 		return cluster.LoginRequirement{Devices: devices}, nil
 	}
 	seconds := min(max(want.Lifetime, 0), int(2*cluster.MaxLoginLifetime/time.Second)) // prevents an overflow
 	if r, err = cluster.NewLoginRequirement(devices, time.Duration(seconds)*time.Second); err != nil {
-		return r, api.Errorf(api.Invalid, "", "%v", err)
+		return r, fault.Errorf(fault.Invalid, "", "%v", err)
 	}
 	if want.Force || exists {
 		return r, nil
@@ -109,13 +110,13 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 		}
 	}
 	if described := describeRequirement(c, r); described.Ownerless > 0 {
-		return r, api.Errorf(api.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
+		return r, fault.Errorf(fault.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
 	}
 	if err := ends.CheckExists(devices, ", or add --force"); err != nil {
 		return r, err
 	}
 	if s.loginURL(c) == "" {
-		return r, api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
+		return r, fault.Errorf(fault.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
 	}
 	return r, nil
 }
@@ -249,7 +250,7 @@ func (s *Service) findOwnDevice(ctx context.Context, ref string) (cluster.Device
 	}
 	i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
 	if i < 0 {
-		return cluster.Device{}, api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+		return cluster.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
 	}
 	return own.Devices[i], nil
 }
@@ -275,9 +276,9 @@ func (s *Service) logInDevice(ctx context.Context, d cluster.Device) error {
 	state, required := c.Login(d.Key)
 	switch {
 	case !required:
-		return api.Errorf(api.Invalid, "", "%s needs no login", d.Name)
+		return fault.Errorf(fault.Invalid, "", "%s needs no login", d.Name)
 	case !d.Enabled || s.cfg.Expiry.Expired(d):
-		return api.Errorf(api.Forbidden, "ask an administrator", "%s is disabled or has expired", d.Name)
+		return fault.Errorf(fault.Forbidden, "ask an administrator", "%s is disabled or has expired", d.Name)
 	}
 	return s.cfg.Access.LogInDevice(ctx, d, state.Lifetime)
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
@@ -50,7 +51,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	}
 	owner, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
 	if !connected {
-		return api.Ping{}, api.Errorf(api.Invalid, "its history shows when it was last connected", "%s is not connected", d.Name)
+		return api.Ping{}, fault.Errorf(fault.Invalid, "its history shows when it was last connected", "%s is not connected", d.Name)
 	}
 	ctx, cancel := context.WithTimeout(ctx, api.PingTimeout)
 	defer cancel()
@@ -62,7 +63,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	}
 	names := s.store.GatewayNames()
 	if err != nil {
-		return api.Ping{}, api.Errorf(api.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable.Text(err.Error()))
+		return api.Ping{}, fault.Errorf(fault.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable.Text(err.Error()))
 	}
 	return result.describe(d.Name, gatewayName(owner, names)), nil
 }

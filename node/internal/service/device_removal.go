@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -59,12 +60,12 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 	state := rules.WithWrittenDevices(before.State, gone)
 	if len(state.Expectations) > 0 {
 		after := state.Compile()
-		if breach, ok := errors.AsType[*api.Error](rules.CheckBreaches(before, after)); ok {
-			return api.Errorf(api.Invalid, hint, "%s", breach.Message)
+		if breach, ok := errors.AsType[*fault.Error](rules.CheckBreaches(before, after)); ok {
+			return fault.Errorf(fault.Invalid, hint, "%s", breach.Message)
 		}
 		for _, e := range before.Expectations { // without flows an expectation is not broken, but no longer tests anything
 			if e.Expect == cluster.Allow && len(after.Test(e.From, e.To)) == 0 && len(before.Test(e.From, e.To)) > 0 {
-				return api.Errorf(api.Invalid, hint, "%s would break: its source or destination would no longer exist", rules.Text(before, e))
+				return fault.Errorf(fault.Invalid, hint, "%s would break: its source or destination would no longer exist", rules.Text(before, e))
 			}
 		}
 	}
@@ -162,14 +163,14 @@ func afterRestore(removed []cluster.RemovedDevice) []cluster.Device {
 const hintRemoved = "`gatemesh device restore --list` lists those of the last 30 days; older ones can be chosen from a backup"
 
 func notRemoved(ref string) error {
-	return api.Errorf(api.NotFound, hintRemoved, "no removed device is called %.64q", ref)
+	return fault.Errorf(fault.NotFound, hintRemoved, "no removed device is called %.64q", ref)
 }
 
 // selectRemoved returns the devices that a request selects, sorted by name. On success there is at least one. The argument "all" has
 // the latest removal first.
 func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]cluster.RemovedDevice, error) {
 	if len(r.Devices) == 0 {
-		return nil, api.Errorf(api.Invalid, "give names, patterns or tag:NAME", "no device is selected")
+		return nil, fault.Errorf(fault.Invalid, "give names, patterns or tag:NAME", "no device is selected")
 	}
 	keyOf := map[string]cluster.Key{} // by name and by key
 	var latest []*cluster.DeviceRecord
@@ -207,7 +208,7 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 		}
 	}
 	if len(selected) == 0 {
-		return nil, api.Errorf(api.NotFound, "nothing was changed; widen the selection", "no removed device matches")
+		return nil, fault.Errorf(fault.NotFound, "nothing was changed; widen the selection", "no removed device matches")
 	} else if err := checkOneRemoval(matched); err != nil && r.Since.IsZero() {
 		return nil, err
 	}
@@ -227,7 +228,7 @@ func checkOneRemoval(devices []cluster.RemovedDevice) error {
 		return nil
 	}
 	since := devices[len(devices)-len(earlier)-1].Removed.Truncate(time.Second).Format(time.RFC3339)
-	return api.Errorf(api.Ambiguous, "nothing was changed; add `--since "+since+"` to leave those out, or `--since 30d` to restore all",
+	return fault.Errorf(fault.Ambiguous, "nothing was changed; add `--since "+since+"` to leave those out, or `--since 30d` to restore all",
 		"the selection also has devices of an earlier removal, which may have been deliberate: %s", api.NameFew(earlier))
 }
 
@@ -242,15 +243,15 @@ func restoreError(devices []cluster.RemovedDevice, err error) error {
 		hint = "nothing was changed; leave it out of the selection; "
 	}
 	if exists, ok := errors.AsType[*cluster.ExistsError](err); ok {
-		return api.Errorf(api.Exists, hint+"`gatemesh device show "+exists.ID+"` shows the other device",
+		return fault.Errorf(fault.Exists, hint+"`gatemesh device show "+exists.ID+"` shows the other device",
 			"cannot restore %s: another device has its %s now", name, exists.Field)
 	}
 	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
-		return api.Errorf(api.Exists, hint+"first free the address, or make a new device with `gatemesh device add`",
+		return fault.Errorf(fault.Exists, hint+"first free the address, or make a new device with `gatemesh device add`",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)
 	}
 	if errors.Is(err, cluster.ErrNotFound) {
-		return api.Errorf(api.NotFound, "try again", "%s was restored or removed again meanwhile", name)
+		return fault.Errorf(fault.NotFound, "try again", "%s was restored or removed again meanwhile", name)
 	}
 	return deviceError(name, refused.Err)
 }

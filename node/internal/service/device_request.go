@@ -12,7 +12,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
@@ -161,7 +161,7 @@ func (s *Service) checkStatelessKey(id cluster.GrantID, d cluster.KnownDevice) e
 // asRefusal wraps errEnrolmentRefused around an error of a write that no other gateway would do either. The subject is for the log.
 func asRefusal(err error, subject string) error {
 	_, taken := errors.AsType[*cluster.ExistsError](err)
-	if refusal, ok := errors.AsType[*api.Error](err); taken || (ok && refusal.Code != api.Unavailable) {
+	if refusal, ok := errors.AsType[*fault.Error](err); taken || (ok && refusal.Code != fault.Unavailable) {
 		return fmt.Errorf("%w: %s: %w", errEnrolmentRefused, subject, err)
 	}
 	return err

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -91,7 +92,7 @@ func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placem
 	seen, ok1 := rpc.ParseSpan(cmp.Or(q.Seen, "0"))
 	notSeen, ok2 := rpc.ParseSpan(cmp.Or(q.NotSeen, "0"))
 	if !ok1 || !ok2 {
-		return nil, api.Errorf(api.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
+		return nil, fault.Errorf(fault.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
 	}
 	now := s.cfg.Now()
 	within := func(d *cluster.DeviceRecord, span time.Duration) bool {
@@ -106,13 +107,13 @@ func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placem
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	switch {
 	case len(words) > maxSearchWords:
-		return api.Errorf(api.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
+		return fault.Errorf(fault.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
 	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
-		return api.Errorf(api.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
+		return fault.Errorf(fault.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
 	case order != "" && !slices.Contains(api.DeviceSorts, order):
-		return api.Errorf(api.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
+		return fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
 	case q.Offset < 0 || q.Limit < 0:
-		return api.Errorf(api.Invalid, "use 0 or a positive number", "offset or limit is negative")
+		return fault.Errorf(fault.Invalid, "use 0 or a positive number", "offset or limit is negative")
 	}
 	return nil
 }

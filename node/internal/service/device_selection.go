@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -22,7 +23,7 @@ const maxPattern = 256
 // selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
 func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]cluster.Device, error) {
 	if len(sel.Devices) == 0 && (sel.Devices != nil || !narrows(sel.Filter)) {
-		return nil, api.Errorf(api.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
+		return nil, fault.Errorf(fault.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
 	}
 	resolve := func(refs []string) (map[cluster.Key]bool, error) {
 		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (cluster.Key, error) {
@@ -55,7 +56,7 @@ func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([
 		}
 	}
 	if len(devices) == 0 {
-		return nil, api.Errorf(api.NotFound, "nothing was changed; widen the selection", "no device matches")
+		return nil, fault.Errorf(fault.NotFound, "nothing was changed; widen the selection", "no device matches")
 	}
 	return devices, nil
 }
@@ -71,7 +72,7 @@ func resolveRefs(
 	refs []string, all []*cluster.DeviceRecord, noun, hint string, find func(ref string) (cluster.Key, error),
 ) (map[cluster.Key]bool, error) {
 	if len(refs) > api.MaxBatch {
-		return nil, api.Errorf(api.Invalid, "use a pattern or a tag", "%d names; give at most %d at once", len(refs), api.MaxBatch)
+		return nil, fault.Errorf(fault.Invalid, "use a pattern or a tag", "%d names; give at most %d at once", len(refs), api.MaxBatch)
 	}
 	keys, patterns := map[cluster.Key]bool{}, 0
 	for _, ref := range refs {
@@ -84,10 +85,10 @@ func resolveRefs(
 			continue
 		}
 		if patterns++; patterns > api.MaxPatterns {
-			return nil, api.Errorf(api.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
+			return nil, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
 		}
 		if _, err := path.Match(ref, ""); err != nil || len(ref) > maxPattern {
-			return nil, api.Errorf(api.Invalid, "write it like till-*, till-0? or till-[1-5]", "%.70q is not a valid pattern", ref)
+			return nil, fault.Errorf(fault.Invalid, "write it like till-*, till-0? or till-[1-5]", "%.70q is not a valid pattern", ref)
 		}
 		found := false
 		for _, d := range all {
@@ -96,7 +97,7 @@ func resolveRefs(
 			}
 		}
 		if !found {
-			return nil, api.Errorf(api.NotFound, "nothing was changed; "+hint, "no %s matches %.70q", noun, ref)
+			return nil, fault.Errorf(fault.NotFound, "nothing was changed; "+hint, "no %s matches %.70q", noun, ref)
 		}
 	}
 	return keys, nil
@@ -141,7 +142,7 @@ func checkCallerStays(ctx context.Context, devices []cluster.Device, hint string
 	for _, d := range devices {
 		behind := slices.ContainsFunc(cluster.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool { return p.Contains(from) })
 		if behind || slices.Contains(d.Addresses, from) {
-			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
+			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
 		}
 	}
 	return nil

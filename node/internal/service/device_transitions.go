@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -32,7 +33,7 @@ func (s *Service) SelectDevicesWith(ctx context.Context, q api.DevicesToShow) ([
 // addTransitions sets the Transitions of one or more devices.
 func (s *Service) addTransitions(ctx context.Context, devices []api.Device) error {
 	if len(devices) > api.MaxTransitionDevices {
-		return api.Errorf(api.Invalid, fmt.Sprintf("select at most %d devices", api.MaxTransitionDevices),
+		return fault.Errorf(fault.Invalid, fmt.Sprintf("select at most %d devices", api.MaxTransitionDevices),
 			"cannot list the transitions of %d devices at once", len(devices))
 	}
 	names := s.store.GatewayNames()

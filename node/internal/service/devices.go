@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -196,7 +197,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 func (s *Service) parseDeviceKey(text string) (cluster.Key, error) {
 	k, err := cluster.ParseKey(text)
 	if err != nil {
-		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
+		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
 	}
 	return k, s.ownKeys().check(k)
 }
@@ -221,7 +222,7 @@ func (s *Service) ownKeys() (own ownKeys) {
 func (own ownKeys) check(key cluster.Key) error {
 	key[31] &= 0x7f // X25519 ignores this bit
 	if slices.Contains(own, key) {
-		return api.Errorf(api.Invalid, "give the device's own public key, not that of a peer in its file", "the key belongs to the cluster or one of its gateways")
+		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file", "the key belongs to the cluster or one of its gateways")
 	}
 	return nil
 }
@@ -276,19 +277,19 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats de
 	return out
 }
 
-// storeError converts a store error to an [api.Error] with a code and a hint. The noun argument is the kind of entity, spelled
+// storeError converts a store error to a [fault.Error] with a code and a hint. The noun argument is the kind of entity, spelled
 // as on the command line, and ref is the entity's name in the request. Unrecognized errors and nil are returned unchanged.
 func storeError(noun, ref string, err error) error {
 	switch refusal, refused := errors.AsType[cluster.Refusal](err); {
 	case errors.Is(err, cluster.ErrNotFound):
-		return api.Errorf(api.NotFound, "`gatemesh "+noun+" list` lists them", "no %s is called %.70q", noun, ref)
+		return fault.Errorf(fault.NotFound, "`gatemesh "+noun+" list` lists them", "no %s is called %.70q", noun, ref)
 	case refused:
 		code, hint := refusal.Refusal()
-		return api.Errorf(api.Code(code), hint, "%v", err)
+		return fault.Errorf(fault.Code(code), hint, "%v", err)
 	case errors.Is(err, cluster.ErrForged):
-		return api.Errorf(api.Invalid, "evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again", "%v", err)
+		return fault.Errorf(fault.Invalid, "evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
-		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
+		return fault.Errorf(fault.Invalid, "make it smaller", "%v", err)
 	}
 	return err
 }

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -28,7 +29,7 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 		return out, err
 	}
 	if role := api.CallerOf(ctx).Role; want.Stateless && !rules.IsUnlimited(role) { // the key's holder can pose as existing devices
-		return out, api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not create a stateless enrol key", role)
+		return out, fault.Errorf(fault.Forbidden, "it needs the role admin", "the role %s may not create a stateless enrol key", role)
 	}
 	key, err := s.enrolKeyFor(want.Addresses)
 	if err != nil {
@@ -104,18 +105,18 @@ func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 // enrolAddresses returns the addresses for a new enrol key.
 func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	if len(given) > control.MaxEnrolAddresses {
-		return nil, api.Errorf(api.Invalid, "use the address of a load balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
+		return nil, fault.Errorf(fault.Invalid, "use the address of a load balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
 	}
 	for _, address := range given {
 		if !validTCPEndpoint(address) {
-			return nil, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--address %.80q is not HOST:PORT", address)
+			return nil, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820", "--address %.80q is not HOST:PORT", address)
 		}
 	}
 	gateways := s.fileGateways()
 	public := s.publicEndpoint()
 	all := listEnrolAddresses(gateways, given, public)
 	if len(all) == 0 {
-		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
+		return nil, fault.Errorf(fault.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
 			"no gateway has a TCP address at which devices could enrol")
 	}
 	return all, nil

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -50,15 +51,15 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 	r = cluster.EpochRequest{Renew: c.Keys == api.KeyAll, WireGuard: c.Keys == api.KeyWireGuard, Since: c.Since}
 	switch {
 	case c.Since.After(s.cfg.Now()):
-		return r, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
+		return r, fault.Errorf(fault.Invalid, "give the earliest time at which the gateway may have been stolen",
 			"%s is in the future", c.Since.UTC().Format(time.RFC3339))
 	case (c.Evict == "") != slices.Contains([]string{api.KeyAll, api.KeyWireGuard, api.KeySigning}, c.Keys):
-		return r, api.Errorf(api.Invalid, "name a gateway to evict, or the keys all, wireguard or signing", "there is no such change")
+		return r, fault.Errorf(fault.Invalid, "name a gateway to evict, or the keys all, wireguard or signing", "there is no such change")
 	case (c.Keys == api.KeySigning) != (len(c.OfflineKeys) > 0), len(c.OfflineKeys) > epoch.MaxSigners:
-		return r, api.Errorf(api.Invalid, "use `gatemesh key rotate signing --out FILE --spare FILE`",
+		return r, fault.Errorf(fault.Invalid, "use `gatemesh key rotate signing --out FILE --spare FILE`",
 			"the signing key, and no other, is replaced by 1 to %d offline keys", epoch.MaxSigners)
 	case !c.Since.IsZero() && c.Evict == "" && !r.Renew:
-		return r, api.Errorf(api.Invalid, "omit --since", "only an eviction and the replacement of all keys take the time of a theft")
+		return r, fault.Errorf(fault.Invalid, "omit --since", "only an eviction and the replacement of all keys take the time of a theft")
 	}
 	for _, text := range c.OfflineKeys {
 		r.Offline = append(r.Offline, epoch.Key{})
@@ -72,7 +73,7 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 		err = errors.Join(err, decodeHex(r.Nonce[:], nonce))
 	}
 	if err != nil {
-		return r, api.Errorf(api.Invalid, "use Ed25519 keys and signatures in hex, and the nonce of the draft",
+		return r, fault.Errorf(fault.Invalid, "use Ed25519 keys and signatures in hex, and the nonce of the draft",
 			"a signing key, a signature or the nonce is malformed")
 	}
 	if c.Evict != "" {
@@ -94,7 +95,7 @@ func (s *Service) checkInSync(ctx context.Context, r cluster.EpochRequest, skip 
 	waits := r.Renew || len(r.Offline) > 0
 	switch {
 	case !waits && len(skip) > 0:
-		return nil, api.Errorf(api.Invalid, "omit --force", "this change does not wait for gateways, so there are none to skip")
+		return nil, fault.Errorf(fault.Invalid, "omit --force", "this change does not wait for gateways, so there are none to skip")
 	case r.WireGuard:
 		return nil, nil
 	}
@@ -122,7 +123,7 @@ func errNotInSync(r cluster.EpochRequest, names []string) error {
 	if !r.Renew {
 		risk = "if somebody takes the signing key offline there too, the cluster stays split"
 	}
-	return api.Errorf(api.Unavailable, "reconnect or remove them, or name each with --force GATEWAY; "+risk,
+	return fault.Errorf(fault.Unavailable, "reconnect or remove them, or name each with --force GATEWAY; "+risk,
 		"this gateway is not in sync with these members (%d): %s", len(names), api.NameFew(names))
 }
 
@@ -149,10 +150,10 @@ func decodeHex(to []byte, text string) error {
 func epochError(err error) error {
 	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
 		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
-		return api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
+		return fault.Errorf(fault.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
 	}
 	if errors.Is(err, cluster.ErrNotMember) {
-		return api.Errorf(api.Unavailable, "make the change at another gateway", "%v", err)
+		return fault.Errorf(fault.Unavailable, "make the change at another gateway", "%v", err)
 	}
 	return storeError("gateway", "", err)
 }

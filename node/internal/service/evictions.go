@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session"
@@ -40,7 +41,7 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 	all := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
 	g, err := cluster.MatchGateway(all, ref)
 	if v, ok := s.findEvicted(ref); ok && errors.Is(err, cluster.ErrNotFound) {
-		return g.Node, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
+		return g.Node, fault.Errorf(fault.Exists, "`gatemesh gateway evicted` shows what to review",
 			"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
 	}
 	if n, malformed := gateway.ParseID(ref); malformed == nil && errors.Is(err, cluster.ErrNotFound) && s.store.Departed(n) {
@@ -48,7 +49,7 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 	}
 	if err == nil && g.Node == s.self {
 		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
-		return g.Node, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
+		return g.Node, fault.Errorf(fault.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
 	return g.Node, gatewayError(ref, err)
 }
@@ -228,7 +229,7 @@ func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, erro
 	}
 	switch len(found) {
 	case 0:
-		return cluster.Admission{}, api.Errorf(api.NotFound, "`gatemesh gateway evicted` lists them",
+		return cluster.Admission{}, fault.Errorf(fault.NotFound, "`gatemesh gateway evicted` lists them",
 			"no suspended gateway is called %q", ref)
 	case 1:
 		return found[0], nil
@@ -238,7 +239,7 @@ func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, erro
 		candidates = append(candidates, fmt.Sprintf("%s (%s)", cmp.Or(a.Name, "without a name"), id(a)))
 	}
 	slices.Sort(candidates)
-	return cluster.Admission{}, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref,
+	return cluster.Admission{}, fault.Errorf(fault.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref,
 		api.NameFew(candidates))
 }
 
@@ -248,7 +249,7 @@ const minGatewayID = 6
 // RemoveGateway implements [api.RemoveGateway].
 func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
 	if s.sessions.Has(session.Starting) {
-		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which other gateways are running")
+		return api.RemovedGateway{}, fault.Errorf(fault.Unavailable, "try again in a moment", "this gateway does not know yet which other gateways are running")
 	}
 	g, err := s.findGone(ref)
 	if err == nil {
@@ -275,7 +276,7 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 	if err != nil {
 		return g, err
 	}
-	return g, api.Errorf(api.Invalid, "run `gatemesh gateway reset` on it; if it is compromised, use `gatemesh gateway evict`",
+	return g, fault.Errorf(fault.Invalid, "run `gatemesh gateway reset` on it; if it is compromised, use `gatemesh gateway evict`",
 		"%s is alive", g.Name)
 }
 

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
-	"gatemesh/node/api"
 )
 
 // An ambiguous reference never picks a gateway.
@@ -36,8 +36,8 @@ func TestFindSuspended(t *testing.T) {
 	}
 	for ref, candidates := range map[string][][]byte{"same": {b, other}, id(a)[:minGatewayID]: {a, b}} {
 		_, err := findSuspended(all, ref)
-		var no *api.Error
-		if !errors.As(err, &no) || no.Code != api.Ambiguous || no.Hint == "" {
+		var no *fault.Error
+		if !errors.As(err, &no) || no.Code != fault.Ambiguous || no.Hint == "" {
 			t.Errorf("%s: %v", ref, err)
 			continue
 		}
@@ -48,8 +48,8 @@ func TestFindSuspended(t *testing.T) {
 		}
 	}
 	for _, ref := range []string{"", "nobody", id(other)[:minGatewayID-1]} {
-		var no *api.Error
-		if _, err := findSuspended(all, ref); !errors.As(err, &no) || no.Code != api.NotFound {
+		var no *fault.Error
+		if _, err := findSuspended(all, ref); !errors.As(err, &no) || no.Code != fault.NotFound {
 			t.Errorf("%q: %v", ref, err)
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
@@ -241,7 +242,7 @@ func noError(t *testing.T, err error) {
 
 // refused reports whether err is an API error with a hint, whose message contains part.
 func refused(err error, part string) bool {
-	e, ok := errors.AsType[*api.Error](err)
+	e, ok := errors.AsType[*fault.Error](err)
 	return ok && strings.Contains(e.Message, part) && e.Hint != ""
 }
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
 	"gatemesh/mesh"
@@ -26,7 +27,7 @@ const defaultFlows = 100
 func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows, error) {
 	if role := api.CallerOf(ctx).Role; role != "" { // "": the control socket
 		if !s.store.MayReadFlowLog(role) {
-			return api.Flows{}, api.Errorf(api.Forbidden, "an administrator can open it with the setting flow-log-roles",
+			return api.Flows{}, fault.Errorf(fault.Forbidden, "an administrator can open it with the setting flow-log-roles",
 				"the role %s may not read the flow log", role)
 		}
 	}
@@ -163,17 +164,17 @@ func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 	q.After, afterOK = flowlog.ParsePosition(want.After)
 	switch {
 	case !fromOK:
-		return q, api.Errorf(api.Invalid, addressHint, "the source %.80q is not an address", want.From)
+		return q, fault.Errorf(fault.Invalid, addressHint, "the source %.80q is not an address", want.From)
 	case !toOK:
-		return q, api.Errorf(api.Invalid, addressHint, "the destination %.80q is not an address", want.To)
+		return q, fault.Errorf(fault.Invalid, addressHint, "the destination %.80q is not an address", want.To)
 	case !afterOK && want.After != "":
-		return q, api.Errorf(api.Invalid, "use the field next of the previous page", "%.80q is not a position in the flow log", want.After)
+		return q, fault.Errorf(fault.Invalid, "use the field next of the previous page", "%.80q is not a position in the flow log", want.After)
 	case want.Limit < 0 || want.Limit > api.MaxFlows:
-		return q, api.Errorf(api.Invalid, fmt.Sprintf("ask for at most %d flows at a time", api.MaxFlows), "cannot list %d flows", want.Limit)
+		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d flows at a time", api.MaxFlows), "cannot list %d flows", want.Limit)
 	case q.Until != 0 && q.Since > q.Until:
-		return q, api.Errorf(api.Invalid, "use an earlier start time", "the start time is after the end time")
+		return q, fault.Errorf(fault.Invalid, "use an earlier start time", "the start time is after the end time")
 	case len(want.Device) > 256 || len(want.Person) > 256 || strings.ToValidUTF8(want.Device+" "+want.Person, "") != want.Device+" "+want.Person:
-		return q, api.Errorf(api.Invalid, "check the name", "the name of the device or person is too long, or is not UTF-8")
+		return q, fault.Errorf(fault.Invalid, "check the name", "the name of the device or person is too long, or is not UTF-8")
 	}
 	if want.Device != "" {
 		if d, err := s.store.FindDevice(want.Device); err == nil { // a removed device is found by its name alone

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -199,11 +200,11 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 	if c.Name != nil {
 		if *c.Name == "" {
-			return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
+			return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
 		}
 		for _, other := range s.store.Gateways() {
 			if other.Node != g.Node && !other.Left && other.Name == *c.Name {
-				return api.Errorf(api.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
+				return fault.Errorf(fault.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
 					other.Node, other.Name)
 			}
 		}
@@ -236,7 +237,7 @@ const (
 func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (api.RoleChanged, error) {
 	out := api.RoleChanged{}
 	if c.Role != api.Active && c.Role != api.Standby {
-		return out, api.Errorf(api.Invalid, "use active or standby", "there is no role %q", c.Role)
+		return out, fault.Errorf(fault.Invalid, "use active or standby", "there is no role %q", c.Role)
 	}
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
@@ -253,7 +254,7 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 	}
 	objection, hint := checkRole(all, g.Node.String(), c.Role)
 	if objection != "" && !c.Force {
-		return out, api.Errorf(api.Unavailable, hint+", or override this with --force", "%s", objection)
+		return out, fault.Errorf(fault.Unavailable, hint+", or override this with --force", "%s", objection)
 	}
 	out.Warning = objection
 	standby := c.Role == api.Standby
@@ -300,7 +301,7 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 func parseProbe(s string) (netip.AddrPort, error) {
 	to := cluster.ParseProbe(s)
 	if !to.IsValid() && s != "" {
-		return to, api.Errorf(api.Invalid, "give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
+		return to, fault.Errorf(fault.Invalid, "give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
 			"probe %.60q is not an address", s)
 	}
 	return to, nil
@@ -315,7 +316,7 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	to, err := parseProbe(*s)
 	a := to.Addr().Unmap()
 	if err == nil && (to.Addr().Zone() != "" || (!a.IsGlobalUnicast() && !a.IsLoopback() && !(a.Is4() && a.IsLinkLocalUnicast()))) {
-		err = api.Errorf(api.Invalid, "choose a host that devices need, or the router in front of it", "%.60q cannot be probed", *s)
+		err = fault.Errorf(fault.Invalid, "choose a host that devices need, or the router in front of it", "%.60q cannot be probed", *s)
 	}
 	return netip.AddrPortFrom(a, to.Port()), err
 }
@@ -344,14 +345,14 @@ type drainRequest struct {
 }
 
 type drainReply struct {
-	Drained api.Drained `json:"drained"`
-	Refusal *api.Error  `json:"refusal"`
+	Drained api.Drained  `json:"drained"`
+	Refusal *fault.Error `json:"refusal"`
 }
 
 // Drain implements [api.DrainGateway].
 func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 	if (d.Undo && d.CloseExit) || (d.GraceSeconds > 0 && !d.CloseExit) {
-		return api.Drained{}, api.Errorf(api.Invalid, "omit one of the fields", "close_exit excludes undo, and grace_seconds needs close_exit")
+		return api.Drained{}, fault.Errorf(fault.Invalid, "omit one of the fields", "close_exit excludes undo, and grace_seconds needs close_exit")
 	}
 	r := s.running.Load()
 	if d.Gateway != "" {
@@ -397,11 +398,11 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, d api.D
 	const look = "`gatemesh gateway list` shows whether it is running, and whether it is draining"
 	switch {
 	case errors.Is(err, mesh.ErrNotLinked):
-		return api.Drained{}, api.Errorf(api.Unavailable, look, "gateway %s is not connected to this one", g.Name)
+		return api.Drained{}, fault.Errorf(fault.Unavailable, look, "gateway %s is not connected to this one", g.Name)
 	case err != nil:
-		return api.Drained{}, api.Errorf(api.Unavailable, look, "no result from gateway %s: %.200v", g.Name, err)
+		return api.Drained{}, fault.Errorf(fault.Unavailable, look, "no result from gateway %s: %.200v", g.Name, err)
 	case reply.Refusal != nil:
-		return api.Drained{}, api.Errorf(api.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name, reply.Refusal.Message)
+		return api.Drained{}, fault.Errorf(fault.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name, reply.Refusal.Message)
 	}
 	return reply.Drained, nil
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -117,15 +118,15 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 	}
 	switch {
 	case span <= 0:
-		return q, api.Errorf(api.Invalid, "use an earlier start time", "the start time %s is not before the end time", q.Since.Format(time.RFC3339))
+		return q, fault.Errorf(fault.Invalid, "use an earlier start time", "the start time %s is not before the end time", q.Since.Format(time.RFC3339))
 	case q.Since.Unix() < 0 || span > 20*365*day:
-		return q, api.Errorf(api.Invalid, "use a later start time", "no history goes back to %s", q.Since.Format(time.DateOnly))
+		return q, fault.Errorf(fault.Invalid, "use a later start time", "no history goes back to %s", q.Since.Format(time.DateOnly))
 	case want.Step < 0 || want.Step > int(365*day/time.Second) || q.Step%history.FineInterval != 0:
-		return q, api.Errorf(api.Invalid, "use a multiple of 5 minutes, up to a year", "a step of %d s is not valid", want.Step)
+		return q, fault.Errorf(fault.Invalid, "use a multiple of 5 minutes, up to a year", "a step of %d s is not valid", want.Step)
 	case want.Top < 0 || want.Top > api.MaxBusiest:
-		return q, api.Errorf(api.Invalid, fmt.Sprintf("ask for at most %d devices", api.MaxBusiest), "cannot list the %d busiest devices", want.Top)
+		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d devices", api.MaxBusiest), "cannot list the %d busiest devices", want.Top)
 	case span/q.Step > maxHistorySteps:
-		return q, api.Errorf(api.Invalid, "use a longer step or a shorter time range", "that would be more than %d steps", maxHistorySteps)
+		return q, fault.Errorf(fault.Invalid, "use a longer step or a shorter time range", "that would be more than %d steps", maxHistorySteps)
 	}
 	return q, nil
 }
@@ -196,7 +197,7 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	}
 	switch {
 	case noDevice == nil && noGateway == nil:
-		return "", api.Errorf(api.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is the name of both a device and a gateway", ref)
+		return "", fault.Errorf(fault.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is the name of both a device and a gateway", ref)
 	case noDevice == nil:
 		q.Device = &d.Key
 		return d.Name, nil
@@ -209,7 +210,7 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 		return "", gatewayError(ref, noGateway)
 	}
 	slices.Sort(words)
-	return "", api.Errorf(api.NotFound, api.DidYouMean(ref, words, "`gatemesh device list` and `gatemesh gateway list` list them"),
+	return "", fault.Errorf(fault.NotFound, api.DidYouMean(ref, words, "`gatemesh device list` and `gatemesh gateway list` list them"),
 		"no device or gateway is called %.80q", of)
 }
 

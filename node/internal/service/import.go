@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -107,7 +108,7 @@ func (s *Service) planImport(q api.Import, userspace string) (cluster.Import, ap
 func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old OldServer) error {
 	last := s.store.ImportState()
 	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
-		return api.Errorf(api.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
+		return fault.Errorf(fault.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
 			"this server has been imported already")
 	}
 	if err := s.store.CheckImport(im); err != nil {
@@ -115,7 +116,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 	}
 	offline := append(s.offlineMembers(), s.presumedDead()...)
 	if len(offline) > 0 {
-		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
+		return fault.Errorf(fault.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
 	}
 	return r.CheckImport(port, im.Pool, old)
@@ -151,13 +152,13 @@ func importError(err error) error {
 	var full *cluster.ReadOnlyError
 	switch {
 	case errors.As(err, &full): // replace the error's usual hint: an import does not resume automatically
-		return api.Errorf(api.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
+		return fault.Errorf(fault.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
 	case errors.As(err, &devices):
-		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
+		return fault.Errorf(fault.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):
-		return api.Errorf(api.Invalid, newCluster, "%v", err)
+		return fault.Errorf(fault.Invalid, newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrDevicesChanged):
-		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, then repeat the import", "%v", err)
+		return fault.Errorf(fault.Unavailable, "remove the devices that were added during the import, then repeat the import", "%v", err)
 	}
 	return err
 }
@@ -233,12 +234,12 @@ func (p *importPlanner) warnf(format string, args ...any) {
 }
 
 // PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's proxy ARP.
-// Errors are of type *api.Error.
+// Errors are of type *fault.Error.
 func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Import, api.ImportPlan, error) {
 	server := &q.Server
 	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
 	refuse := func(err error) (cluster.Import, api.ImportPlan, error) {
-		return cluster.Import{}, api.ImportPlan{}, api.Errorf(api.Invalid, "correct the server's files", "%v", err)
+		return cluster.Import{}, api.ImportPlan{}, fault.Errorf(fault.Invalid, "correct the server's files", "%v", err)
 	}
 	if len(server.Peers) > maxPeers || len(server.Addresses) > maxPeers {
 		return refuse(fmt.Errorf("the server has more than %d peers or addresses", maxPeers))
@@ -420,9 +421,9 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 		p, err := netip.ParsePrefix(strings.TrimSpace(s))
 		switch {
 		case err != nil || p != p.Masked() || p.Addr().Is4In6():
-			return nil, api.Errorf(api.Invalid, hint, "%.60q is not a prefix without host bits", s)
+			return nil, fault.Errorf(fault.Invalid, hint, "%.60q is not a prefix without host bits", s)
 		case len(all) == maxNoNAT:
-			return nil, api.Errorf(api.Invalid, "give wider prefixes", "a gateway exempts at most %d prefixes from NAT", maxNoNAT)
+			return nil, fault.Errorf(fault.Invalid, "give wider prefixes", "a gateway exempts at most %d prefixes from NAT", maxNoNAT)
 		}
 		all = append(all, p)
 	}

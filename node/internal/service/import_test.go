@@ -7,12 +7,12 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // Other writes resume when the disk has room. An import does not.
 func TestImportOnFullDiskMustBeRepeated(t *testing.T) {
-	var e *api.Error
+	var e *fault.Error
 	if err := importError(fmt.Errorf("write: %w", &cluster.ReadOnlyError{})); !errors.As(err, &e) || !strings.Contains(e.Hint, "repeat the import") {
 		t.Errorf("got %#v", err)
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -76,10 +77,10 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return s.rotateByEpoch(ctx, kind, q)
 	}
 	if !slices.Contains(cluster.KeyKinds, k) {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster, wireguard, signing or all", "there are no keys of kind %q", kind)
+		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use gossip, cluster, wireguard, signing or all", "there are no keys of kind %q", kind)
 	}
 	if len(q.OfflineKeys)+len(q.Signatures)+len(q.Nonce) > 0 || !q.Since.IsZero() {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
+		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
 	}
 	skip, err := s.findSkipped(q.Skip)
 	if err != nil {
@@ -93,7 +94,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	}
 	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
 		hint := "wait for the gateways that `gatemesh key status` names, or skip them with --force"
-		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
+		return api.KeyRing{}, fault.Errorf(fault.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
 	}
 	if err != nil {
 		return api.KeyRing{}, epochError(err)
@@ -115,7 +116,7 @@ func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
 		}
 		if n == s.self || !slices.Contains(members, n) {
 			hint := "specify an offline member; `gatemesh key status` shows which gateways the rotation is waiting for"
-			return nil, api.Errorf(api.Invalid, hint, "%s cannot be skipped", ref)
+			return nil, fault.Errorf(fault.Invalid, hint, "%s cannot be skipped", ref)
 		}
 		skip = append(skip, n)
 	}
@@ -124,7 +125,7 @@ func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
 
 const renewFilesHint = "renew the files with `gatemesh device file NAME --update FILE` and load them on the devices"
 
-var errNoWireGuardKey = api.Errorf(api.Unavailable, "`gatemesh key rotate wireguard` makes one", "no WireGuard key is valid")
+var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one", "no WireGuard key is valid")
 
 // currentKey returns the public key that new files get.
 func (s *Service) currentKey() (cluster.Key, error) {
@@ -188,10 +189,10 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
-		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
+		return nil, fault.Errorf(fault.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
 			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
 	case len(offline) > 0:
-		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
+		return nil, fault.Errorf(fault.Unavailable, "wait for them, or use --force",
 			"gateways that are offline may have given out files with the old key: %s", api.NameFew(offline))
 	}
 	ids := make([]cluster.KeyID, len(keys))
@@ -208,20 +209,20 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 // minKeyID is the shortest ID prefix that identifies a key.
 const minKeyID = 12
 
-// keysToRetire returns the old keys that ref names, or an *api.Error if there is none.
+// keysToRetire returns the old keys that ref names, or a *fault.Error if there is none.
 func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 	const rotate = "`gatemesh key rotate wireguard` makes a new one"
 	i := slices.IndexFunc(keys, func(k api.Key) bool { return len(ref) >= minKeyID && strings.HasPrefix(k.ID, ref) })
 	switch {
 	case ref == api.KeyWireGuard && len(keys) < 2:
-		return nil, api.Errorf(api.NotFound, rotate, "there is no old WireGuard key")
+		return nil, fault.Errorf(fault.NotFound, rotate, "there is no old WireGuard key")
 	case ref == api.KeyWireGuard:
 		return keys[1:], nil
 	case i < 0: // do not quote ref: it may be a secret
-		return nil, api.Errorf(api.NotFound, "use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
+		return nil, fault.Errorf(fault.NotFound, "use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
 			"no WireGuard key has that ID")
 	case i == 0:
-		return nil, api.Errorf(api.Invalid, rotate, "%s is the current WireGuard key", ref)
+		return nil, fault.Errorf(fault.Invalid, rotate, "%s is the current WireGuard key", ref)
 	}
 	return keys[i : i+1], nil
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -102,7 +103,7 @@ func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 			return port.URL, nil
 		}
 	}
-	return "", api.Errorf(api.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
+	return "", fault.Errorf(fault.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
 }
 
 // spreadWait is the timeout of Spread, so that a gateway that has just failed does not delay a login.
@@ -208,7 +209,7 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 		}
 		err = s.store.RemoveOwnDevice(ctx, d.Key, s.cfg.Now())
 		if errors.Is(err, cluster.ErrRestricted) {
-			return api.Errorf(api.Forbidden, "the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
+			return fault.Errorf(fault.Forbidden, "the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
 		}
 		return deviceError(ref, err)
 	})
@@ -252,11 +253,11 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	case err != nil:
 		return nil, err
 	case d == api.Directory{}:
-		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one", "there is no directory to test")
+		return nil, fault.Errorf(fault.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one", "there is no directory to test")
 	case t.Person != "" && d.LDAP == nil:
-		return nil, api.Errorf(api.Invalid, "to test a person's OpenID account, have the person log in", "looking up a person requires an LDAP directory")
+		return nil, fault.Errorf(fault.Invalid, "to test a person's OpenID account, have the person log in", "looking up a person requires an LDAP directory")
 	case len(t.Person) > maxPassword:
-		return nil, api.Errorf(api.Invalid, "", "the person's name is too long")
+		return nil, fault.Errorf(fault.Invalid, "", "the person's name is too long")
 	}
 	origin := api.CallerOf(ctx).Origin
 	if port := r.Admin(); origin == "" && port != nil {

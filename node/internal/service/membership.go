@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -21,8 +22,8 @@ import (
 func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (api.AdoptionCode, error) {
 	r := s.running.Load()
 	code, renewed, err := s.membership.AdoptionCode(q.Renew)
-	if known, ok := errors.AsType[*api.Error](err); ok {
-		return api.AdoptionCode{}, api.Errorf(api.Unavailable, known.Hint, "%v", err)
+	if known, ok := errors.AsType[*fault.Error](err); ok {
+		return api.AdoptionCode{}, fault.Errorf(fault.Unavailable, known.Hint, "%v", err)
 	}
 	if err != nil {
 		return api.AdoptionCode{}, err
@@ -120,11 +121,11 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	}
 	switch len(found) {
 	case 0:
-		return id, api.Errorf(api.NotFound, "`gatemesh token list` lists them", "no join token has an id that begins with %q", ref)
+		return id, fault.Errorf(fault.NotFound, "`gatemesh token list` lists them", "no join token has an id that begins with %q", ref)
 	case 1:
 		return id, nil
 	}
-	return id, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref, api.NameFew(found))
+	return id, fault.Errorf(fault.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref, api.NameFew(found))
 }
 
 const (
@@ -141,7 +142,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 	others := len(s.peers.View().Where(peers.Gateway.Alive))
 	original, isCopy := s.membership.CopyOf()
 	if others > 0 && !q.Force && !isCopy {
-		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
+		return out, fault.Errorf(fault.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
 	}
 	if !isCopy {
@@ -153,7 +154,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		}
 	}
 	if !s.resetting.TryLock() {
-		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")
+		return out, fault.Errorf(fault.Unavailable, "wait until it has finished", "the gateway is leaving already")
 	}
 	out.Cluster = membership.ClusterName(r.Cluster.ID)
 	if original.IsValid() {
@@ -192,7 +193,7 @@ func (s *Service) checkCopied() []api.Check {
 // original, so the administrator may regard this host as the copy.
 func (s *Service) refuseIfCopied() error {
 	if found := s.checkCopied(); len(found) > 0 {
-		return api.Errorf(api.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway",
+		return fault.Errorf(fault.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway",
 			"this would end the membership of both hosts: %s", found[0].Text)
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -149,14 +150,14 @@ type loginCounts struct{ accepted, needsCode, refused, locked, failed atomic.Uin
 
 // count records the outcome of a login and returns its arguments unchanged.
 func (c *loginCounts) count(l api.NewLogin, err error) (api.NewLogin, error) {
-	switch refusal, _ := errors.AsType[*api.Error](err); {
+	switch refusal, _ := errors.AsType[*fault.Error](err); {
 	case err == nil:
 		c.accepted.Add(1)
-	case refusal == nil || refusal.Code == api.Unavailable || refusal.Code == api.Internal:
+	case refusal == nil || refusal.Code == fault.Unavailable || refusal.Code == fault.Internal:
 		c.failed.Add(1)
-	case refusal.Code == api.NeedsCode:
+	case refusal.Code == fault.NeedsCode:
 		c.needsCode.Add(1)
-	case refusal.Code == api.TooMany:
+	case refusal.Code == fault.TooMany:
 		c.locked.Add(1)
 	default:
 		c.refused.Add(1)

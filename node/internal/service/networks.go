@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -110,7 +111,7 @@ func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Netw
 		switch {
 		case text == "none" && len(want.NATAddresses) == 1:
 		case err != nil || a.Zone() != "":
-			return n, api.Errorf(api.Invalid, "write it like 10.99.0.250, without a prefix length", "%.60q is not a NAT address", text)
+			return n, fault.Errorf(fault.Invalid, "write it like 10.99.0.250, without a prefix length", "%.60q is not a NAT address", text)
 		default:
 			n.NAT = append(n.NAT, a)
 		}

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -103,7 +104,7 @@ func (s *Service) preferenceOf(ctx context.Context, d *cluster.DeviceRecord) (*a
 func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy, error) {
 	if !slices.Contains(cluster.Policies, c.Policy) {
 		hint := api.DidYouMean(c.Policy, cluster.Policies, "use "+strings.Join(cluster.Policies, ", "))
-		return api.Policy{}, api.Errorf(api.Invalid, hint, "there is no policy %.40q", c.Policy)
+		return api.Policy{}, fault.Errorf(fault.Invalid, hint, "there is no policy %.40q", c.Policy)
 	}
 	if _, err := s.ChangeSettings(ctx, map[string]string{cluster.SettingPolicy: c.Policy}); err != nil {
 		return api.Policy{}, err
@@ -121,7 +122,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	}
 	p, err := cluster.NewPreference(tag, want.Prefer)
 	if err != nil {
-		return api.Policy{}, api.Errorf(api.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
+		return api.Policy{}, fault.Errorf(fault.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
 	}
 	if !want.Force {
 		if err := checkPreferred(p, members); err != nil {
@@ -139,7 +140,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	})
 }
 
-// checkPreferred returns an *api.Error if the gateway or site of a preference does not exist.
+// checkPreferred returns a *fault.Error if the gateway or site of a preference does not exist.
 func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 	if slices.ContainsFunc(members, p.Includes) {
 		return nil
@@ -153,14 +154,14 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 		site := cluster.Preference{Site: g.Site}.Target()
 		targets = append(targets, site)
 		if g.Site == p.Gateway {
-			return api.Errorf(api.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
+			return fault.Errorf(fault.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
 		}
 	}
 	hint := api.DidYouMean(p.Target(), targets, "`gatemesh gateway list` lists them; use --force for a gateway that does not exist yet")
-	return api.Errorf(api.NotFound, hint, "%s", describePreference(p, nil).Problem)
+	return fault.Errorf(fault.NotFound, hint, "%s", describePreference(p, nil).Problem)
 }
 
-// checkTagged returns an *api.Error if no device has the given tag.
+// checkTagged returns a *fault.Error if no device has the given tag.
 func (s *Service) checkTagged(tag string) error {
 	c, err := s.rules()
 	if err != nil {
@@ -181,7 +182,7 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 	})
 	if err == nil && tags != nil && !slices.Contains(tags, tag) { // tags is nil if this is a retry of a completed request
 		hint := api.DidYouMean(tag, tags, "`gatemesh gateway policy show` lists them")
-		return p, api.Errorf(api.NotFound, hint, "the tag %.40q has no preference", tag)
+		return p, fault.Errorf(fault.NotFound, hint, "the tag %.40q has no preference", tag)
 	}
 	return p, err
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -86,7 +87,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 				"rekey by a rule's address":    rekey("printer"),
 				"rekey a branch":               rekey("office"),
 			} {
-				if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Forbidden || e.Hint == "" {
+				if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Forbidden || e.Hint == "" {
 					t.Errorf("%s: %v", what, err)
 				}
 			}
@@ -116,7 +117,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			rekeyNew("first", "10.78.0.0/16")
 			earlier, current := rekeyNew("earlier", "10.77.0.0/24"), rekeyNew("current", "10.78.5.0/24")
 			s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "10.77.0.0/24", To: "devices"}, {From: "10.78.5.0/24", To: "gateways"}}})
-			if e, ok := errors.AsType[*api.Error](earlier()); !ok || e.Code != api.Forbidden {
+			if e, ok := errors.AsType[*fault.Error](earlier()); !ok || e.Code != fault.Forbidden {
 				t.Errorf("a rule names all of the device's earlier prefix: %v", e)
 			}
 			if err := current(); err != nil {
@@ -170,7 +171,7 @@ func TestOperatorLiftsNoBlock(t *testing.T) {
 		}
 		for _, when := range []string{"added again", "restored"} {
 			_, err := s.ChangeDevice(operator, "till", enable)
-			if e, _ := errors.AsType[*api.Error](err); e == nil || e.Code != api.Forbidden {
+			if e, _ := errors.AsType[*fault.Error](err); e == nil || e.Code != fault.Forbidden {
 				t.Errorf("%s, and enabled: %v", when, err)
 			}
 			remove()
@@ -205,8 +206,8 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		}})
 		for _, d := range devices {
 			check := func(what string, err error) {
-				e, _ := errors.AsType[*api.Error](err)
-				if (d.Name == "plain" && err != nil) || (d.Name != "plain" && (e == nil || e.Code != api.Forbidden)) {
+				e, _ := errors.AsType[*fault.Error](err)
+				if (d.Name == "plain" && err != nil) || (d.Name != "plain" && (e == nil || e.Code != fault.Forbidden)) {
 					t.Errorf("%s %s: %v", what, d.Name, err)
 				}
 			}

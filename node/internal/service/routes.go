@@ -5,6 +5,7 @@ import (
 	"io"
 	"slices"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -229,7 +230,7 @@ func (s *Service) userByName(ctx context.Context, name string) (api.User, error)
 	if i := slices.IndexFunc(all, func(u api.User) bool { return u.Name == name }); i >= 0 {
 		return all[i], err
 	} else if err == nil {
-		err = api.Errorf(api.NotFound, "`gatemesh user list` lists them", "no user is called %q", name)
+		err = fault.Errorf(fault.NotFound, "`gatemesh user list` lists them", "no user is called %q", name)
 	}
 	return api.User{}, err
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -31,7 +32,7 @@ func TestControlSocketBeforeStart(t *testing.T) {
 	}
 	httpsOnly := regexp.MustCompile(`^/v1/(login|me|changes|backup/encrypted|restore/encrypted)(/|$)`)
 	s := new(Service)
-	s.waiting.Store(&api.Error{Code: api.Unavailable, Message: "not started"})
+	s.waiting.Store(&fault.Error{Code: fault.Unavailable, Message: "not started"})
 	routerOnly := struct { // hides the methods that need a store
 		rpc.Service
 		rpc.Starter

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -108,7 +109,7 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
 	case errors.As(err, new(*cluster.AmbiguousError)):
-		return d, api.Errorf(api.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`", "several devices are called %q", name)
+		return d, fault.Errorf(fault.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`", "several devices are called %q", name)
 	case err == nil && d.Name == name, err != nil && !errors.Is(err, cluster.ErrNotFound):
 		return d, err
 	}
@@ -128,7 +129,7 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 			hint = fmt.Sprintf("did you mean %q?", other)
 		}
 	}
-	return d, api.Errorf(api.NotFound, hint, "no device is called %q", name)
+	return d, fault.Errorf(fault.NotFound, hint, "no device is called %q", name)
 }
 
 // withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device has the
@@ -173,7 +174,7 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	}
 	outcomes := c.Test(from, to)
 	if len(outcomes) == 0 {
-		return v, api.Errorf(api.Invalid, "choose a source and a destination with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
+		return v, fault.Errorf(fault.Invalid, "choose a source and a destination with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
 	}
 	var remark string
 	for _, d := range ends.Named {
@@ -184,7 +185,7 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	v.Allowed = true
 	for _, o := range outcomes {
 		if !c.IsDevice(o.From) && !c.IsDevice(o.To) {
-			return v, api.Errorf(api.Invalid, "only flows from or to devices are filtered", "neither %s nor %s is a device's address", o.From, o.To)
+			return v, fault.Errorf(fault.Invalid, "only flows from or to devices are filtered", "neither %s nor %s is a device's address", o.From, o.To)
 		}
 		v.Allowed = v.Allowed && o.Allowed
 		v.Flows = append(v.Flows, api.FlowVerdict{
@@ -239,7 +240,7 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 		if inTunnel && !after.Allows(caller.Address, caller.Local) { // check now: after the write, no response would reach the caller
 			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
 				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
-			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
+			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
 		}
 	}
 	return nil

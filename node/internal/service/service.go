@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -115,7 +116,7 @@ type Running struct {
 	Probe func(context.Context) []api.Check // sends the probes of Doctor
 }
 
-// Service implements [rpc.Service]. Until Start is called it refuses most requests with [api.Unavailable].
+// Service implements [rpc.Service]. Until Start is called it refuses most requests with [fault.Unavailable].
 type Service struct {
 	cfg        Config
 	self       gateway.ID
@@ -130,7 +131,7 @@ type Service struct {
 
 	running        atomic.Pointer[Running]     // nil until Start
 	clientChain    atomic.Pointer[clientChain] // see clientChainOf
-	waiting        atomic.Pointer[api.Error]   // see SetWaiting
+	waiting        atomic.Pointer[fault.Error] // see SetWaiting
 	resetting      sync.Mutex                  // held while this gateway leaves its cluster, and until it stops
 	demoting       sync.Mutex                  // held while counting the administrators and then demoting one of them
 	adding         chan struct{}               // lock (capacity 1), held during AddDevices and Import
@@ -210,7 +211,7 @@ func (s *Service) Run(ctx context.Context) error {
 
 // SetWaiting makes requests fail with the given error, which says what the gateway's startup is waiting for. A nil error clears
 // it.
-func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
+func (s *Service) SetWaiting(why *fault.Error) { s.waiting.Store(why) }
 
 // Started implements [rpc.Starter]. It returns an error until Start has been called, which keeps most operation handlers from running
 // too early.
@@ -219,7 +220,7 @@ func (s *Service) Started() error {
 	return err
 }
 
-// started returns the running components, or an *api.Error if the gateway is still starting.
+// started returns the running components, or a *fault.Error if the gateway is still starting.
 func (s *Service) started() (*Running, error) {
 	if why := s.waiting.Load(); why != nil {
 		return nil, why
@@ -230,7 +231,7 @@ func (s *Service) started() (*Running, error) {
 		if s.membership.Phase() == datadir.Joining {
 			text += ": it has not joined its cluster yet"
 		}
-		return nil, api.Errorf(api.Unavailable, "wait until `gatemesh status` says that it is ready", "%s", text)
+		return nil, fault.Errorf(fault.Unavailable, "wait until `gatemesh status` says that it is ready", "%s", text)
 	}
 	return r, nil
 }

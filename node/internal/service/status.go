@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -165,11 +166,11 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 		return api.Resynced{}, gatewayError(ref, err)
 	}
 	if g.Node == s.self {
-		return api.Resynced{}, api.Errorf(api.Invalid, "choose another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
+		return api.Resynced{}, fault.Errorf(fault.Invalid, "choose another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
 	}
 	done, err := r.Replication.Repair(ctx, g.Node)
 	if err != nil {
-		return api.Resynced{}, api.Errorf(api.Unavailable, "check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
+		return api.Resynced{}, fault.Errorf(fault.Unavailable, "check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
 	}
 	return done, nil
 }

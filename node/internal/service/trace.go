@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -110,7 +111,7 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 	if want.From != "" {
 		t.from, _ = netip.ParseAddr(want.From)
 		if k, _ := s.deviceAt(t.from); !isPlain(t.from) || k != t.source.stored.Key {
-			return nil, api.Errorf(api.Invalid, "`gatemesh device list` shows its addresses and networks",
+			return nil, fault.Errorf(fault.Invalid, "`gatemesh device list` shows its addresses and networks",
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
 		}
 	}
@@ -128,7 +129,7 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, cluster.ErrNotFound) {
 		removed, _ := s.store.RemovedDevices() // only for the message
 		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
-			return d, api.Errorf(api.NotFound, "`gatemesh device restore --list` shows who removed the device", "%s was removed at %s", ref, timeText(removed[i].Removed))
+			return d, fault.Errorf(fault.NotFound, "`gatemesh device restore --list` shows who removed the device", "%s was removed at %s", ref, timeText(removed[i].Removed))
 		}
 	}
 	if err != nil {
@@ -163,7 +164,7 @@ func parseDestination(text string) (host string, port cluster.Ports, err error) 
 			return m[1] + m[2], end.Ports[0], nil
 		}
 	}
-	return "", port, api.Errorf(api.Invalid, "write it like intranet.example.org:443, 10.99.0.5:udp/53, [fd00::5]:22 or printer",
+	return "", port, fault.Errorf(fault.Invalid, "write it like intranet.example.org:443, 10.99.0.5:udp/53, [fd00::5]:22 or printer",
 		"%.80q is not a host with a port", text)
 }
 

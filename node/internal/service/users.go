@@ -8,6 +8,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
@@ -138,7 +139,7 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 	}
 	for _, group := range c.Leave {
 		if !slices.Contains(u.Groups, group) { // a mistyped name must not look like a revocation
-			return api.Errorf(api.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
+			return fault.Errorf(fault.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
 		}
 	}
 	after := cluster.Person{ID: ownerID(u), Source: cluster.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled)}
@@ -161,7 +162,7 @@ func (s *Service) checkNotLastAdmin(ctx context.Context, name string) error {
 	users, err := s.store.Users()
 	admins := slices.DeleteFunc(users, func(u cluster.User) bool { return !access.IsAdmin(u) })
 	if api.CallerOf(ctx).Role != "" && len(admins) == 1 && admins[0].Name == name {
-		return api.Errorf(api.Invalid, "add another administrator first, or run the command on a gateway's machine", "%s is the last administrator", name)
+		return fault.Errorf(fault.Invalid, "add another administrator first, or run the command on a gateway's machine", "%s is the last administrator", name)
 	}
 	return err
 }
@@ -205,7 +206,7 @@ func (s *Service) newPassword(ctx context.Context, password string) (string, err
 
 func checkPassword(password string) error {
 	if len(password) < minPassword || len(password) > maxPassword || !utf8.ValidString(password) {
-		return api.Errorf(api.Invalid, "use 10 to 256 bytes; a sentence makes a good password", "the password is too short, too long or not UTF-8")
+		return fault.Errorf(fault.Invalid, "use 10 to 256 bytes; a sentence makes a good password", "the password is too short, too long or not UTF-8")
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -128,8 +129,8 @@ func TestPeopleKeepToTheirOwn(t *testing.T) {
 }
 
 func wantsLocalFlag(err error) bool {
-	e, ok := errors.AsType[*api.Error](err)
-	return ok && e.Code == api.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
+	e, ok := errors.AsType[*fault.Error](err)
+	return ok && e.Code == fault.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
 }
 
 func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {

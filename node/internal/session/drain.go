@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/core"
@@ -28,11 +29,11 @@ const (
 	flowQuiet = 27 * time.Second
 )
 
-// CheckDrain returns an *api.Error if no gateway could take this one's devices.
+// CheckDrain returns a *fault.Error if no gateway could take this one's devices.
 func (m *Manager) CheckDrain() error {
 	had, _ := m.remainingDevices()
 	if len(had) > 0 && len(core.LinkedSuccessors(m.peers.View())) == 0 {
-		return api.Errorf(api.Unavailable,
+		return fault.Errorf(fault.Unavailable,
 			"start another gateway first, or run `gatemesh gateway list` to see why none is connected",
 			"no other gateway can take the devices")
 	}

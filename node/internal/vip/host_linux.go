@@ -22,7 +22,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 const (
@@ -38,7 +38,7 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		return Link{}, err
 	}
 	if len(card.HardwareAddr) != len(MAC{}) {
-		return Link{}, api.Hintf("choose an address on the LAN", "virtual address %s: %s is not an Ethernet interface", addr, card.Name)
+		return Link{}, fault.Hintf("choose an address on the LAN", "virtual address %s: %s is not an Ethernet interface", addr, card.Name)
 	}
 	h, s := systemHost{card.Name, addr}, &systemSegment{name: card.Name, addr: addr, source: source}
 	conn, err := s.open(card)
@@ -46,7 +46,7 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		err = errors.Join(conn.Close(), h.Remove())
 	}
 	if errors.Is(err, os.ErrPermission) {
-		return Link{}, api.Hintf("run as root, or with CAP_NET_ADMIN and CAP_NET_RAW", "no permission to hold virtual address %s", addr)
+		return Link{}, fault.Hintf("run as root, or with CAP_NET_ADMIN and CAP_NET_RAW", "no permission to hold virtual address %s", addr)
 	} else if err != nil {
 		return Link{}, fmt.Errorf("virtual address %s: %w", addr, err)
 	}
@@ -64,7 +64,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 		switch own, _ := netip.ParsePrefix(a.IPNet.String()); {
 		case own.IsSingleIP() && uint(a.ValidLft) <= uint(lifetimeSeconds): // left by an earlier process
 		case own.Addr() == address.Addr():
-			return nil, source, api.Hintf("choose a free address; the gateways add and remove it themselves",
+			return nil, source, fault.Hintf("choose a free address; the gateways add and remove it themselves",
 				"virtual address %s is this host's own address", own.Addr())
 		case own.Masked() == address.Masked() && index == 0:
 			index, source = a.LinkIndex, own.Addr()
@@ -84,7 +84,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 		return nil, source, fmt.Errorf("virtual address %s: %w", address, ErrNoNetwork)
 	}
 	if index == 0 {
-		return nil, source, api.Hintf("choose a free address in a prefix of this host: "+strings.Join(prefixes, ", "),
+		return nil, source, fault.Hintf("choose a free address in a prefix of this host: "+strings.Join(prefixes, ", "),
 			"virtual address %s is outside the prefixes of this host's interfaces", address)
 	}
 	card, err = net.InterfaceByIndex(index)

@@ -6,11 +6,11 @@ import (
 	"net/netip"
 	"os/exec"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 func openSystem(netip.Prefix, bool) (Link, error) {
-	return Link{}, api.Hintf("omit --virtual-address; backup gateways work on every system", "virtual addresses need Linux")
+	return Link{}, fault.Hintf("omit --virtual-address; backup gateways work on every system", "virtual addresses need Linux")
 }
 
 func killWithChildren(*exec.Cmd) {}

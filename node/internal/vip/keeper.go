@@ -30,9 +30,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/node/api"
 )
 
 // Config is what a Keeper needs. Its functions must not block.
@@ -78,7 +78,7 @@ func New(cfg Config) *Keeper {
 func (k *Keeper) Prepare(ctx context.Context) error {
 	if k.routed() {
 		if _, err := exec.LookPath(k.cfg.Hook[0]); err != nil {
-			return api.Hintf("give the full path of an executable file", "--virtual-address-hook: %w", err)
+			return fault.Hintf("give the full path of an executable file", "--virtual-address-hook: %w", err)
 		}
 	}
 	g, ctx := errgroup.WithContext(ctx)
@@ -212,7 +212,7 @@ func (k *Keeper) Lookup(addr netip.Addr) (Status, bool) {
 func (k *Keeper) Own() []netip.Prefix { return k.cfg.Addresses }
 
 // Problem returns what keeps an address from working at this gateway, or nil.
-func (k *Keeper) Problem(addr netip.Addr) *api.Error {
+func (k *Keeper) Problem(addr netip.Addr) *fault.Error {
 	for _, a := range k.addresses {
 		if a.addr == addr {
 			return a.problem.Load()
@@ -243,7 +243,7 @@ type address struct {
 	link        Link
 	wakeup      chan struct{} // capacity 1
 	frames      chan Frame
-	problem     atomic.Pointer[api.Error]
+	problem     atomic.Pointer[fault.Error]
 	hookFailure atomic.Pointer[hookFailure]
 
 	// Only Keeper.keep uses the fields below.
@@ -372,22 +372,22 @@ func (k *Keeper) report(a *address, held bool) {
 	}
 }
 
-func (a *address) diagnose(now time.Time) *api.Error {
+func (a *address) diagnose(now time.Time) *fault.Error {
 	switch e, hook := &a.election, a.hookFailure.Load(); {
 	case a.carrier != nil || a.refusal != nil:
 		cause := a.carrier
 		if cause == nil {
 			cause = a.refusal
 		}
-		return api.Hintf("see `ip address show "+a.link.Interface+"`; the gateway keeps trying",
+		return fault.Hintf("see `ip address show "+a.link.Interface+"`; the gateway keeps trying",
 			"cannot hold virtual address %s on %s: %w", a.addr, a.link.Interface, cause)
 	case hook != nil:
-		return api.Hintf("run the command of --virtual-address-hook by hand, followed by "+a.addr.String()+" "+a.link.Interface,
+		return fault.Hintf("run the command of --virtual-address-hook by hand, followed by "+a.addr.String()+" "+a.link.Interface,
 			"the hook for virtual address %s failed: %w", a.addr, hook.err)
 	case e.foreign.within(2*patrolInterval, now) && e.foreign.span() > leftover:
 		return foreignError(a.addr, e.foreign.from)
 	case !e.probing.IsZero() && now.Sub(e.probing) > leftover && e.rival.within(objectionTime, now):
-		return api.Hintf("see `gatemesh gateway list`; two clusters cannot share an address",
+		return fault.Hintf("see `gatemesh gateway list`; two clusters cannot share an address",
 			"virtual address %s is held by another gateway (MAC %s), which is not connected to this gateway", a.addr, e.rival.from)
 	}
 	return nil

@@ -12,7 +12,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 // ErrNoNetwork is wrapped by an error from [Keeper.Prepare] if a retry may succeed once the host's network is up.
@@ -83,8 +83,8 @@ func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 	return nil
 }
 
-func foreignError(addr netip.Addr, at MAC) *api.Error {
-	return api.Hintf("choose a free address outside the DHCP range, or remove the address from that host",
+func foreignError(addr netip.Addr, at MAC) *fault.Error {
+	return fault.Hintf("choose a free address outside the DHCP range, or remove the address from that host",
 		"virtual address %s is in use by the host with MAC %s", addr, at)
 }
 

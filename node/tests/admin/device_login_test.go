@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -229,7 +230,7 @@ func TestDeviceLogin(t *testing.T) {
 			{Details: api.Details{Owner: new("")}},
 			{Details: api.Details{Owner: new(strings.Repeat("0", 32) + " olga")}},
 		} {
-			if e, ok := errors.AsType[*api.Error](change(operator, c)); !ok || e.Code != api.Forbidden {
+			if e, ok := errors.AsType[*fault.Error](change(operator, c)); !ok || e.Code != fault.Forbidden {
 				f.T.Errorf("%+v: %v", c, e)
 			}
 		}
@@ -300,9 +301,9 @@ func TestDeviceLoginWithLDAP(t *testing.T) {
 		c.nextRound()
 		want("the login has ended", "", "")
 		_, err := c.logIn("ursula", directorytest.Password)
-		c.wantRefusal(err, api.Unavailable, "the LDAP server cannot be reached")
+		c.wantRefusal(err, fault.Unavailable, "the LDAP server cannot be reached")
 		_, err = c.gateways[0].LogInDevice(api.WithCaller(c.t.Context(), logins[1].Caller), "ursula.pc")
-		c.wantRefusal(err, api.Unauthenticated, "from the last 5 minutes")
+		c.wantRefusal(err, fault.Unauthenticated, "from the last 5 minutes")
 	})
 }
 

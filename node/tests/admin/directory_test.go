@@ -18,6 +18,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory/directorytest"
@@ -93,9 +94,9 @@ func (c *company) wantRoles(logins []api.NewLogin, want ...string) {
 	}
 }
 
-func (c *company) wantRefusal(err error, code api.Code, text string) {
+func (c *company) wantRefusal(err error, code fault.Code, text string) {
 	c.t.Helper()
-	if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != code || !strings.Contains(e.Message, text) {
+	if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != code || !strings.Contains(e.Message, text) {
 		c.t.Errorf("got %v; want %s, %q", err, code, text)
 	}
 }
@@ -128,12 +129,12 @@ func TestLDAPLogins(t *testing.T) {
 		logins := c.logInAll("alice", "oscar", "vera", "ursula")
 		c.wantRoles(logins, "admin", "operator", "viewer", "user")
 		_, err := c.logIn("nora", directorytest.Password)
-		c.wantRefusal(err, api.Forbidden, "in no group")
+		c.wantRefusal(err, fault.Forbidden, "in no group")
 
 		// Enough spellings to reach the server's limit of 20 lock nobody out.
 		for i := range 25 {
 			_, err := c.logIn(fmt.Sprintf(`D%d\alice`, i), "wrong")
-			c.wantRefusal(err, api.Unauthenticated, "wrong name or password")
+			c.wantRefusal(err, fault.Unauthenticated, "wrong name or password")
 		}
 		c.browser = api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.2")})
 		c.logInAll("alice")
@@ -174,7 +175,7 @@ func TestUsersNeedNoDirectory(t *testing.T) {
 		_, err := a.AddUser(t.Context(), api.NewUser{Name: "vera", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		c.must(err)
 		_, err = c.logIn("vera", directorytest.Password)
-		c.wantRefusal(err, api.Unauthenticated, "wrong name or password")
+		c.wantRefusal(err, fault.Unauthenticated, "wrong name or password")
 		userGetsIn := func() {
 			l, err := c.logIn("vera", "korrekt pferd")
 			c.must(err)
@@ -187,7 +188,7 @@ func TestUsersNeedNoDirectory(t *testing.T) {
 		c.setDirectory(a, api.Directory{LDAP: &wrong})
 		for _, want := range []string{"the certificate of the LDAP server is not trusted", "the LDAP server cannot be reached"} {
 			_, err = c.logIn("alice", directorytest.Password)
-			c.wantRefusal(err, api.Unavailable, want)
+			c.wantRefusal(err, fault.Unavailable, want)
 			c.wantStatus(a, want, true)
 			userGetsIn()
 			s.Stop()
@@ -251,9 +252,9 @@ func TestDirectorySecrets(t *testing.T) {
 		elsewhere := settings("127.0.0.1:2")
 		elsewhere.LDAP.BindPassword = ""
 		_, err := a.SetDirectory(ctx, elsewhere)
-		c.wantRefusal(err, api.Invalid, "bind password is missing")
+		c.wantRefusal(err, fault.Invalid, "bind password is missing")
 		_, err = a.TestDirectory(ctx, api.DirectoryTest{Directory: elsewhere})
-		c.wantRefusal(err, api.Invalid, "bind password is missing")
+		c.wantRefusal(err, fault.Invalid, "bind password is missing")
 
 		// The thief sets directories at a, which then evicts it, and at b, which has not heard of that.
 		time.Sleep(time.Second)
@@ -305,7 +306,7 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 		secret := nodetest.Must(g.NewTOTP(oscar)).Secret
 		nodetest.Must(g.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: nodetest.Must(totp.GenerateCode(secret, time.Now()))}))
 		_, err := logIn("")
-		c.wantRefusal(err, api.NeedsCode, "a one-time code is needed")
+		c.wantRefusal(err, fault.NeedsCode, "a one-time code is needed")
 		time.Sleep(time.Minute)
 		second := nodetest.Must(logIn(nodetest.Must(totp.GenerateCode(secret, time.Now()))))
 		if !first.TOTPMissing || second.TOTPMissing || !nodetest.Must(g.ShowPerson(ctx, "ldap/oscar")).TOTP {
@@ -328,6 +329,6 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 		}
 		c.setDirectory(g, api.Directory{LDAP: &s.Settings})
 		_, err = logIn(nodetest.Must(totp.GenerateCode(secret, time.Now())))
-		c.wantRefusal(err, api.Forbidden, "older than the last eviction")
+		c.wantRefusal(err, fault.Forbidden, "older than the last eviction")
 	})
 }

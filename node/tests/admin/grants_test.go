@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -244,7 +245,7 @@ func applyRefused(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.
 	synctest.Wait()
 	before := store.Digest()
 	_, err := g.ApplyConfig(ctx, a)
-	e, ok := errors.AsType[*api.Error](err)
+	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, store.Digest()) {
 		t.Errorf("got %v, want %q and an unchanged store", err, says)
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -56,7 +57,7 @@ func (s *oldServer) boot(f *nodetest.Fleet, i int) *nodetest.Device {
 
 func wantImportRefused(f *nodetest.Fleet, q api.Import, text string) {
 	f.T.Helper()
-	var refused *api.Error
+	var refused *fault.Error
 	if _, err := f.Gateways[0].Import(f.T.Context(), q); !errors.As(err, &refused) || !strings.Contains(refused.Message, text) || refused.Hint == "" {
 		f.T.Errorf("got %v, want %q and a hint", err, text)
 	}

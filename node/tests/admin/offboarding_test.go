@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory/directorytest"
@@ -74,7 +75,7 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 			t.Errorf("%+v, %v", s.Problems, err)
 		}
 		_, err = b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
-		if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Invalid || !strings.Contains(e.Hint, "--no-owner") {
+		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Invalid || !strings.Contains(e.Hint, "--no-owner") {
 			t.Errorf("device enable: %v", err)
 		}
 

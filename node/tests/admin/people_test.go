@@ -9,6 +9,7 @@ import (
 
 	"github.com/go-ldap/ldap/v3"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory/directorytest"
@@ -114,7 +115,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		wantAllowed(t, false, "local", "server", a)
 		for _, from := range []string{"group:ops", "user:ursula"} {
 			_, err = a.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: "desk"}}})
-			c.wantRefusal(err, api.Ambiguous, "several")
+			c.wantRefusal(err, fault.Ambiguous, "several")
 		}
 		allow(t, a, "group:local/ops", "desk")
 		allow(t, a, "user:local/ursula", "desk")

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -273,8 +274,8 @@ func TestSplit(t *testing.T) {
 		})
 		// A name that both sides used is ambiguous; IDs still work.
 		_, err := c.ShowDevice(context.Background(), "double")
-		var refused *api.Error
-		if !errors.As(err, &refused) || refused.Code != api.Ambiguous || strings.Count(refused.Message, "=") != 2 {
+		var refused *fault.Error
+		if !errors.As(err, &refused) || refused.Code != fault.Ambiguous || strings.Count(refused.Message, "=") != 2 {
 			t.Errorf("a name in use twice: %v, want both ids", err)
 		}
 		for _, d := range []*nodetest.Device{l, r} {

@@ -17,6 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
@@ -204,7 +205,7 @@ func TestPasswordsAfterEviction(t *testing.T) {
 		x := w.Gateway(4, "x")
 		nodetest.JoinByLogin(x, b, &nodetest.Person{User: "anna", Password: "korrekt pferd"})
 		err = x.Ended(time.Minute)
-		var hint *api.Error
+		var hint *fault.Error
 		if !errors.As(err, &hint) || !strings.Contains(err.Error(), "older than the last eviction") ||
 			!strings.Contains(hint.Hint, "gatemesh user password anna") {
 			t.Errorf("joined with the old password: %v", err)
@@ -310,7 +311,7 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 			t.Fatalf("the note: %s, %v", b, err)
 		}
 		x.Start(at(c))
-		var hint *api.Error
+		var hint *fault.Error
 		if err := x.Ended(10 * time.Second); !errors.As(err, &hint) || !strings.Contains(err.Error(), "interrupted join") {
 			t.Errorf("resumed at a duplicate: %v", err)
 		}

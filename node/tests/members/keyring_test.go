@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -184,8 +185,8 @@ func TestEvict(t *testing.T) {
 			devices = append(devices, d)
 		}
 		old := nodetest.ClusterKey(t, a)
-		for ref, code := range map[string]api.Code{"a": api.Invalid, "nobody": api.NotFound} {
-			var refused *api.Error
+		for ref, code := range map[string]fault.Code{"a": fault.Invalid, "nobody": fault.NotFound} {
+			var refused *fault.Error
 			if _, err := a.EvictGateway(ctx, ref, api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
 				t.Errorf("evict %s at a: %v", ref, err)
 			}
@@ -226,7 +227,7 @@ func TestEvict(t *testing.T) {
 		ended := func() {
 			t.Helper()
 			err := c.Ended(10 * time.Second)
-			var hint *api.Error
+			var hint *fault.Error
 			if err == nil || !strings.Contains(err.Error(), "evicted") || !errors.As(err, &hint) {
 				t.Errorf("it ended with %v", err)
 			}
@@ -239,8 +240,8 @@ func TestEvict(t *testing.T) {
 		if !gone() {
 			t.Error("it is back")
 		}
-		var refused *api.Error
-		if _, err := b.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != api.Exists {
+		var refused *fault.Error
+		if _, err := b.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != fault.Exists {
 			t.Errorf("evicted twice: %v", err)
 		}
 		if all, err := b.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" || len(all[0].Written) < 6 {
@@ -295,8 +296,8 @@ func TestEvictAcrossSplit(t *testing.T) {
 		if id != known(b) {
 			t.Error("they name different gateways")
 		}
-		var refused *api.Error
-		if _, err := a.ReadmitGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != api.NotFound {
+		var refused *fault.Error
+		if _, err := a.ReadmitGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != fault.NotFound {
 			t.Errorf("an evicted one admitted again: %v", err)
 		}
 		if _, err := a.ReadmitGateway(ctx, id[:8]); err != nil {

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
@@ -105,7 +106,7 @@ func TestJoinByLogin(t *testing.T) {
 			return x.Ended(time.Minute)
 		}
 		says := func(err error, part string) bool {
-			var hint *api.Error
+			var hint *fault.Error
 			return errors.As(err, &hint) && strings.Contains(err.Error(), part) && hint.Hint != ""
 		}
 		careful := &nodetest.Person{User: "anna", Password: "korrekt pferd anna", Distrusts: true}

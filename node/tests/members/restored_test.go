@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -205,8 +206,8 @@ func TestRestoreIsAllOrNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 		cut := backup.Bytes()[:backup.Len()-3]
-		var refused *api.Error
-		if _, err := a.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != api.Invalid {
+		var refused *fault.Error
+		if _, err := a.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != fault.Invalid {
 			t.Errorf("a backup cut short: %v", err)
 		}
 		unplugged := errors.New("unplugged")

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -92,7 +93,7 @@ func TestForgetEviction(t *testing.T) {
 		}
 		b.Start()
 		err = b.Ended(time.Second)
-		if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Hint, "--forget-eviction") {
+		if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Hint, "--forget-eviction") {
 			t.Fatalf("it ended with %#v", err)
 		}
 		b.Start(func(cfg *node.Config) { cfg.ForgetEviction = true })

@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -258,7 +259,7 @@ func TestConflictsAfterASplit(t *testing.T) {
 		if same.Reason != "same name" || same.Name != "new" || len(same.IDs) != 2 {
 			t.Errorf("got %+v", same)
 		}
-		var refused *api.Error
+		var refused *fault.Error
 		if _, err := b.ResolveConflict(ctx, same.ID, api.Resolution{Take: api.TakeOther}); !errors.As(err, &refused) || !strings.Contains(refused.Hint, same.IDs[1]) {
 			t.Error(err)
 		}

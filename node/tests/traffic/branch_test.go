@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -116,7 +117,7 @@ func TestBranch(t *testing.T) {
 		_, added := g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: nodetest.NewPublicKey(), Networks: nodetest.BranchNetworks(branchLANs...)})
 		_, changed := g.ChangeDevice(ctx, f.Devices[0].Name, api.DeviceChange{Networks: nodetest.BranchNetworks(branchLANs...)})
 		for _, err := range []error{added, changed} {
-			if e := (*api.Error)(nil); !errors.As(err, &e) || e.Code != api.Forbidden {
+			if e := (*fault.Error)(nil); !errors.As(err, &e) || e.Code != fault.Forbidden {
 				f.T.Errorf("an operator gets %v", err)
 			}
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/miekg/dns"
 
+	"gatemesh/internal/fault"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -267,8 +268,8 @@ func TestChosenNamesInDNS(t *testing.T) {
 }
 
 func wantsLocalFlag(err error) bool {
-	e, ok := errors.AsType[*api.Error](err)
-	return ok && e.Code == api.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
+	e, ok := errors.AsType[*fault.Error](err)
+	return ok && e.Code == fault.Forbidden && strings.Contains(e.Hint, "--allow-local-servers")
 }
 
 // Gateway a allows local servers, and gateway b does not.

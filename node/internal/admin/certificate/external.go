@@ -25,6 +25,7 @@ import (
 	"golang.org/x/crypto/acme"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -37,7 +38,7 @@ const maxFile = 1 << 20 // bytes
 // Files holds the paths of a certificate with its chain and of its key, both in PEM. The two may be the same file.
 type Files struct{ Cert, Key string }
 
-// Check returns an *api.Error if the files cannot be served.
+// Check returns a *fault.Error if the files cannot be served.
 func (f Files) Check(now time.Time) error {
 	_, err := f.load(now)
 	return err
@@ -47,27 +48,27 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 	const unreadable = "name a file that the gateway's user may read"
 	chain, err := readFile(f.Cert)
 	if err != nil {
-		return nil, api.Hintf(unreadable, "cannot read the certificate: %w", err)
+		return nil, fault.Hintf(unreadable, "cannot read the certificate: %w", err)
 	}
 	key, err := readFile(f.Key)
 	if err != nil {
-		return nil, api.Hintf(unreadable, "cannot read the certificate's key: %w", err)
+		return nil, fault.Hintf(unreadable, "cannot read the certificate's key: %w", err)
 	}
 	cert, err := tls.X509KeyPair(chain, key)
 	switch {
 	case !bytes.Contains(chain, []byte("-----BEGIN CERTIFICATE-----")):
-		return nil, api.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no certificate", f.Cert)
+		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no certificate", f.Cert)
 	case !bytes.Contains(key, []byte("PRIVATE KEY-----")):
-		return nil, api.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no private key", f.Key)
+		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no private key", f.Key)
 	case err != nil && bytes.Contains(key, []byte("ENCRYPTED")):
-		return nil, api.Hintf("`openssl pkey` removes the passphrase", "the key in %s has a passphrase", f.Key)
+		return nil, fault.Hintf("`openssl pkey` removes the passphrase", "the key in %s has a passphrase", f.Key)
 	case err != nil && strings.Contains(err.Error(), "does not match"): // crypto/tls has no error value for this
-		return nil, api.Hintf("use the key that the certificate was issued for, and put the certificate before its chain",
+		return nil, fault.Hintf("use the key that the certificate was issued for, and put the certificate before its chain",
 			"the certificate in %s does not match the key in %s", f.Cert, f.Key)
 	case err != nil:
-		return nil, api.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w", f.Cert, f.Key, err)
+		return nil, fault.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w", f.Cert, f.Key, err)
 	case now.After(cert.Leaf.NotAfter):
-		return nil, api.Hintf("renew it, or use the cluster's own certificate with --admin-cert none",
+		return nil, fault.Hintf("renew it, or use the cluster's own certificate with --admin-cert none",
 			"the certificate in %s expired on %s; this host's time is %s", f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
 	}
 	return &cert, nil

@@ -29,6 +29,7 @@ import (
 	"golang.org/x/crypto/acme"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -63,7 +64,7 @@ type issued struct {
 	single    map[string]*tls.Certificate // one certificate for each other name
 }
 
-// New returns a Keeper and loads cfg.Files, if set. An *api.Error describes a problem with these files.
+// New returns a Keeper and loads cfg.Files, if set. A *fault.Error describes a problem with these files.
 func New(cfg Config) (k *Keeper, err error) {
 	k = &Keeper{cfg: cfg}
 	switch {
@@ -202,7 +203,7 @@ func (k *Keeper) Describe(address string) *api.AdminPort {
 func (k *Keeper) Authority() (api.Authority, error) {
 	is := k.issued.Load()
 	if is.stopgap != nil {
-		return api.Authority{}, api.Errorf(api.Unavailable, "ask another gateway", "cannot create the cluster's certificate authority: %v", is.stopgap)
+		return api.Authority{}, fault.Errorf(fault.Unavailable, "ask another gateway", "cannot create the cluster's certificate authority: %v", is.stopgap)
 	}
 	return is.authority.describe(), nil
 }

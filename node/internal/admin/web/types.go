@@ -54,7 +54,7 @@ func routeTable(names map[string]string) string {
 // typeScript declares the arguments and the output of each operation, and their types as encoding/json writes them.
 func typeScript(names map[string]string) string {
 	all := declarations{}
-	all.name(reflect.TypeFor[api.Problem]())
+	all.name(reflect.TypeFor[api.ErrorResponse]())
 	var lines []string
 	for _, op := range api.All {
 		out := "unknown"

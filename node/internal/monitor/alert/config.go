@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
 )
@@ -91,7 +92,7 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL 
 			err = checkURL(r.URL)
 		}
 		if err != nil {
-			return plan, api.About(fmt.Sprintf("receiver %.70q", w.Name), err)
+			return plan, fault.About(fmt.Sprintf("receiver %.70q", w.Name), err)
 		}
 		value, err := json.Marshal(r)
 		if err != nil {
@@ -111,7 +112,7 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL 
 		}
 	}
 	if count > max(maxReceivers, len(s.receivers)) {
-		return plan, api.Errorf(api.Invalid, "to reach more destinations, forward alerts through an Alertmanager", "a cluster has at most %d receivers", maxReceivers)
+		return plan, fault.Errorf(fault.Invalid, "to reach more destinations, forward alerts through an Alertmanager", "a cluster has at most %d receivers", maxReceivers)
 	}
 	return plan, nil
 }
@@ -141,9 +142,9 @@ func checkKeptSecret(was, is api.NewReceiver, c api.ConfigReceiver) error {
 	sameServer := was.Kind == is.Kind && was.URL == is.URL && was.CA == is.CA
 	switch {
 	case was.Secret != "" && c.Secret == nil && (!sameServer || was.User != is.User):
-		return api.Errorf(api.Invalid, `give the secret again, or remove it with secret = ""`, "its stored secret is for another server or user")
+		return fault.Errorf(fault.Invalid, `give the secret again, or remove it with secret = ""`, "its stored secret is for another server or user")
 	case hasSecretURL(was) && c.URL == nil && !sameServer:
-		return api.Errorf(api.Invalid, "give the URL again", "its stored URL may contain a secret, and is not used with another kind or CA")
+		return fault.Errorf(fault.Invalid, "give the URL again", "its stored URL may contain a secret, and is not used with another kind or CA")
 	}
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -39,8 +40,8 @@ const history = "."
 type outbox struct {
 	busy      bool // a message is in flight
 	items     map[notification]*item
-	failure   *api.Error // error of the last attempt; nil once any gateway has reached the receiver
-	refreshed time.Time  // when firing alerts were last resent to an Alertmanager
+	failure   *fault.Error // error of the last attempt; nil once any gateway has reached the receiver
+	refreshed time.Time    // when firing alerts were last resent to an Alertmanager
 }
 
 // notification says that an alert is firing, or is resolved.
@@ -238,11 +239,11 @@ func (m *Manager) count(r receiver, o *outbox, err error) {
 	}
 }
 
-func asFailure(err error) *api.Error {
-	if e, ok := errors.AsType[*api.Error](err); ok {
+func asFailure(err error) *fault.Error {
+	if e, ok := errors.AsType[*fault.Error](err); ok {
 		return e
 	}
-	return &api.Error{Message: err.Error()}
+	return &fault.Error{Message: err.Error()}
 }
 
 // Checks reports the receivers to which this gateway cannot deliver, and whether this gateway is cut off.
@@ -274,7 +275,7 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	if len(all) == 0 && name != "" {
 		return nil, s.noReceiver(name)
 	} else if len(all) == 0 {
-		return nil, api.Errorf(api.Invalid, "`gatemesh alert receiver add` adds one", "there is no receiver")
+		return nil, fault.Errorf(fault.Invalid, "`gatemesh alert receiver add` adds one", "there is no receiver")
 	}
 	m.mu.Lock()
 	firing := m.newMessage("test-" + strings.ToLower(rand.Text()[:11]))

@@ -27,8 +27,8 @@ const (
 	goodbyeWindow = 3 * time.Second
 )
 
-// fault is a current problem, which may not have an alert yet.
-type fault struct {
+// finding is a current problem, which may not have an alert yet.
+type finding struct {
 	text, hint string
 	run        uint64    // run ID of the gateway that is gone
 	first      time.Time // when this gateway first noticed the problem, by the monotonic clock
@@ -85,8 +85,8 @@ func (m *Manager) pollWithin(d time.Duration) {
 
 // faultsOf returns the problems that the checks of gateway self have found and whose rules are on. It merges problems with the same
 // key. It omits missing gateways, which evaluate judges from events.
-func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]fault {
-	found := map[key]fault{}
+func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]finding {
+	found := map[key]finding{}
 	for _, c := range checks {
 		kind := problem.KindOf(c)
 		k := key{Rule: kind.Code, Thing: printable.Line(c.Subject, maxText)}
@@ -99,14 +99,14 @@ func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]fault {
 		if p, ok := found[k]; ok {
 			c.Text, c.Hint = p.text+"; "+c.Text, cmp.Or(p.hint, c.Hint)
 		}
-		found[k] = fault{text: printable.Line(c.Text, maxText), hint: printable.Line(c.Hint, maxText)}
+		found[k] = finding{text: printable.Line(c.Text, maxText), hint: printable.Line(c.Hint, maxText)}
 	}
 	return found
 }
 
 // problems returns the problems for which this gateway may raise an alert or keep one firing.
-func (m *Manager) problems() map[key]fault {
-	found := map[key]fault{}
+func (m *Manager) problems() map[key]finding {
+	found := map[key]finding{}
 	for k, p := range m.polled {
 		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(gateway.ID{}) == 0) {
 			found[k] = p
@@ -121,16 +121,16 @@ func (m *Manager) problems() map[key]fault {
 		case m.notificationLog.firing(down) != nil:
 			delete(m.deaths, id) // the alert exists; a leftover record would raise it again if another gateway resolves it first
 			if p == nil || !p.answered {
-				found[down] = fault{}
+				found[down] = finding{}
 			}
 		case p != nil && p.answered:
 			delete(m.deaths, id)
 		case died && m.settings.rules.named(ruleDown).Enabled:
-			found[down] = fault{
+			found[down] = finding{
 				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove, d.run, d.at,
 			}
 		default:
-			found[absent] = fault{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
+			found[absent] = finding{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
 		}
 	}
 	return found
@@ -138,7 +138,7 @@ func (m *Manager) problems() map[key]fault {
 
 // evaluate raises alerts for problems that have persisted, and resolves alerts whose problem is gone.
 func (m *Manager) evaluate(next *alarmClock) {
-	found, waiting := m.problems(), map[key]fault{}
+	found, waiting := m.problems(), map[key]finding{}
 	doubt := m.evaluateCutOff(found, next)
 	for k, p := range found {
 		r := m.settings.rules.named(k.Rule)
@@ -224,7 +224,7 @@ func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 	return d
 }
 
-func (m *Manager) raise(k key, r rule, p fault) {
+func (m *Manager) raise(k key, r rule, p finding) {
 	details := raised{
 		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
@@ -356,20 +356,20 @@ func (m *Manager) unreached() (names []string, since time.Time) {
 
 // evaluateCutOff adds a problem to found if this gateway is cut off. It reports whether this gateway's view of the cluster is
 // unreliable.
-func (m *Manager) evaluateCutOff(found map[key]fault, next *alarmClock) (doubt bool) {
+func (m *Manager) evaluateCutOff(found map[key]finding, next *alarmClock) (doubt bool) {
 	k, living := key{Rule: ruleCutOff, Gateway: m.cfg.Self}, len(m.living())
 	names, since := m.unreached()
 	was := m.cutOff
 	switch m.cutOff = len(names) > living; {
 	case m.cutOff:
 		c := m.cutOffProblem(names)
-		found[k] = fault{text: printable.Line(c.Text, maxText), hint: c.Hint, first: since}
+		found[k] = finding{text: printable.Line(c.Text, maxText), hint: c.Hint, first: since}
 	case was:
 		m.doubtEnds = next.now.Add(rejoinTime)
 		m.pollWithin(rejoinTime - gatherTime)
 		next.reached(m.nextPoll)
 	case m.notificationLog.firing(k) != nil && living == 1 && len(m.settings.members) > 2 && len(names) == 0:
-		found[k] = fault{} // keep the alert firing after a restart of this gateway
+		found[k] = finding{} // keep the alert firing after a restart of this gateway
 	}
 	return m.cutOff || !next.reached(m.doubtEnds)
 }

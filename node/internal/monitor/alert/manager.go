@@ -70,9 +70,9 @@ type Manager struct {
 	cutOff          bool                   // as of the last pass, see evaluateCutOff
 	doubtEnds       time.Time              // when this gateway trusts its view of the cluster again after being outnumbered
 	nextPoll        time.Time
-	polled          map[key]fault        // as of the last poll
+	polled          map[key]finding      // as of the last poll
 	shared          bool                 // the last poll included cluster-wide checks
-	waiting         map[key]fault        // problems without an alert
+	waiting         map[key]finding      // problems without an alert
 	gone            map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
 	outboxes        map[string]*outbox   // by receiver
 	counts          Stats

@@ -83,7 +83,7 @@ func TestEveryProblemHasARule(t *testing.T) {
 		problem.DevicesDependent.New("its rule is off", ""),
 		problem.GatewayDown.About("b", "events raise this alert", ""),
 	})
-	want := map[key]fault{
+	want := map[key]finding{
 		{Rule: "directory", Gateway: self}:                       {text: "one; two"},
 		{Rule: "network-unreachable", Gateway: self, Thing: "a"}: {text: "unreachable"},
 		{Rule: "network-unreachable", Gateway: self, Thing: "b"}: {text: "unreachable too"},

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -53,7 +54,7 @@ func (all rules) named(name string) rule {
 	return rule{}
 }
 
-// with returns the rule after a change, or an *api.Error.
+// with returns the rule after a change, or a *fault.Error.
 func (r rule) with(c api.AlertRuleChange) (rule, error) {
 	set(&r.Enabled, c.Enabled)
 	set(&r.Severity, c.Severity)
@@ -64,11 +65,11 @@ func (r rule) with(c api.AlertRuleChange) (rule, error) {
 	r.Changed = r.AlertRule != rules(catalogue).named(r.Name).AlertRule
 	switch {
 	case min(r.Wait, r.Settle) < 0 || max(r.Wait, r.Settle) > maxWait:
-		return r, api.Errorf(api.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range", r.Name)
+		return r, fault.Errorf(fault.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range", r.Name)
 	case c.Threshold != nil && r.Unit == "":
-		return r, api.Errorf(api.Invalid, "`gatemesh alert rule list` shows which rules have a threshold", "rule %s has no threshold", r.Name)
+		return r, fault.Errorf(fault.Invalid, "`gatemesh alert rule list` shows which rules have a threshold", "rule %s has no threshold", r.Name)
 	case c.Threshold != nil && (r.Threshold < 1 || r.Threshold > r.limit):
-		return r, api.Errorf(api.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)", r.Name, r.limit, r.Unit)
+		return r, fault.Errorf(fault.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)", r.Name, r.limit, r.Unit)
 	}
 	return r, oneOf("severity", r.Severity, api.Severities, "use warning or critical")
 }
@@ -94,11 +95,11 @@ func oneOf(what, word string, all []string, hint string) error {
 	if slices.Contains(all, word) {
 		return nil
 	}
-	return api.Errorf(api.Invalid, api.DidYouMean(word, all, hint), "there is no %s %.40q", what, word)
+	return fault.Errorf(fault.Invalid, api.DidYouMean(word, all, hint), "there is no %s %.40q", what, word)
 }
 
 func notFound(what, word string, all []string, hint string) error {
-	return api.Errorf(api.NotFound, api.DidYouMean(word, all, hint), "there is no %s %.40q", what, word)
+	return fault.Errorf(fault.NotFound, api.DidYouMean(word, all, hint), "there is no %s %.40q", what, word)
 }
 
 func seconds(n int) time.Duration { return time.Duration(n) * time.Second }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -80,9 +81,9 @@ func checkKeptSecrets(was api.NewReceiver, c api.ReceiverChange) error {
 	newCA := c.CA != nil && *c.CA != was.CA // removing the CA makes all CAs of the host trusted
 	switch {
 	case was.Secret != "" && c.Secret == nil && (c.URL != nil || newCA):
-		return api.Errorf(api.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
+		return fault.Errorf(fault.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
 	case newCA && c.URL == nil && hasSecretURL(was):
-		return api.Errorf(api.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
+		return fault.Errorf(fault.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
 	}
 	return nil
 }
@@ -266,7 +267,7 @@ func (m *Manager) SyslogReceiver(name string) (api.NewReceiver, error) {
 			return r.NewReceiver, nil
 		}
 	}
-	return api.NewReceiver{}, api.Errorf(api.NotFound, "add the receiver with `gatemesh alert`, or change the setting flow-log-syslog",
+	return api.NewReceiver{}, fault.Errorf(fault.NotFound, "add the receiver with `gatemesh alert`, or change the setting flow-log-syslog",
 		"no syslog receiver is called %.80q", name)
 }
 
@@ -276,7 +277,7 @@ func checkCategory(name string) error {
 
 func checkReceiver(r api.NewReceiver) error {
 	if !validName.MatchString(r.Name) {
-		return api.Errorf(api.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is not a valid receiver name")
+		return fault.Errorf(fault.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is not a valid receiver name")
 	}
 	for _, c := range r.Categories {
 		if err := checkCategory(c); err != nil {
@@ -298,9 +299,9 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 		switch {
 		case err != nil:
 		case slices.ContainsFunc(s.receivers, func(o receiver) bool { return o.Name == n.Name }):
-			err = api.Errorf(api.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
+			err = fault.Errorf(fault.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
 		case len(s.receivers) >= maxReceivers:
-			err = api.Errorf(api.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
+			err = fault.Errorf(fault.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
 		}
 		return ReceiverPrefix + n.Name, r.summary(), r, err
 	})
@@ -312,7 +313,7 @@ func (m *Manager) ChangeReceiver(ctx context.Context, name string, c api.Receive
 		i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == name })
 		switch {
 		case slices.Contains(s.suspended, name): // saving it would make an evicted gateway's receiver trusted
-			return "", "", nil, api.Errorf(api.Invalid, "remove it, and add it again", "receiver %q is suspended", name)
+			return "", "", nil, fault.Errorf(fault.Invalid, "remove it, and add it again", "receiver %q is suspended", name)
 		case i < 0:
 			return "", "", nil, s.noReceiver(name)
 		}
@@ -377,7 +378,7 @@ func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silen
 
 func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, err error) {
 	if n.Seconds < 1 || n.Seconds > int(maxSilence.Seconds()) {
-		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
+		return x, fault.Errorf(fault.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
 	}
 	if n.Rule != "" {
 		if err := checkRule(n.Rule); err != nil {
@@ -390,7 +391,7 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		}
 	}
 	if is := s.rules.named(n.Rule).Category; n.Rule != "" && n.Category != "" && is != n.Category {
-		return x, api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
+		return x, fault.Errorf(fault.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
 		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: printable.Line(n.Comment, 200),

@@ -24,6 +24,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
@@ -87,7 +88,7 @@ func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[gatew
 // time.
 func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames bool) (api.Archive, error) {
 	if !c.collecting.TryLock() {
-		return api.Archive{}, api.Errorf(api.TooMany, "try again in a minute", "this gateway is collecting diagnostics already")
+		return api.Archive{}, fault.Errorf(fault.TooMany, "try again in a minute", "this gateway is collecting diagnostics already")
 	}
 	defer c.collecting.Unlock()
 	o := options{KeepNames: keepNames}

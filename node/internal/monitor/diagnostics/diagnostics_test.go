@@ -16,6 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -164,7 +165,7 @@ func TestCollect(t *testing.T) {
 			{"../evil", answers(gzipped(`[{"name":"../../x.sh","content":"x"}]`), nil)},
 			{"silent", func(ctx context.Context, _ Request) ([]byte, error) {
 				_, err := own.Collect(ctx, nil, false)
-				if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.TooMany {
+				if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.TooMany {
 					t.Errorf("a second collection: %v", err)
 				}
 				<-ctx.Done()

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -131,7 +132,7 @@ func (e *exporter) check() []api.Check {
 	text, hint := "syslog did not take the flow log's records in time", "check the receiver"
 	if e.failure != nil {
 		text = "the flow log cannot be sent to syslog: " + e.failure.Error()
-		if known, ok := errors.AsType[*api.Error](e.failure); ok {
+		if known, ok := errors.AsType[*fault.Error](e.failure); ok {
 			hint = known.Hint
 		}
 	} else if e.cfg.Now().Sub(e.lastDrop) >= reportFor {

@@ -12,12 +12,13 @@ import (
 	"github.com/miekg/dns"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
 
-// CheckSettings returns an *api.Error if the given setting changes would break the name servers.
+// CheckSettings returns a *fault.Error if the given setting changes would break the name servers.
 func (s *Server) CheckSettings(changes map[string][]byte) error {
 	next := s.cfg.Store.DNS(changes)
 	gateways := cluster.WithoutLeft(s.cfg.Store.Gateways())
@@ -36,7 +37,7 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 	if !changed(cluster.SettingDNSPublicName) || next.PublicName == "" {
 		return nil
 	}
-	var problems []*api.Error
+	var problems []*fault.Error
 	for _, g := range gateways {
 		if p := leftOut(g, next); p != nil {
 			problems = append(problems, p)
@@ -51,11 +52,11 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
 	const hint = "use a resolver outside the cluster; if none is set, each gateway uses its host's resolver"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
-		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
+		return fault.Errorf(fault.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
 	}
 	for _, g := range gateways {
 		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
-			return api.Errorf(api.Invalid, hint, "resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
+			return fault.Errorf(fault.Invalid, hint, "resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
 		}
 	}
 	return nil
@@ -77,13 +78,13 @@ func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
 func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == nil }
 
 // leftOut returns the reason why the public name cannot resolve to gateway g, or nil if it can.
-func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
+func leftOut(g cluster.Gateway, d cluster.DNS) *fault.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):
-		return api.Errorf(api.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
+		return fault.Errorf(fault.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
 			"%s cannot resolve to gateway %s, because that gateway uses the same name as its public address", d.PublicName, g.Name)
 	case port != d.PublicPort:
-		return api.Errorf(api.Invalid, "DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
+		return fault.Errorf(fault.Invalid, "DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
 			"%s:%d cannot point to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
 	}
 	return nil

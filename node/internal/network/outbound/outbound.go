@@ -15,7 +15,7 @@ import (
 	"strings"
 	"syscall"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 	"gatemesh/vpn/filter"
 )
 
@@ -24,7 +24,7 @@ type Dialer struct {
 	AllowLocal bool // loopback, link-local and metadata addresses may be reached
 }
 
-// DialContext is [net.Dialer.DialContext]. For a refused address the error wraps an *api.Error with the code Forbidden. The
+// DialContext is [net.Dialer.DialContext]. For a refused address the error wraps a *fault.Error with the code Forbidden. The
 // HTTP proxy of the process's environment is never refused.
 func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	var dialer net.Dialer
@@ -49,7 +49,7 @@ func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 	return http.ProxyFromEnvironment(r)
 }
 
-// CheckURL returns an *api.Error if the host of a URL is a local address or "localhost". It does not resolve names or validate
+// CheckURL returns a *fault.Error if the host of a URL is a local address or "localhost". It does not resolve names or validate
 // the URL.
 func (d Dialer) CheckURL(text string) error {
 	var host string
@@ -65,7 +65,7 @@ func (d Dialer) CheckURL(text string) error {
 	return nil
 }
 
-// CheckProbe returns an *api.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no service.
+// CheckProbe returns a *fault.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no service.
 func (d Dialer) CheckProbe(to netip.AddrPort) error {
 	if to.Port() == 0 {
 		return nil
@@ -73,7 +73,7 @@ func (d Dialer) CheckProbe(to netip.AddrPort) error {
 	return d.check(to.Addr())
 }
 
-// CheckResolver returns an *api.Error for a resolver at a local address. Port 53 is exempt: host and cloud resolvers listen
+// CheckResolver returns a *fault.Error for a resolver at a local address. Port 53 is exempt: host and cloud resolvers listen
 // there, and gateways use them by default.
 func (d Dialer) CheckResolver(at netip.AddrPort) error {
 	if at.Port() == 53 {
@@ -88,7 +88,7 @@ func (d Dialer) check(a netip.Addr) error {
 	if !local || d.AllowLocal {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "use another address, or start the gateways with --allow-local-servers",
+	return fault.Errorf(fault.Forbidden, "use another address, or start the gateways with --allow-local-servers",
 		"loopback and link-local addresses are not allowed")
 }
 

@@ -8,12 +8,12 @@ import (
 	"os"
 	"testing"
 
-	"gatemesh/node/api"
+	"gatemesh/internal/fault"
 )
 
 func refused(err error) bool {
-	e, ok := errors.AsType[*api.Error](err)
-	return ok && e.Code == api.Forbidden
+	e, ok := errors.AsType[*fault.Error](err)
+	return ok && e.Code == fault.Forbidden
 }
 
 func TestLocalAddresses(t *testing.T) {

@@ -1,6 +1,6 @@
 // The API client and the logged-in user.
 import { signal } from "@preact/signals"
-import type { Caller, Operations, Problem, StaleField } from "./types"
+import type { Caller, ErrorResponse, Operations, StaleField } from "./types"
 
 /** Who is logged in; null: nobody; undefined: not known yet. */
 export const me = signal<Caller | null | undefined>(undefined)
@@ -20,7 +20,7 @@ export const may = {
 
 export const roles: Record<string, string> = { admin: "Administrator", operator: "Operator", viewer: "Viewer", user: "User" }
 
-/** An API error with a hint. The code is an api.Code, or "unreachable". */
+/** An API error with a hint. The code is a fault.Code, or "unreachable". */
 export class Refusal extends Error {
   constructor(
     message: string,
@@ -46,7 +46,7 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
     throw new Refusal("the gateway is not responding", hint, "unreachable")
   })
   if (answer.ok) return answer
-  const p: Problem = await answer
+  const p: ErrorResponse = await answer
     .json()
     .catch(() => ({ detail: `the response has status ${answer.status}`, code: "unreachable" }))
   if (p.code == "internal" && !p.hint) {

@@ -700,6 +700,15 @@ export interface Error {
   fields?: Array<StaleField> | null
 }
 
+export interface ErrorResponse {
+  title: string
+  status: number
+  detail: string
+  code: string
+  hint?: string
+  fields?: Array<StaleField> | null
+}
+
 export interface Event {
   time: string
   kind: string
@@ -1625,15 +1634,6 @@ export interface Presence {
   total: number
   connected: number
   offline: number
-}
-
-export interface Problem {
-  title: string
-  status: number
-  detail: string
-  code: string
-  hint?: string
-  fields?: Array<StaleField> | null
 }
 
 export interface Progress {

@@ -21,6 +21,7 @@ import (
 	"time"
 	"unicode"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
@@ -88,12 +89,12 @@ func tlsConfig(r api.NewReceiver, u *url.URL) *tls.Config {
 }
 
 // explain converts an error into a one-line message with a hint, and removes secrets from it.
-func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
+func explain(err error, r api.NewReceiver, u *url.URL) *fault.Error {
 	if e, ok := errors.AsType[*url.Error](err); ok { // a url.Error would reveal the URL
 		err = e.Err
 	}
 	text, hint := err.Error(), "check the address, and the route from this gateway to it"
-	if e, ok := errors.AsType[*api.Error](err); ok {
+	if e, ok := errors.AsType[*fault.Error](err); ok {
 		hint = e.Hint
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
@@ -110,7 +111,7 @@ func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
 			text = strings.ReplaceAll(text, secret, "…")
 		}
 	}
-	return api.Errorf(api.Unavailable, hint, "%s: %s", u.Host, printable.Line(text, 200))
+	return fault.Errorf(fault.Unavailable, hint, "%s: %s", u.Host, printable.Line(text, 200))
 }
 
 // Statuses of a Message.
@@ -221,21 +222,21 @@ func schemes(kind string) []string {
 func parseURL(r api.NewReceiver) (*url.URL, error) {
 	if !slices.Contains(api.ReceiverKinds, r.Kind) {
 		hint := api.DidYouMean(r.Kind, api.ReceiverKinds, "use one of "+strings.Join(api.ReceiverKinds, ", "))
-		return nil, api.Errorf(api.Invalid, hint, "there is no kind of receiver called %.20q", r.Kind)
+		return nil, fault.Errorf(fault.Invalid, hint, "there is no kind of receiver called %.20q", r.Kind)
 	}
 	known := schemes(r.Kind)
 	hint := "write " + strings.Join(known, "://HOST or ") + "://HOST"
 	u, err := url.Parse(cmp.Or(r.URL, defaultURLs[r.Kind]))
 	switch {
 	case err != nil || len(r.URL) > maxURL || u.Hostname() == "" || !slices.Contains(known, u.Scheme):
-		return nil, api.Errorf(api.Invalid, hint, "the URL is missing, or is not valid for %s", r.Kind)
+		return nil, fault.Errorf(fault.Invalid, hint, "the URL is missing, or is not valid for %s", r.Kind)
 	case u.User != nil:
-		return nil, api.Errorf(api.Invalid, "use --user and --secret", "the URL has a user or a password in it")
+		return nil, fault.Errorf(fault.Invalid, "use --user and --secret", "the URL has a user or a password in it")
 	case u.Port() == "" && defaultPorts[u.Scheme] != "":
 		u.Host = net.JoinHostPort(u.Hostname(), defaultPorts[u.Scheme])
 	}
 	if port, err := strconv.ParseUint(cmp.Or(u.Port(), "1"), 10, 16); err != nil || port == 0 {
-		return nil, api.Errorf(api.Invalid, "use one from 1 to 65535", "the URL has no valid port")
+		return nil, fault.Errorf(fault.Invalid, "use one from 1 to 65535", "the URL has no valid port")
 	}
 	return u, nil
 }
@@ -249,7 +250,7 @@ func Server(r api.NewReceiver) string {
 	return u.Scheme + "://" + u.Host
 }
 
-// Check returns an *api.Error if a receiver is invalid, or its secret would be sent unencrypted.
+// Check returns a *fault.Error if a receiver is invalid, or its secret would be sent unencrypted.
 func Check(r api.NewReceiver) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -286,7 +287,7 @@ func Check(r api.NewReceiver) error {
 	}
 	for _, a := range append([]string{r.From}, r.To...) {
 		if _, err := mail.ParseAddress(a); err != nil || len(a) > 320 {
-			return api.Errorf(api.Invalid, "write NAME@DOMAIN", "%.80q is not an e-mail address", a)
+			return fault.Errorf(fault.Invalid, "write NAME@DOMAIN", "%.80q is not an e-mail address", a)
 		}
 	}
 	return nil
@@ -308,4 +309,4 @@ func checkClientCertificate(r api.NewReceiver, u *url.URL) error {
 	return nil
 }
 
-func invalid(hint, text string) error { return api.Errorf(api.Invalid, hint, "%s", text) }
+func invalid(hint, text string) error { return fault.Errorf(fault.Invalid, hint, "%s", text) }

@@ -27,6 +27,7 @@ import (
 	"github.com/emersion/go-smtp"
 	"github.com/leodido/go-syslog/v4/rfc5424"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
@@ -53,7 +54,7 @@ func send(t *testing.T, s Sender, r api.NewReceiver, m Message, want string) {
 		t.Fatal(err)
 	}
 	err := s.Send(t.Context(), r, m)
-	e, _ := errors.AsType[*api.Error](err)
+	e, _ := errors.AsType[*fault.Error](err)
 	if (want == "" && err != nil) || (want != "" && (e == nil || !strings.Contains(e.Message, want) || e.Hint == "")) {
 		t.Errorf("%s: %v, want %q", r.URL, err, want)
 	}

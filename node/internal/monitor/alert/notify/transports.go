@@ -18,6 +18,7 @@ import (
 
 	"github.com/wneessen/go-mail"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/outbound"
@@ -91,13 +92,13 @@ func explainMail(err error) error {
 	}
 	switch text := err.Error(); {
 	case code == 530: // RFC 4954 section 6
-		return api.Hintf("add the receiver with smtp://, --user and --secret", "the server requires a login or TLS: %w", err)
+		return fault.Hintf("add the receiver with smtp://, --user and --secret", "the server requires a login or TLS: %w", err)
 	case strings.Contains(text, "SMTP AUTH"):
-		return api.Hintf("check --user and --secret", "the server refuses the login: %w", err)
+		return fault.Hintf("check --user and --secret", "the server refuses the login: %w", err)
 	case strings.Contains(text, "does not support STARTTLS"):
-		return api.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "the server offers no STARTTLS")
+		return fault.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "the server offers no STARTTLS")
 	case code != 0:
-		return api.Hintf("check --from and --to, and whether the server relays for the gateways", "the server refuses the mail: %w", err)
+		return fault.Hintf("check --from and --to, and whether the server relays for the gateways", "the server refuses the mail: %w", err)
 	}
 	return err
 }
@@ -168,12 +169,12 @@ func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return nil
 	case scheme == "tcp":
-		return api.Errorf(api.Unavailable, "if the port expects TLS, use tls://; otherwise try the other --framing",
+		return fault.Errorf(fault.Unavailable, "if the port expects TLS, use tls://; otherwise try the other --framing",
 			"the server replied or closed the connection, so it did not accept the message")
 	case err == nil:
-		return api.Errorf(api.Unavailable, "check the port", "the server sent a reply, so it is not a syslog server")
+		return fault.Errorf(fault.Unavailable, "check the port", "the server sent a reply, so it is not a syslog server")
 	case scheme == "tls":
-		return api.Errorf(api.Unavailable, "use --cert and --key to give a client certificate that the server trusts; otherwise try the other --framing",
+		return fault.Errorf(fault.Unavailable, "use --cert and --key to give a client certificate that the server trusts; otherwise try the other --framing",
 			"the server refuses the message: %v", err)
 	}
 	return err
@@ -229,7 +230,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	case 4:
 		hint = "check the receiver's kind, URL and secret"
 	}
-	return api.Hintf(hint, "the server answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
+	return fault.Hintf(hint, "the server answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
 }
 
 type object = map[string]any
