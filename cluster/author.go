@@ -3,10 +3,10 @@ package cluster
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"slices"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 )
 
 // Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
@@ -162,10 +162,12 @@ func IsReservedName(word string) bool {
 	return isAddress || slices.Contains(selectorWords, SelectorKind(word))
 }
 
-// CheckDeviceName returns a [Refusal] unless a device can have the name.
+// CheckDeviceName returns a *fault.Error unless a device can have the name.
 func CheckDeviceName(name string) error {
 	if IsReservedName(name) {
-		return &refusal{fmt.Sprintf("a device cannot be called %.63q, which has another meaning in rules", name), "invalid", "choose another name"}
+		return fault.Errorf(fault.Invalid,
+			"choose another name",
+			"a device cannot be called %.63q, which has another meaning in rules", name)
 	}
 	return checkName(name)
 }

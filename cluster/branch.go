@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/prefixmap"
 )
 
@@ -55,10 +56,11 @@ func (e *BranchError) Error() string {
 	return fmt.Sprintf("network %s of device %q %s", e.Network, e.Device, e.Reason)
 }
 
-// Refusal implements [Refusal].
-func (e *BranchError) Refusal() (code, hint string) {
-	return "invalid", "specify the range of the device's own LAN; if that range is also used elsewhere, " +
+// Unwrap returns the [fault.Error] for the user.
+func (e *BranchError) Unwrap() error {
+	const hint = "specify the range of the device's own LAN; if that range is also used elsewhere, " +
 		"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24"
+	return fault.New(fault.Invalid, hint, e.Error(), nil)
 }
 
 // branchClaim is the networks that a device claims. The zero value claims none.
@@ -466,7 +468,7 @@ func (s *Store) claiming(ctx context.Context, c Change, write func() error) erro
 
 // CheckBranches checks the networks that the device edits put behind devices, as Apply would, but writes nothing. The check uses the
 // state after the network edits, and fails with a *BranchError or a *LimitError. Unless networks.Force is set, CheckBranches also
-// returns a *NetworkError if the network edits would stop an existing branch from being routed.
+// returns a *fault.Error if the network edits would stop an existing branch from being routed.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force

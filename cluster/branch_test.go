@@ -259,7 +259,7 @@ func TestNetworkThatABranchNeeds(t *testing.T) {
 	}
 	const want = `"lan" must still contain the gateway's address: otherwise 172.16.0.0/12 of device "br1"`
 	for _, err := range []error{s.RemoveNetwork(t.Context(), "lan", false), change("172.16.0.0/25"), change("172.0.0.0/8")} {
-		if !errors.As(err, new(*NetworkError)) || !strings.Contains(err.Error(), want) {
+		if !isInvalid(err, "network "+want) {
 			t.Errorf("got %v", err)
 		}
 	}

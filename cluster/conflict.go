@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -229,19 +230,10 @@ func (s *Store) FindConflict(id string) (Conflict, error) {
 	return Conflict{}, e
 }
 
-// ChoiceError says why a conflict cannot be resolved in favor of the chosen side.
-type ChoiceError struct {
-	Conflict Conflict
-	Reason   string
-	Advice   string // what to do instead
-}
-
-func (e *ChoiceError) Error() string { return e.Reason }
-
 // ResolveConflict resolves a conflict with a new write that supersedes both conflicting writes. It writes the current value
 // again or, if the parameter other is true, the lost value. A dropped write is dismissed or, with other, applied.
 //
-// Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or an
+// Errors: ErrNotFound (wrapped), *AmbiguousError, *fault.Error, or an
 // error of the write, such as *ExistsError.
 func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Conflict, error) {
 	c, err := s.FindConflict(id)
@@ -251,7 +243,8 @@ func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Con
 	return c, s.update(ctx, func(t *tx) error {
 		switch {
 		case c.Reason == SameName:
-			return &ChoiceError{c, "neither side can be chosen", "rename one of the devices by its key: " + strings.Join(c.IDs, ", ")}
+			return fault.Errorf(fault.Invalid, "rename one of the devices by its key: "+strings.Join(c.IDs, ", "),
+				"neither side can be chosen")
 		case c.Reason == SameKey:
 			return t.resolveSharedKey(c, other)
 		case c.Reason == Dropped:
@@ -283,13 +276,17 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	current := t.Stored(l.Ref).Get(l.Cell.Field)
 	switch {
 	case c.Reason == Deleted && other && l.Ref.Kind() == KindNetwork:
-		return &ChoiceError{c, "the network was removed", "add the network again, or keep the current state"}
+		return fault.Errorf(fault.Invalid, "add the network again, or keep the current state",
+			"the network was removed")
 	case c.Reason == Deleted && other:
-		return &ChoiceError{c, "the device was deleted", "add the device again, or keep the current state"}
+		return fault.Errorf(fault.Invalid, "add the device again, or keep the current state",
+			"the device was deleted")
 	case c.Reason == Readdressed && other:
-		return &ChoiceError{c, "the address belongs to another device", "give the device its new configuration, then keep the current address"}
+		return fault.Errorf(fault.Invalid, "give the device its new configuration, then keep the current address",
+			"the address belongs to another device")
 	case other && l.Omitted:
-		return &ChoiceError{c, "the other value was too large to keep", "set that value again yourself, or keep the current value"}
+		return fault.Errorf(fault.Invalid, "set that value again yourself, or keep the current value",
+			"the other value was too large to keep")
 	case other:
 		err = t.rewriteLost(&l)
 	case c.Reason == Overwritten && current != nil:

@@ -241,9 +241,9 @@ func TestResolveConflict(t *testing.T) {
 		check(t, a.RenameDevice(ctx, key, "left"))
 		check(t, b.RemoveDevice(ctx, key))
 		converge(t, a, b)
-		var choice *ChoiceError
 		for _, c := range sameConflicts(t, a, b) {
-			if _, err := a.ResolveConflict(ctx, c.ID, true); !errors.As(err, &choice) || choice.Advice == "" {
+			_, err := a.ResolveConflict(ctx, c.ID, true)
+			if !isInvalid(err, "the device was deleted") && !isInvalid(err, "neither side can be chosen") {
 				t.Errorf("%s: %v", c.Reason, err)
 			}
 		}

@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
 // ErrDevicesChanged says that a device was changed between PlanDevices and Apply.
@@ -23,9 +25,9 @@ func (e *AddressError) Error() string {
 	return fmt.Sprintf("address %s of device %q %s", e.Address, e.Device, e.Reason)
 }
 
-// Refusal implements [Refusal].
-func (e *AddressError) Refusal() (code, hint string) {
-	return "invalid", "omit the device's addresses to have one allocated"
+// Unwrap returns the [fault.Error] for the user.
+func (e *AddressError) Unwrap() error {
+	return fault.New(fault.Invalid, "omit the device's addresses to have one allocated", e.Error(), nil)
 }
 
 // DesiredDevice is the desired state of a device.
@@ -53,7 +55,7 @@ type DeviceEdit struct {
 
 // PlanDevices returns the edits that turn the current devices (have) into the desired devices (want). Removals come first, and
 // the other edits follow in the order of the desired devices. Devices are matched by key or, failing that, by name. A device
-// matched by name gets the new key. Errors: *NameError, ErrInvalidKey, *ExistsError for duplicates among the desired devices,
+// matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates among the desired devices,
 // *AddressError, *DetailError.
 func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if err := checkDesired(want, pool); err != nil {
@@ -253,10 +255,9 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 	switch {
 	case err != nil || old.Key == w.Key:
 	case e.Has(fieldReplacedKeys, string(w.Key[:])): // the key may have been stolen, and the file may be older than its replacement
-		err = &refusal{
-			fmt.Sprintf("the key of device %q has been replaced", w.Name), "invalid",
+		err = fault.Errorf(fault.Invalid,
 			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
-		}
+			"the key of device %q has been replaced", w.Name)
 	default:
 		err = t.rekeyDevice(r, w.Key, Key{})
 	}

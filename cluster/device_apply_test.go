@@ -159,8 +159,8 @@ func TestPlanRefuses(t *testing.T) {
 		`address 10.0.255.255 of device "b" is the broadcast address`:                      at("10.0.255.255"),
 		`address fd00::1 of device "b" is not in fd00:1:2:3::/64`:                          at("fd00::1"),
 		`address 10.0.0.9 of device "b" is the device's second address of that IP version`: at("10.0.0.8", "10.0.0.9"),
-		(&NameError{Name: "-"}).Error():                                                    with(func(d *DesiredDevice) { d.Name = "-" }),
-		`device "b": invalid public key: point of low order`:                               with(func(d *DesiredDevice) { d.Key = Key{} }),
+		checkName("-").Error():                               with(func(d *DesiredDevice) { d.Name = "-" }),
+		`device "b": invalid public key: point of low order`: with(func(d *DesiredDevice) { d.Key = Key{} }),
 	} {
 		if _, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool)); err == nil || err.Error() != text {
 			t.Errorf("got %v, want %s", err, text)

@@ -1,5 +1,7 @@
 package cluster
 
+import "gatemesh/internal/fault"
+
 // A removed device can come back as a new device: a machine enrols again, or a configuration file adds the key again. So the removal
 // of a restricted device leaves a block in the deleted entity. The block is an element of a lasting set, so it is never purged, and the
 // next device with that identity or key is disabled from its start. A restore lifts the block, because it brings back the restrictions
@@ -13,10 +15,9 @@ const (
 func isBlocked(e *entity) bool { return len(e.Elements(fieldBlocked)) > 0 }
 
 // ErrBlocked says that a device cannot get a key, because the device or the key is blocked.
-var ErrBlocked error = &refusal{
-	"the device or its new key is blocked", "invalid",
+var ErrBlocked error = fault.Errorf(fault.Invalid,
 	"use a new key; an administrator lifts the block of a device with `gatemesh device enable`",
-}
+	"the device or its new key is blocked")
 
 // asEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from d only in what
 // can limit a device's access.

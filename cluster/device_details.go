@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -209,12 +210,9 @@ type DetailError struct {
 
 func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.Detail, e.Err) }
 
-// Refusal implements [Refusal].
-func (e *DetailError) Refusal() (code, hint string) {
-	if r, ok := errors.AsType[Refusal](e.Err); ok {
-		return r.Refusal()
-	}
-	return "invalid", ""
+// Unwrap returns the [fault.Error] for the user.
+func (e *DetailError) Unwrap() error {
+	return fault.New(fault.Invalid, fault.From(e.Err).Hint, e.Error(), nil)
 }
 
 // NormalDetails normalizes detail texts to the form of [Details.Texts], or returns a *DetailError. Empty texts are kept.

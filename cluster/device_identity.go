@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+
+	"gatemesh/internal/fault"
 )
 
 // A device with an identity is recognized by its machine instead of by its WireGuard key. The identity determines the DeviceID. The
@@ -32,10 +34,9 @@ type Identity struct {
 }
 
 // ErrOwnKey says that a device with an identity cannot be given a key.
-var ErrOwnKey error = &refusal{
-	"the device makes its own keys", "invalid",
+var ErrOwnKey error = fault.Errorf(fault.Invalid,
 	"run `gatemesh connect --replace` with an enrol key on the device; to shut it out, use `gatemesh device disable`",
-}
+	"the device makes its own keys")
 
 // ErrNotStateless says that an enrol key does not vouch for a machine's identifiers.
 var ErrNotStateless = errors.New("the enrol key is not stateless, or has other tags than the key with which the device enrolled")
@@ -51,9 +52,9 @@ func identityOf(e *entity) (source string, enrolledWith Tags) {
 }
 
 // errEnrolledTwice says that a device cannot be enabled, because of isEnrolledTwice.
-var errEnrolledTwice error = &refusal{
-	"the machine has enrolled at two gateways with different tags", "invalid", "remove the device; it enrols again at its next boot",
-}
+var errEnrolledTwice error = fault.Errorf(fault.Invalid,
+	"remove the device; it enrols again at its next boot",
+	"the machine has enrolled at two gateways with different tags")
 
 func isEnrolledTwice(e *entity) bool { return len(e.Elements(fieldIdentity)) > 1 }
 

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 )
 
 // Key is a WireGuard public key.
@@ -88,9 +89,9 @@ const (
 )
 
 // errReplacedKey says that a device cannot be enabled, because it has a key of fieldReplacedKeys.
-var errReplacedKey error = &refusal{
-	"the device's key has been replaced at another gateway", "invalid", "choose the new key in `gatemesh cluster conflicts`, or use `gatemesh device rekey`",
-}
+var errReplacedKey error = fault.Errorf(fault.Invalid,
+	"choose the new key in `gatemesh cluster conflicts`, or use `gatemesh device rekey`",
+	"the device's key has been replaced at another gateway")
 
 // hasReplacedKey is false for a device with an identity, whose machine can take any key back.
 func hasReplacedKey(e *entity) bool {
@@ -253,7 +254,9 @@ func (t *tx) putReplacedKey(r ref, old, key Key) error {
 // a device. Until then readers get only the device with the smallest ID, as disabled.
 
 // ErrSharedKey says that a device cannot be enabled or get a new key, because another device has its key too.
-var ErrSharedKey error = &refusal{"another device has the same key", "invalid", "`gatemesh cluster conflicts` lets you choose one of the devices"}
+var ErrSharedKey error = fault.Errorf(fault.Invalid,
+	"`gatemesh cluster conflicts` lets you choose one of the devices",
+	"another device has the same key")
 
 // checkKeyUnshared returns ErrSharedKey if several devices have a key.
 func (t *tx) checkKeyUnshared(key Key) error {

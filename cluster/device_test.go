@@ -79,8 +79,7 @@ func TestNames(t *testing.T) {
 		"": false, "-a": false, "a-": false, ".": false, "a b": false, "ü": false, "a/b": false, "a\x00": false,
 		strings.Repeat("x", 64): false,
 	} {
-		var bad *NameError
-		if err := checkName(name); (err == nil) != ok || (err != nil && !errors.As(err, &bad)) {
+		if err := checkName(name); (err == nil) != ok || (err != nil && !isInvalid(err, "use 1 to 63 letters")) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}

@@ -8,9 +8,11 @@ import (
 	"net/netip"
 	"strings"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
-// checkName returns a *NameError unless the name has 1 to 63 letters, digits, '-', '_' or '.', and begins and ends
+// checkName returns a *fault.Error unless the name has 1 to 63 letters, digits, '-', '_' or '.', and begins and ends
 // with a letter or digit.
 func checkName(name string) error {
 	alphanumeric := func(c byte) bool {
@@ -21,14 +23,15 @@ func checkName(name string) error {
 		ok = alphanumeric(name[i]) || strings.IndexByte("-_.", name[i]) >= 0
 	}
 	if !ok {
-		return &NameError{Name: name}
+		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
+			"name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit", name, MaxName)
 	}
 	return nil
 }
 
 // AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details, Networks and
 // File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors: *ExistsError (name or key),
-// *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
+// *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := CheckDeviceName(name); err != nil {
@@ -267,7 +270,7 @@ func (t *tx) enable(r ref) error {
 	return t.PutElements(r, fieldBlocked)
 }
 
-// lift removes elements of fieldOff from a device that the transaction has read. Errors: *OwnerDisabledError, ErrSharedKey.
+// lift removes elements of fieldOff from a device that the transaction has read. Errors: *fault.Error, ErrSharedKey.
 func (t *tx) lift(r ref, reasons ...string) error {
 	if err := t.checkOwnerEnabled(t.Stored(r)); err != nil {
 		return err
@@ -332,7 +335,7 @@ func (c DeviceChange) TagsOf(d Details) (Tags, error) {
 }
 
 // ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
-// Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError, ErrSharedKey.
+// Errors: ErrNotFound (wrapped), *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError, ErrSharedKey.
 func (w Writer) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {

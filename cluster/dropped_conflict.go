@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -237,7 +238,8 @@ func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
 	case !apply:
 	case len(d.Cells) == 0 || d.Omitted:
-		return &ChoiceError{c, "there was no room to keep the dropped values", "repeat the changes yourself, then dismiss this entry"}
+		return fault.Errorf(fault.Invalid, "repeat the changes yourself, then dismiss this entry",
+			"there was no room to keep the dropped values")
 	default:
 		if err := s.applyDropped(t, c, &d); err != nil {
 			return err
@@ -264,11 +266,13 @@ func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
 	case r.Kind() == kindKey:
 		return t.retireDropped(c, KeyID(r.ID()))
 	case r.Kind() == kindSetting && isLoginDirectory(string(r.ID())) && len(first.Value) > 0:
-		return &ChoiceError{c, "the new keys have ended these settings", "set the directory again, and dismiss this entry"}
+		return fault.Errorf(fault.Invalid, "set the directory again, and dismiss this entry",
+			"the new keys have ended these settings")
 	case isDeletion(first):
 		return t.repeatDeletion(r, cells)
 	case !isCreation(first) && !e.Alive() && slices.ContainsFunc(cells, func(c cell) bool { return c.Generation > 0 }):
-		return &ChoiceError{c, "the object does not exist", "add or restore the object first, or keep the current state"}
+		return fault.Errorf(fault.Invalid, "add or restore the object first, or keep the current state",
+			"the object does not exist")
 	}
 	return t.repeatWrites(r, cells)
 }
@@ -281,7 +285,8 @@ func (t *tx) retireDropped(c Conflict, id KeyID) error {
 	}
 	keys := ring.Of(WireGuardKey)
 	if len(keys) > 0 && keys[0].ID == id {
-		return &ChoiceError{c, "that is the current WireGuard key", "replace it first, with `gatemesh key rotate wireguard`"}
+		return fault.Errorf(fault.Invalid, "replace it first, with `gatemesh key rotate wireguard`",
+			"that is the current WireGuard key")
 	}
 	return t.removeKeys(filter(keys, func(k SharedKey) bool { return k.ID == id }))
 }

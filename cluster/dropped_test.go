@@ -260,7 +260,7 @@ func TestDroppedWritesAreBounded(t *testing.T) {
 	}
 	all := must(a.Conflicts())
 	more := all[slices.IndexFunc(all, func(c Conflict) bool { return c.Ref.Kind == kindEpoch })]
-	if _, err := a.ResolveConflict(ctx, more.ID, true); !errors.As(err, new(*ChoiceError)) {
+	if _, err := a.ResolveConflict(ctx, more.ID, true); !isInvalid(err, "no room to keep") {
 		t.Errorf("applying what was not kept: %v", err)
 	}
 }
@@ -395,7 +395,7 @@ func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
 		t.Fatalf("conflicts %+v", conflicts)
 	}
 	err := a.update(t.Context(), func(t *tx) error { return a.resolveDropped(t, conflicts[0], true) })
-	if _, refused := errors.AsType[*ChoiceError](err); !refused {
+	if !isInvalid(err, "have ended these settings") {
 		t.Errorf("applying the settings: %v", err)
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"gatemesh/internal/fault"
 )
 
 // EnrolKeyEdits are the changes of enrol keys in a [Change].
@@ -14,19 +16,7 @@ type EnrolKeyEdits struct {
 	Change []Grant // existing keys; only Expires, Enrol and a FromFile that is set are written
 }
 
-// RevokedKeyError says that an enrol key cannot be added, because a key with the same secret was revoked or deleted.
-type RevokedKeyError struct{ Name string }
-
-func (e *RevokedKeyError) Error() string {
-	return fmt.Sprintf("the secret of enrol key %q belongs to a key that was revoked or has expired", e.Name)
-}
-
-// Refusal implements [Refusal].
-func (e *RevokedKeyError) Refusal() (code, hint string) {
-	return "invalid", "give the key a new secret, or remove it from the file"
-}
-
-// TryEnrolKeys returns the error with which Apply would refuse edits now: a *NameError, a *RevokedKeyError or ErrNotFound
+// TryEnrolKeys returns the error with which Apply would refuse edits now: a *fault.Error or ErrNotFound
 // (wrapped). It writes nothing.
 func (s *Store) TryEnrolKeys(edits EnrolKeyEdits) error { return s.dryRun(edits.steps()...) }
 
@@ -45,7 +35,8 @@ func (t *tx) addEnrolKey(g Grant) error {
 		return err
 	}
 	if e.Generation() > 0 && !e.Alive() {
-		return &RevokedKeyError{g.Name}
+		return fault.Errorf(fault.Invalid, "give the key a new secret, or remove it from the file",
+			"the secret of enrol key %q belongs to a key that was revoked or has expired", g.Name)
 	}
 	g.FromFile = true
 	return t.addGrant(g)

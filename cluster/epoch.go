@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -44,28 +45,24 @@ func epochRef(id epoch.ID) ref { return crdt.RefOf(kindEpoch, id[:]) }
 
 // Refusals of [Store.BeginEpoch].
 var (
-	ErrNeedsSignature error = &refusal{
-		"the cluster's signing key is offline, and this change needs it", "invalid", "add --signing-key file:PATH",
-	}
-	ErrWrongSignature error = &refusal{
-		"the change is not signed with the cluster's signing key", "invalid",
+	ErrNeedsSignature error = fault.Errorf(fault.Invalid,
+		"add --signing-key file:PATH",
+		"the cluster's signing key is offline, and this change needs it")
+	ErrWrongSignature error = fault.Errorf(fault.Invalid,
 		"use a key that `gatemesh key status` lists; if the cluster has changed meanwhile, try again",
-	}
-	ErrAwaitingEpoch error = &refusal{
-		"this gateway has not received the data of the newest epoch yet", "unavailable",
+		"the change is not signed with the cluster's signing key")
+	ErrAwaitingEpoch error = fault.Errorf(fault.Unavailable,
 		"try again in a moment, or at another gateway; `gatemesh status` says more",
-	}
-	ErrDisputed error = &refusal{
-		"this gateway follows an epoch that other gateways ignore, and that may be a thief's", "unavailable",
+		"this gateway has not received the data of the newest epoch yet")
+	ErrDisputed error = fault.Errorf(fault.Unavailable,
 		"make the change at a gateway that ignores it, or accept that epoch for the whole cluster with `gatemesh key rotate all`",
-	}
-	errTwoSigningKeys error = &refusal{
-		"the signing key went offline while other gateways still used the old one", "invalid",
+		"this gateway follows an epoch that other gateways ignore, and that may be a thief's")
+	errTwoSigningKeys error = fault.Errorf(fault.Invalid,
 		"if the epochs under the old key are yours, accept them for the whole cluster with `gatemesh key rotate signing`",
-	}
-	errChainFull error = &refusal{
-		"the cluster has had too many epochs", "invalid", "see \"The length of the chain\" in docs/keys.md",
-	}
+		"the signing key went offline while other gateways still used the old one")
+	errChainFull error = fault.Errorf(fault.Invalid,
+		"see \"The length of the chain\" in docs/keys.md",
+		"the cluster has had too many epochs")
 )
 
 // ErrOtherEpoch says that a backup was made in another epoch than that of the store.

@@ -5,20 +5,15 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 )
 
 // A request is authenticated at its start, and may then wait for a long time. If a renewal comes in between, a thief's request would
 // store a credential with the new mark, or read the new keys. So a request is pinned to the renewals under which it began.
 
 // ErrEpochChanged says that a renewal has ended the credentials with which a request began. The error is temporary.
-var ErrEpochChanged error = epochChanged{}
-
-type epochChanged struct{}
-
-func (epochChanged) Error() string { return "the cluster has replaced its keys during the request" }
-
-// Hint says what to do.
-func (epochChanged) Hint() string { return "try again; you may have to log in again" }
+var ErrEpochChanged error = fault.Errorf(fault.Unavailable, "try again; you may have to log in again",
+	"the cluster has replaced its keys during the request")
 
 // epochPin holds the result of crdt.ReadRenewalState that a request expects.
 type epochPin struct{ state atomic.Pointer[string] }

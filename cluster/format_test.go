@@ -1,11 +1,11 @@
 package cluster
 
 import (
-	"errors"
-	"slices"
+	"strings"
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -27,12 +27,14 @@ func TestFormatGate(t *testing.T) {
 	}
 	old, young := admit(1, "old"), admit(2, "young")
 	check(t, s.PutGateway(ctx, Gateway{Node: young, Name: "young", Format: 3}))
-	var older *OldFormatError
-	if err := put(); !errors.As(err, &older) || !slices.Equal(older.Gateways, []string{"old"}) || older.Format != 2 {
+	refused := func(err error) bool {
+		return fault.CodeOf(err) == fault.Unavailable && strings.HasSuffix(err.Error(), "format 2, which is not understood by old")
+	}
+	if err := put(); !refused(err) {
 		t.Errorf("written while a gateway does not understand it: %v", err)
 	}
 	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 1}))
-	if err := put(); !errors.As(err, &older) {
+	if err := put(); !refused(err) {
 		t.Errorf("written while a gateway does not understand it: %v", err)
 	}
 	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 2}))

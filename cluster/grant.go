@@ -135,7 +135,7 @@ type wireTerms struct {
 
 func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
-// AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *NameError if the grant's name
+// AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *fault.Error if the grant's name
 // is invalid. The name of a login is not checked, because it may come from a directory. It may return ErrAwaitingEpoch.
 func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) error {
 	if err := checkName(g.Name); err != nil && !g.Kind.IsLogin() {

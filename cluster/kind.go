@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -275,23 +276,6 @@ func (k table[T]) put(t *tx, id []byte, v T) error {
 // formats maps a kind to the format that introduced it. Kinds of format 1 are not listed.
 var formats = map[string]int{}
 
-// OldFormatError says that a kind cannot be written yet, because some gateways do not understand it.
-type OldFormatError struct {
-	Kind     string
-	Format   int      // format that introduced the kind
-	Gateways []string // names of the gateways that do not understand the format
-}
-
-func (e *OldFormatError) Error() string {
-	return fmt.Sprintf("%s needs data format %d, which is not understood by %s", e.Kind, e.Format,
-		strings.Join(e.Gateways, ", "))
-}
-
-// Hint returns advice for the user.
-func (e *OldFormatError) Hint() string {
-	return "update these gateways first, or remove those that are gone for good"
-}
-
 // WithoutFormat returns the admitted gateways that do not understand a format yet. A gateway that is presumed dead does not count:
 // if it returns, it is like an older gateway that joins.
 func (s *Store) WithoutFormat(format int) []Admission {
@@ -308,16 +292,17 @@ func (s *Store) WithoutFormat(format int) []Admission {
 	})
 }
 
-// mayWrite returns an *OldFormatError if a kind may not be written yet.
+// mayWrite returns a *fault.Error if a kind may not be written yet.
 func (s *Store) mayWrite(kind string) error {
 	format := formats[kind]
 	older := s.WithoutFormat(format)
 	if len(older) == 0 {
 		return nil
 	}
-	e := &OldFormatError{Kind: kind, Format: format}
+	var names []string
 	for _, a := range older {
-		e.Gateways = append(e.Gateways, a.Name)
+		names = append(names, a.Name)
 	}
-	return e
+	return fault.Errorf(fault.Unavailable, "update these gateways first, or remove those that are gone for good",
+		"%s needs data format %d, which is not understood by %s", kind, format, strings.Join(names, ", "))
 }

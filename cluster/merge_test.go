@@ -325,7 +325,7 @@ func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
 	converge(t, all...)
 	acknowledgeAll(t, all...)
 	for _, s := range all {
-		if err := s.Apply(t.Context(), file); !errors.As(err, new(*RevokedKeyError)) {
+		if err := s.Apply(t.Context(), file); !isInvalid(err, "belongs to a key that was revoked") {
 			t.Errorf("got %v", err)
 		}
 		sound(t, s)

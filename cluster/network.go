@@ -12,6 +12,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -289,16 +290,10 @@ const (
 	MaxVia             = 64 // maximum number of gateways that offer one network
 )
 
-// NetworkError explains why a network change is rejected.
-type NetworkError struct {
-	Name, Reason string
-	Advice       string // what to do instead
+// networkError says why a change of a network is refused.
+func networkError(name, reason, hint string) error {
+	return fault.Errorf(fault.Invalid, hint, "network %q %s", name, reason)
 }
-
-func (e *NetworkError) Error() string { return fmt.Sprintf("network %q %s", e.Name, e.Reason) }
-
-// Refusal implements [Refusal].
-func (e *NetworkError) Refusal() (code, hint string) { return "invalid", e.Advice }
 
 // notForNetworks lists the ranges that routers do not forward (RFC 6890).
 var notForNetworks = []struct {
@@ -343,7 +338,7 @@ func unfitPrefix(p netip.Prefix) string {
 	return ""
 }
 
-// Check validates a network in isolation. Errors: *NameError, *NetworkError, *LimitError.
+// Check validates a network in isolation. Errors: *fault.Error, *LimitError.
 func (n Network) Check() error {
 	switch {
 	case len(n.Prefixes) == 0 || len(n.Prefixes) > MaxNetworkPrefixes:
@@ -351,25 +346,25 @@ func (n Network) Check() error {
 	case len(n.Via) > MaxVia:
 		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
 	case len(n.Via) == 0:
-		return &NetworkError{n.Name, "has no gateway", "use --via to list the gateways that can reach it"}
+		return networkError(n.Name, "has no gateway", "use --via to list the gateways that can reach it")
 	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // a routed default route would let the whole internet connect to devices
-		return &NetworkError{n.Name, "has a default route, which works only with NAT", "use --masquerade"}
+		return networkError(n.Name, "has a default route, which works only with NAT", "use --masquerade")
 	}
 	for i, p := range n.Prefixes {
 		if reason := unfitForNetwork(p); reason != "" {
-			return &NetworkError{
+			return networkError(
 				n.Name, fmt.Sprintf("cannot have %s, which %s", p, reason),
 				"use a unicast range such as 10.99.0.0/24, or 0.0.0.0/0,::/0 for all destinations outside the other networks",
-			}
+			)
 		}
 		if j := slices.IndexFunc(n.Prefixes[:i], p.Overlaps); j >= 0 {
-			return &NetworkError{n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "omit the smaller prefix"}
+			return networkError(n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "omit the smaller prefix")
 		}
 	}
 	if n.Probe.IsValid() && !n.contains(n.Probe.Addr()) {
-		return &NetworkError{
-			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
-		}
+		return networkError(
+			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in "+joinPrefixes(n.Prefixes, " or "),
+		)
 	}
 	if err := n.checkNAT(); err != nil {
 		return err
@@ -381,19 +376,19 @@ func (n Network) checkNAT() error {
 	for i, a := range n.NAT {
 		switch {
 		case n.Routed:
-			return &NetworkError{n.Name, "cannot both be routed and have a NAT address", "use --masquerade, or --nat-address none"}
+			return networkError(n.Name, "cannot both be routed and have a NAT address", "use --masquerade, or --nat-address none")
 		case !n.contains(a):
-			return &NetworkError{
-				n.Name, fmt.Sprintf("does not contain its NAT address %s", a), "choose a free address in " + joinPrefixes(n.Prefixes, " or "),
-			}
+			return networkError(
+				n.Name, fmt.Sprintf("does not contain its NAT address %s", a), "choose a free address in "+joinPrefixes(n.Prefixes, " or "),
+			)
 		case slices.ContainsFunc(n.NAT[:i], sameVersion(a)):
-			return &NetworkError{n.Name, "has two NAT addresses of one IP version", "omit " + a.String()}
+			return networkError(n.Name, "has two NAT addresses of one IP version", "omit "+a.String())
 		}
 	}
 	return nil
 }
 
-// AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError.
+// AddNetwork adds a network. Errors: *ExistsError with the field "network", *fault.Error, *LimitError.
 func (s *Store) AddNetwork(ctx context.Context, n Network) error {
 	return s.update(ctx, func(t *tx) error {
 		_, err := t.network(n.Name)
@@ -424,7 +419,7 @@ func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network
 }
 
 // RemoveNetwork deletes a network. The error wraps ErrNotFound if the network does not exist. Unless force is set, RemoveNetwork
-// may also return a *NetworkError.
+// may also return a *fault.Error.
 func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) error {
 	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}, Force: force})
 }
@@ -500,11 +495,11 @@ func checkBranchesStay(branches *branchTable, before []Network, obstacles []obst
 			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool { return q.Bits() > prefix.Bits() && Covers(q, o.prefix) })
 		})
 		if i >= 0 {
-			return &NetworkError{
+			return networkError(
 				before[i].Name,
 				fmt.Sprintf("must still contain the gateway's address: otherwise %s of device %q is not routed, because it %s", prefix, b.Name, o.reason),
 				fmt.Sprintf("first run `gatemesh device set %s --networks`; `network remove` and `config apply` also take --force", b.Name),
-			}
+			)
 		}
 	}
 	return nil
@@ -549,7 +544,7 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 		return err
 	}
 	if slices.ContainsFunc(all, func(o Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
-		return &NetworkError{n.Name, "names a gateway that has left the cluster", "list only current members in --via"}
+		return networkError(n.Name, "names a gateway that has left the cluster", "list only current members in --via")
 	}
 	others := filter(all, func(o Network) bool { return o.Name != n.Name })
 	if len(others) >= MaxNamedNetworks && was.Name == "" {
@@ -564,16 +559,16 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 			continue
 		}
 		if o, found := findOverlap(p, others, pool.All()); found {
-			return &NetworkError{
+			return networkError(
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s (%s)", p, o.With, o.Other),
 				"a prefix cannot be used twice or lie within the pool: choose a longer or shorter prefix, or another range",
-			}
+			)
 		}
 		if b, network, found := t.branches.find(func(q netip.Prefix) bool { return q == p }); found {
-			return &NetworkError{
+			return networkError(
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s behind device %q", p, network, b.Name),
 				fmt.Sprintf("choose another range, or first change the device's range with `gatemesh device set %s --networks`", b.Name),
-			}
+			)
 		}
 	}
 	return nil

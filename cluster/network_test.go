@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"reflect"
@@ -56,7 +55,7 @@ func TestNetworkViaFormerGateway(t *testing.T) {
 	c := newCrew(t, 2)
 	check(t, c.all[1].Leave(t.Context()))
 	converge(t, c.all...)
-	if err := c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)); !errors.As(err, new(*NetworkError)) {
+	if err := c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)); !isInvalid(err, "names a gateway that has left") {
 		t.Errorf("got %v", err)
 	}
 }

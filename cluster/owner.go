@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -46,21 +47,6 @@ func PersonID(method, person string) string {
 
 // ErrRestricted says that an owner cannot remove a device, because it is disabled or has expired.
 var ErrRestricted = errors.New("the device is disabled or has expired")
-
-// OwnerDisabledError says that a device cannot be enabled, because its owner is disabled or removed.
-type OwnerDisabledError struct{ Device, Owner string }
-
-func (e *OwnerDisabledError) Error() string {
-	return fmt.Sprintf("cannot enable %s: its owner %s is disabled or removed", e.Device, e.Owner)
-}
-
-// Refusal implements [Refusal].
-func (e *OwnerDisabledError) Refusal() (code, hint string) { return "invalid", e.Hint() }
-
-// Hint returns advice for the user.
-func (e *OwnerDisabledError) Hint() string {
-	return "enable the owner, or first detach the device: `gatemesh device set --no-owner " + e.Device + "`"
-}
 
 var _ = declare(kind{name: kindOwner, fields: []field{{name: fieldValue}}, audit: auditOwner})
 
@@ -191,11 +177,13 @@ func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) err
 	})
 }
 
-// checkOwnerEnabled returns an *OwnerDisabledError if the owner of a device is disabled.
+// checkOwnerEnabled returns a *fault.Error if the owner of a device is disabled.
 func (t *tx) checkOwnerEnabled(device *entity) error {
 	o, err := readOwner(t, detailsOf(device).OwnerID)
 	if err == nil && o.Disabled {
-		return &OwnerDisabledError{Device: string(device.Value(fieldName)), Owner: o.Name}
+		name := string(device.Value(fieldName))
+		return fault.Errorf(fault.Invalid, "enable the owner, or first detach the device: `gatemesh device set --no-owner "+name+"`",
+			"cannot enable %s: its owner %s is disabled or removed", name, o.Name)
 	}
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 )
 
 // The sources of people and groups. A directory's source equals its [Owner.Method].
@@ -140,22 +141,15 @@ const (
 	MaxGroups = 64
 )
 
-// GroupError says why a list of local groups is not valid.
-type GroupError struct{ Reason string }
-
-func (e *GroupError) Error() string { return e.Reason }
-
-// Refusal implements [Refusal].
-func (e *GroupError) Refusal() (code, hint string) { return "invalid", "" }
-
 func checkGroup(name string) error {
 	if !tagText.MatchString(name) {
-		return &GroupError{fmt.Sprintf("%.40q is not a valid group: want up to 32 lower-case letters, digits, '-', '_' and '.'", name)}
+		return fault.Errorf(fault.Invalid, "",
+			"%.40q is not a valid group: want up to 32 lower-case letters, digits, '-', '_' and '.'", name)
 	}
 	return nil
 }
 
-// NormalGroups returns the names of local groups sorted and without duplicates, or a *GroupError.
+// NormalGroups returns the names of local groups sorted and without duplicates, or a *fault.Error.
 func NormalGroups(groups []string) ([]string, error) {
 	groups = slices.Compact(slices.Sorted(slices.Values(groups)))
 	for _, name := range groups {
@@ -164,7 +158,8 @@ func NormalGroups(groups []string) ([]string, error) {
 		}
 	}
 	if len(groups) > MaxGroups {
-		return nil, &GroupError{fmt.Sprintf("a user can be in at most %d groups", MaxGroups)}
+		return nil, fault.Errorf(fault.Invalid, "",
+			"a user can be in at most %d groups", MaxGroups)
 	}
 	return groups, nil
 }
@@ -195,7 +190,7 @@ type GroupChange struct {
 // IsZero reports whether c changes nothing.
 func (c GroupChange) IsZero() bool { return c.Groups == nil && len(c.Join)+len(c.Leave) == 0 }
 
-// Apply returns the groups after the change, sorted, or a *GroupError.
+// Apply returns the groups after the change, sorted, or a *fault.Error.
 func (c GroupChange) Apply(groups []string) ([]string, error) {
 	if c.Groups != nil {
 		groups = c.Groups

@@ -12,7 +12,7 @@ import (
 // After Barrier on a read-only store, exactly the acknowledged writes are there, and that stays so.
 func TestReadOnlyStoreBarrier(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/16")
-	sealed := &ReadOnlyReason{Reason: "sealed"}
+	sealed := ReadOnlyReason("", "sealed")
 	var taken, names atomic.Int64
 	for round := range 20 {
 		var g, begun sync.WaitGroup
@@ -52,7 +52,7 @@ func TestReadOnlyStoreBarrier(t *testing.T) {
 // ReplaceReadOnlyReason replaces the reason, and ClearReadOnly with the old one does nothing.
 func TestReplaceReadOnlyReason(t *testing.T) {
 	s := openReplica(t, 0)
-	first, second := &ReadOnlyReason{Reason: "first"}, &ReadOnlyReason{Reason: "second"}
+	first, second := ReadOnlyReason("", "first"), ReadOnlyReason("", "second")
 	s.SetReadOnly(first)
 	s.SetReadOnly(second)
 	if s.Refusal() != error(first) {

@@ -141,7 +141,9 @@ func (w *world) resolve(g *testGateway, c Conflict, apply bool) {
 	w.note("gateway %d resolves %s %s %v, applying %v: %v", g.i, c.Ref.Kind, c.Name, c.Changes, apply, err)
 	g.look()
 	_, exists := errors.AsType[*ExistsError](err)
-	if _, refused := errors.AsType[*ChoiceError](err); exists || refused || errors.Is(err, ErrNotFound) {
+	refused := isInvalid(err, "no room to keep") || isInvalid(err, "have ended these settings") ||
+		isInvalid(err, "the object does not exist") || isInvalid(err, "the current WireGuard key")
+	if exists || refused || errors.Is(err, ErrNotFound) {
 		return
 	}
 	w.check(err)

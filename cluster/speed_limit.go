@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+
+	"gatemesh/internal/fault"
 )
 
 // Settings that limit the speed of each device with a tag; see ParseTagLimits.
@@ -38,7 +40,9 @@ func ParseSpeed(s string) (Speed, error) {
 			return Speed(bits), nil
 		}
 	}
-	return 0, &refusal{"want bits per second from 100k to 100G", "invalid", "write a speed such as 500k or 20M, or none; 1 MB/s is 8M"}
+	return 0, fault.Errorf(fault.Invalid,
+		"write a speed such as 500k or 20M, or none; 1 MB/s is 8M",
+		"want bits per second from 100k to 100G")
 }
 
 // String returns a text that ParseSpeed reads, such as "2.5Mb/s"; "" for 0.

@@ -19,6 +19,7 @@ import (
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/disk"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
 
@@ -143,7 +144,7 @@ type Store struct {
 
 	authors        atomic.Pointer[func(context.Context) Author] // see SetAuthors; nil: only administrators
 	devices        deviceTable
-	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
+	readOnlyReason atomic.Pointer[fault.Error] // nil: changes are accepted
 	config         atomic.Pointer[configSnapshot]
 	branches       branchIndex
 	ruleIndex      ruleIndex
@@ -375,29 +376,21 @@ func must[T any](v T, err error) T {
 // The acknowledgements of tombstones, which package crdt writes.
 var _ = declare(kind{name: crdt.KindAck, flags: unaudited | unreviewed, automatic: true})
 
-// ReadOnlyReason is the error of a store that is read-only because this gateway is leaving or was evicted, as opposed to a full
-// disk. It wraps ErrReadOnly.
-type ReadOnlyReason struct {
-	Reason string // human-readable
-	Advice string // what to do
+// ReadOnlyReason returns the error of a store that is read-only because this gateway is leaving or was evicted, as opposed to a full
+// disk. The error wraps ErrReadOnly.
+func ReadOnlyReason(hint, message string) *fault.Error {
+	return fault.New(fault.Unavailable, hint, message, ErrReadOnly)
 }
-
-func (e *ReadOnlyReason) Error() string { return e.Reason }
-
-// Hint returns advice for the user.
-func (e *ReadOnlyReason) Hint() string { return e.Advice }
-
-func (e *ReadOnlyReason) Unwrap() error { return ErrReadOnly }
 
 // SetReadOnly makes the store refuse changes with the error e, unless the store is already read-only. Changes that have already
 // run are still made durable. Store.Leave and Store.Merge keep working. SetReadOnly does not block.
-func (s *Store) SetReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(nil, e) }
+func (s *Store) SetReadOnly(e *fault.Error) { s.readOnlyReason.CompareAndSwap(nil, e) }
 
 // ReplaceReadOnlyReason makes the store refuse changes with e, even if it is read-only already.
-func (s *Store) ReplaceReadOnlyReason(e *ReadOnlyReason) { s.readOnlyReason.Store(e) }
+func (s *Store) ReplaceReadOnlyReason(e *fault.Error) { s.readOnlyReason.Store(e) }
 
 // ClearReadOnly makes the store accept changes again, but only if e is the current reason for refusing them.
-func (s *Store) ClearReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(e, nil) }
+func (s *Store) ClearReadOnly(e *fault.Error) { s.readOnlyReason.CompareAndSwap(e, nil) }
 
 // unlessReadOnly wraps run so that it fails if the store is read-only when the transaction starts.
 func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
@@ -409,7 +402,7 @@ func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
 	}
 }
 
-// Refusal returns the *ReadOnlyReason or *ReadOnlyError with which a write would fail now, nil if there is none. It reads
+// Refusal returns the [ReadOnlyReason] or *ReadOnlyError with which a write would fail now, nil if there is none. It reads
 // nothing from disk.
 func (s *Store) Refusal() error {
 	if e := s.readOnlyReason.Load(); e != nil {
@@ -428,10 +421,9 @@ var (
 	// ErrNotFound says that an entity, such as a device or gateway, does not exist.
 	ErrNotFound = errors.New("not found")
 	// ErrPoolFull says that the address pool has no free address.
-	ErrPoolFull error = &refusal{
-		"address pool is full", "unavailable",
+	ErrPoolFull error = fault.Errorf(fault.Unavailable,
 		"add a prefix with `gatemesh cluster set pool PREFIX`, or remove unused devices and rules that refer to pool addresses",
-	}
+		"address pool is full")
 	// ErrNoPool says that the settings "pool" and "ula" are missing or invalid.
 	ErrNoPool = errors.New("cluster has no address pool")
 	// ErrInvalidKey says that a WireGuard public key is malformed or of low order.
@@ -468,27 +460,16 @@ func (e *ExistsError) Error() string {
 	return fmt.Sprintf("device %q exists", e.Value)
 }
 
-// Refusal implements [Refusal].
-func (e *ExistsError) Refusal() (code, hint string) {
+// Unwrap returns the [fault.Error] for the user.
+func (e *ExistsError) Unwrap() error {
+	hint := "choose another, or remove the old device first"
 	switch e.Field {
 	case "user":
-		return "exists", "`gatemesh user password NAME` changes that user's password"
+		hint = "`gatemesh user password NAME` changes that user's password"
 	case KindNetwork:
-		return "exists", "choose another name, or change it with `gatemesh network set`"
+		hint = "choose another name, or change it with `gatemesh network set`"
 	}
-	return "exists", "choose another, or remove the old device first"
-}
-
-// NameError says that a name is invalid.
-type NameError struct{ Name string }
-
-func (e *NameError) Error() string {
-	return fmt.Sprintf("name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit", e.Name, MaxName)
-}
-
-// Refusal implements [Refusal].
-func (e *NameError) Refusal() (code, hint string) {
-	return "invalid", "use letters, digits, '-', '_' and '.', 63 at most"
+	return fault.New(fault.Exists, hint, e.Error(), nil)
 }
 
 // maxAmbiguous is the number of IDs that an AmbiguousError lists at most.
@@ -504,9 +485,9 @@ func (e *AmbiguousError) Error() string {
 	return fmt.Sprintf("%q is ambiguous: %s", e.Name, strings.Join(e.IDs, " "))
 }
 
-// Refusal implements [Refusal].
-func (e *AmbiguousError) Refusal() (code, hint string) {
-	return "ambiguous", "use one of these ids instead of the name"
+// Unwrap returns the [fault.Error] for the user.
+func (e *AmbiguousError) Unwrap() error {
+	return fault.New(fault.Ambiguous, "use one of these ids instead of the name", e.Error(), nil)
 }
 
 // PoolError says why a prefix cannot be the address pool.
@@ -519,8 +500,10 @@ func (e *PoolError) Error() string {
 	return fmt.Sprintf("address pool %s %s", e.Pool, e.Reason)
 }
 
-// Refusal implements [Refusal].
-func (e *PoolError) Refusal() (code, hint string) { return "invalid", "choose another prefix" }
+// Unwrap returns the [fault.Error] for the user.
+func (e *PoolError) Unwrap() error {
+	return fault.New(fault.Invalid, "choose another prefix", e.Error(), nil)
+}
 
 // LimitError says that a value is out of its range. It wraps ErrTooLarge.
 type LimitError struct {
@@ -544,18 +527,3 @@ func checkLength(what string, got, most int) error {
 	}
 	return nil
 }
-
-// A Refusal is an error that says why the store refuses a request, and what the administrator can do about it.
-type Refusal interface {
-	error
-	// Refusal returns an error code of the API ("invalid", "exists", "ambiguous" or "unavailable") and a hint, which may be empty.
-	Refusal() (code, hint string)
-}
-
-// refusal is a Refusal with a constant message.
-type refusal struct{ message, code, hint string }
-
-func (e *refusal) Error() string { return e.message }
-
-// Refusal implements [Refusal].
-func (e *refusal) Refusal() (code, hint string) { return e.code, e.hint }

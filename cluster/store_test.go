@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/fault"
 )
 
 func TestSettings(t *testing.T) {
@@ -308,4 +309,10 @@ func TestBubble(t *testing.T) {
 		converge(t, a, b)
 		same(t, a, b)
 	})
+}
+
+// isInvalid reports whether err refuses a request as invalid, with a hint, and with a message that contains text.
+func isInvalid(err error, text string) bool {
+	e, ok := errors.AsType[*fault.Error](err)
+	return ok && e.Code == fault.Invalid && e.Hint != "" && strings.Contains(e.Message, text)
 }

@@ -76,7 +76,7 @@ func userID(name string, e *entity) string {
 	return name + "/" + strconv.FormatUint(e.Generation(), 16)
 }
 
-// AddUser adds a user. It returns an *ExistsError with the field "user", a *NameError or a *GroupError.
+// AddUser adds a user. It returns an *ExistsError with the field "user", or a *fault.Error.
 func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups ...string) error {
 	if err := checkName(name); err != nil {
 		return err

@@ -21,7 +21,7 @@ type UserEdit struct {
 }
 
 // PlanNewUser returns an edit that adds a user, who needs a Role and a Verifier. The ID is chosen now, so that devices and rules
-// in the same change can refer to the user. The error may be a *NameError.
+// in the same change can refer to the user. The error may be a *fault.Error.
 func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
 	if err := checkName(name); err != nil {
 		return edit, err

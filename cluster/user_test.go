@@ -15,8 +15,7 @@ func TestUsers(t *testing.T) {
 	if err := a.AddUser(root, "anna", RoleAdmin, "verifier 2"); !errors.As(err, &exists) || !strings.Contains(err.Error(), `user "anna"`) {
 		t.Errorf("twice: %v", err)
 	}
-	var name *NameError
-	if err := a.AddUser(root, "no name", RoleAdmin, "v"); !errors.As(err, &name) {
+	if err := a.AddUser(root, "no name", RoleAdmin, "v"); !isInvalid(err, "use 1 to 63 letters") {
 		t.Errorf("no name: %v", err)
 	}
 	if err := a.AddUser(root, "bob", RoleAdmin, strings.Repeat("v", 256)); !errors.Is(err, ErrTooLarge) {

@@ -35,7 +35,7 @@ func TestDryRunWriter(t *testing.T) {
 			t.Fatalf("%s: the write has failed or has changed nothing: %v", c.name, err)
 		}
 	}
-	s.SetReadOnly(&ReadOnlyReason{Reason: "leaving"})
+	s.SetReadOnly(ReadOnlyReason("", "leaving"))
 	if err := add(s.DryRunWriter()); !errors.Is(err, ErrReadOnly) {
 		t.Errorf("dry run on a read-only store: %v", err)
 	}

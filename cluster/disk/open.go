@@ -17,6 +17,8 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 	badgeroptions "github.com/dgraph-io/badger/v4/options"
+
+	"gatemesh/internal/fault"
 )
 
 // closeTimeout limits the wait for Badger's Close, which has no timeout of its own.
@@ -226,15 +228,14 @@ func (e *ReadOnlyError) Error() string {
 	return fmt.Sprintf("the disk is nearly full: %d MB free, %d MB needed", e.Free/1e6, (e.Needed+1e6-1)/1e6)
 }
 
-func (e *ReadOnlyError) Unwrap() error { return ErrReadOnly }
+// Unwrap returns the [fault.Error] for the user, which wraps ErrReadOnly.
+func (e *ReadOnlyError) Unwrap() error {
+	hint := fmt.Sprintf("free space on the volume of %s; writing then resumes by itself", e.Dir)
+	return fault.New(fault.Unavailable, hint, e.Error(), ErrReadOnly)
+}
 
 // Temporary reports that the same write can succeed later.
 func (e *ReadOnlyError) Temporary() bool { return true }
-
-// Hint tells the user how to fix the problem.
-func (e *ReadOnlyError) Hint() string {
-	return fmt.Sprintf("free space on the volume of %s; writing then resumes by itself", e.Dir)
-}
 
 // DamageError says that a store cannot be opened because a file is damaged or the directory is not usable. Nothing was
 // changed.

@@ -1,4 +1,14 @@
-// Package fault has the error type for people.
+// Package fault has the error type for people: a code, a message, and a hint that says what to do.
+//
+// The hint of an error, a check or an alert is one line without a period. It writes the actions that it advises in a fixed notation:
+//
+//	run `gatemesh gateway remove gw2`   a command: in backquotes, with all its words and arguments
+//	or add --force                      a flag of the command that has failed, or of `gatemesh up`
+//
+// The command line, the log and alerts print a hint as it is. [Split] turns the actions into data, which the API sends beside the hint,
+// and which the page shows as links. A test in node/cli checks that each action in the source exists.
+//
+// An error type whose fields callers read returns an [Error] from its Unwrap method.
 package fault
 
 import (
@@ -24,7 +34,7 @@ const (
 	Internal        Code = "internal"        // a fault of the gateway
 )
 
-// Error is an API error: a one-line message and an optional one-line hint.
+// Error is an error with a one-line message and an optional hint.
 type Error struct {
 	Code    Code         `json:"code"` // "": not known, sent as Internal
 	Message string       `json:"message"`
@@ -37,22 +47,52 @@ type Error struct {
 func (e *Error) Error() string { return e.Message }
 func (e *Error) Unwrap() error { return e.cause }
 
-// Errorf builds an Error; hint may be empty.
+// Advice returns the hint.
+func (e *Error) Advice() string { return e.Hint }
+
+// Errorf is like fmt.Errorf, but returns an Error. The hint may be empty.
 func Errorf(code Code, hint, format string, args ...any) *Error {
-	return &Error{Code: code, Message: fmt.Sprintf(format, args...), Hint: hint}
+	err := fmt.Errorf(format, args...)
+	return &Error{Code: code, Message: err.Error(), Hint: hint, cause: err}
 }
 
-// Hintf is like fmt.Errorf, but returns an Error with a hint and no Code.
+// Hintf is like [Errorf], but takes the code from the error that it wraps, if any.
 func Hintf(hint, format string, args ...any) *Error {
-	err := fmt.Errorf(format, args...)
-	return &Error{Message: err.Error(), Hint: hint, cause: err}
+	e := From(fmt.Errorf(format, args...))
+	e.Hint = hint
+	return e
+}
+
+// New returns an Error with a constant message. It wraps cause, which may be nil, without repeating the cause's text.
+func New(code Code, hint, message string, cause error) *Error {
+	return &Error{Code: code, Message: message, Hint: hint, cause: cause}
+}
+
+// From returns a new Error that wraps err and has its whole text. The other fields come from the first Error that err wraps, and are
+// empty if there is none. err must not be nil.
+func From(err error) *Error {
+	var e Error
+	if inner, ok := errors.AsType[*Error](err); ok {
+		e = *inner
+	}
+	e.Message, e.cause = err.Error(), err
+	return &e
+}
+
+// CodeOf returns the code of the first Error that err is or wraps; "" if there is none.
+func CodeOf(err error) Code {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.Code
+	}
+	return ""
 }
 
 // About returns err with "subject: " before its message. It keeps the code and the hint of an Error, and returns nil for nil.
 func About(subject string, err error) error {
 	if e, ok := errors.AsType[*Error](err); ok {
-		return &Error{Code: e.Code, Message: subject + ": " + e.Message, Hint: e.Hint, cause: err}
-	} else if err != nil {
+		return New(e.Code, e.Hint, subject+": "+e.Message, err)
+	}
+	if err != nil {
 		return fmt.Errorf("%s: %w", subject, err)
 	}
 	return nil

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 )
 
@@ -41,9 +42,10 @@ func (e *ShortageError) Error() string {
 	return fmt.Sprintf("not enough memory: %d MiB available, %d MiB needed", e.Available>>20, (e.Needed+1<<20-1)>>20)
 }
 
-// Hint tells the user how to fix the problem.
-func (e *ShortageError) Hint() string {
-	return "raise the memory limit of the container or service, or use a gateway with more memory"
+// Unwrap returns the [fault.Error] for the user.
+func (e *ShortageError) Unwrap() error {
+	const hint = "raise the memory limit of the container or service, or use a gateway with more memory"
+	return fault.New(fault.Unavailable, hint, e.Error(), nil)
 }
 
 // budget admits work that needs much memory.

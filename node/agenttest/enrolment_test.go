@@ -23,6 +23,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
@@ -228,7 +229,7 @@ func (c *thinClient) says(reason string, limit time.Duration) *thinClient {
 func (c *thinClient) isRefused(reason, hint string) {
 	c.f.t.Helper()
 	c.await("the end", 15*time.Second, c.ended.Load)
-	e, ok := errors.AsType[*agent.Error](c.stop())
+	e, ok := errors.AsType[*fault.Error](c.stop())
 	if !ok || !strings.Contains(e.Error(), reason) || !strings.Contains(e.Hint, hint) || c.settings.Load() != nil {
 		c.f.t.Errorf("%#v with the settings %v, want %q and %q", e, c.settings.Load(), reason, hint)
 	}

@@ -1,9 +1,36 @@
 package api
 
 import (
+	"reflect"
 	"strings"
-	"unicode"
+
+	"gatemesh/internal/fault"
 )
+
+// Advised is a struct with a hint. If the hint advises an action, the struct's JSON in a response also has the [AdviceField].
+type Advised interface {
+	// Advice returns the hint; "" if there is none.
+	Advice() string
+}
+
+// AdviceField describes the member "advice", which holds the result of [fault.Split].
+var AdviceField = reflect.StructField{Name: "Advice", Type: reflect.TypeFor[[]fault.Part](), Tag: `json:"advice,omitempty"`}
+
+// IsAdvised reports whether a struct type, or the pointer to it, is [Advised].
+func IsAdvised(t reflect.Type) bool {
+	return reflect.PointerTo(t).Implements(reflect.TypeFor[Advised]())
+}
+
+func (c Check) Advice() string             { return c.Hint }
+func (c ClusterAlert) Advice() string      { return c.Hint }
+func (c ConnectionVerdict) Advice() string { return c.Hint }
+func (e ErrorResponse) Advice() string     { return e.Hint }
+func (e Exposure) Advice() string          { return e.Remedy }
+func (f Failure) Advice() string           { return f.Hint }
+func (l LeftBehind) Advice() string        { return l.Hint }
+func (l LinkWarning) Advice() string       { return l.Hint }
+func (o Overview) Advice() string          { return o.Hint }
+func (p Ping) Advice() string              { return p.Hint }
 
 // FlagAdvice says how this installation sets the flags of `gatemesh up`. A key is a flag, such as "--admin". The map is nil if the
 // flags are given on the command line.
@@ -15,15 +42,9 @@ type FlagAdvice map[string]string
 // AddTo returns hint, followed by the advice for each flag that hint names. The same advice appears only once. A flag between
 // backquotes belongs to the command there, and gets no advice.
 func (a FlagAdvice) AddTo(hint string) string {
-	endsWord := func(r rune) bool { return r != '-' && !unicode.IsLetter(r) }
-	for i, part := range strings.Split(hint, "`") {
-		if quoted := i%2 == 1; quoted {
-			continue
-		}
-		for word := range strings.FieldsFuncSeq(part, endsWord) {
-			if advice, ok := a[word]; ok && !strings.Contains(hint, advice) {
-				hint += " (" + advice + ")"
-			}
+	for _, part := range fault.Split(hint) {
+		if advice, ok := a["--"+part.Flag]; ok && !strings.Contains(hint, advice) {
+			hint += " (" + advice + ")"
 		}
 	}
 	return hint

@@ -27,7 +27,6 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
-	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/command"
 )
 
@@ -112,7 +111,6 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	}
 	hint, status := "", exitError
 	var refused *fault.Error
-	var advice *agent.Error
 	var usage *usageError
 	var clientUsage *command.UsageError
 	switch {
@@ -120,8 +118,6 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 		hint = emptyInputHint
 	case errors.As(err, &refused):
 		hint = refused.Hint
-	case errors.As(err, &advice):
-		hint = advice.Hint
 	case errors.Is(err, rpc.ErrNotRunning):
 		hint = notRunningHint(self() + " up")
 	case errors.Is(err, rpc.ErrNotAllowed):

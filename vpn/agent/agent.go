@@ -37,6 +37,7 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 	"golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
 	"gatemesh/vpn/agent/control"
@@ -200,7 +201,7 @@ func New(store *Store, o Options) (*Agent, error) {
 }
 
 // Run enrols the device if necessary, and keeps it connected until ctx is done or the network's TUN device fails. Then it closes
-// the network. If the cluster refuses the enrol key, Run returns an [*Error].
+// the network. If the cluster refuses the enrol key, Run returns a [*fault.Error].
 func (a *Agent) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(a.tap.readDevice)
@@ -348,19 +349,6 @@ func (a *Agent) logFailure(err error) {
 	}
 }
 
-// Error is an error with advice for the user.
-type Error struct {
-	Err  error
-	Hint string // one line, no period
-}
-
-func (e *Error) Error() string { return e.Err.Error() }
-func (e *Error) Unwrap() error { return e.Err }
-
-func hintf(hint, format string, args ...any) error {
-	return &Error{Err: fmt.Errorf(format, args...), Hint: hint}
-}
-
 // Values of Status.State.
 const (
 	Connected     = "connected"
@@ -464,7 +452,7 @@ const (
 func (s *Store) Listen() (net.Listener, error) {
 	path := filepath.Join(s.dir, socketFile)
 	if len(path) > maxSocketPath {
-		return nil, hintf("specify a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
+		return nil, fault.Hintf("specify a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, unwritable(err)
@@ -516,10 +504,10 @@ func ReadStatus(ctx context.Context, dir string) (Status, error) { return ask(ct
 func ask(ctx context.Context, dir string, r request) (Status, error) {
 	c, err := private.Dial(ctx, filepath.Join(dir, socketFile))
 	if errors.Is(err, fs.ErrPermission) {
-		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to query the client on %s", dir)
+		return Status{}, fault.Hintf("run this as the client's user, with sudo for instance", "not allowed to query the client on %s", dir)
 	}
 	if err != nil {
-		return Status{}, hintf("start the client, or specify its directory with --state; if it runs as root or as a service, use sudo or an administrator account",
+		return Status{}, fault.Hintf("start the client, or specify its directory with --state; if it runs as root or as a service, use sudo or an administrator account",
 			"no client is running on %s", dir)
 	}
 	defer c.Close()

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
@@ -50,7 +51,7 @@ var rejections = map[control.DeviceState]struct{ reason, hint string }{
 	control.KeyUsedUp:       {"the enrol key is used up", newKeyHint},
 }
 
-// enrol blocks until the device has a configuration or ctx is done. It returns an *Error if the cluster refuses the enrol key.
+// enrol blocks until the device has a configuration or ctx is done. It returns a *fault.Error if the cluster refuses the enrol key.
 func (a *Agent) enrol(ctx context.Context) error {
 	if state := a.store.State(); state.enrolling() && state.Enrolment.Copied {
 		a.log.Warn("the state directory was copied from another machine; enrolling as a new device",
@@ -87,10 +88,10 @@ func (a *Agent) enrol(ctx context.Context) error {
 			}
 			continue
 		case rejection.hint != "" && state.Enrolment.Copied:
-			return hintf(rejection.hint+"; if this is the same device with new hardware, add --same-device",
+			return fault.Hintf(rejection.hint+"; if this is the same device with new hardware, add --same-device",
 				"the state directory is from another machine, and %s", rejection.reason)
 		case rejection.hint != "":
-			return hintf(rejection.hint, "%s", rejection.reason)
+			return fault.Hintf(rejection.hint, "%s", rejection.reason)
 		default:
 			a.setDisconnected(rejection.reason)
 		}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/private"
 	"gatemesh/vpn/agent/control"
 )
@@ -168,7 +169,7 @@ type OpenOptions struct {
 }
 
 // OpenStore locks a state directory and reads the state. It creates the directory if o has a File or Key. On error the state on
-// disk is unchanged. Errors are of type [*Error].
+// disk is unchanged. Errors are of type [*fault.Error].
 func OpenStore(dir string, o OpenOptions) (*Store, error) {
 	missing := func(name string) bool {
 		_, err := os.Stat(filepath.Join(dir, name))
@@ -176,7 +177,7 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 	}
 	if o.File == nil && o.Key == nil && missing(stateFile) && missing(enrolmentFile) {
 		const hint = "pass an enrol key or a configuration file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
-		return nil, hintf(hint, "%s has no device yet", dir)
+		return nil, fault.Hintf(hint, "%s has no device yet", dir)
 	}
 	if err := private.MakeDir(dir); err != nil {
 		return nil, unwritable(err)
@@ -194,15 +195,15 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 }
 
 func unwritable(err error) error {
-	return hintf("specify a writable directory with --state", "cannot write to the state directory: %w", err)
+	return fault.Hintf("specify a writable directory with --state", "cannot write to the state directory: %w", err)
 }
 
 func (s *Store) open(o OpenOptions) error {
 	switch locked, err := tryLock(s.lock); {
 	case err != nil:
-		return hintf("specify a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
+		return fault.Hintf("specify a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
 	case !locked:
-		return hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
+		return fault.Hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
 	}
 	state, err := s.chooseState(o)
 	if err != nil {
@@ -249,7 +250,7 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 		state, err = o.File.state.inherit(saved), nil
 	}
 	if err != nil {
-		return State{}, hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
+		return State{}, fault.Hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
 	}
 	s.dropPrevious = o.Replace || state.newer != nil
 	return state, nil
@@ -281,15 +282,15 @@ func (s *Store) read(name string) (State, []byte, error) {
 	path := filepath.Join(s.dir, name)
 	text, err := ReadFile(path, maxStateSize)
 	if err != nil {
-		return State{}, nil, hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
+		return State{}, nil, fault.Hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
 	}
 	var state State
 	malformed := json.Unmarshal(text, &state) // never shown, because the message may quote a secret
 	if state.Format > stateFormat {
-		return State{}, nil, hintf("update this program, or pass the device's configuration file with --replace", "a newer version wrote %s", path)
+		return State{}, nil, fault.Hintf("update this program, or pass the device's configuration file with --replace", "a newer version wrote %s", path)
 	}
 	if malformed != nil || state.Format != stateFormat || state.validate() != nil {
-		return State{}, nil, hintf("pass the device's configuration file or an enrol key to start over", "%s %w", path, errDamaged)
+		return State{}, nil, fault.Hintf("pass the device's configuration file or an enrol key to start over", "%s %w", path, errDamaged)
 	}
 	return state, text, nil
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -122,7 +123,7 @@ func refused(t *testing.T, dir string, o OpenOptions, want string) {
 	t.Helper()
 	before, _ := os.ReadFile(filepath.Join(dir, stateFile))
 	_, err := OpenStore(dir, o)
-	e, ok := errors.AsType[*Error](err)
+	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || e.Hint == "" || !strings.Contains(e.Error(), want) || strings.Contains(e.Error(), "\n") || strings.Contains(e.Error(), secret[:8]) {
 		t.Errorf("%v, want %q with a hint", err, want)
 	}

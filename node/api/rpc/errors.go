@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"encoding/json"
 	"errors"
 	"net/http"
 
@@ -33,25 +32,18 @@ func Refuse(w http.ResponseWriter, err error) {
 	}
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(api.ErrorResponse{Title: http.StatusText(status), Status: status, Detail: e.Message, Code: e.Code, Hint: e.Hint, Fields: e.Fields}) // fails only if the client has disconnected
+	response := api.ErrorResponse{
+		Title: http.StatusText(status), Status: status, Detail: e.Message, Code: e.Code, Hint: e.Hint, Fields: e.Fields,
+	}
+	_ = writeResponse(w, response) // fails only if the client has disconnected
 }
 
-// asError converts err to an Error with a Code. An error with a Hint method is temporary, and becomes Unavailable.
+// asError returns the first Error that err is or wraps, if that Error has a code. Any other error is Internal.
 func asError(err error) *fault.Error {
-	var e *fault.Error
-	if errors.As(err, &e) && e.Code != "" {
+	if e, ok := errors.AsType[*fault.Error](err); ok && e.Code != "" {
 		return e
 	}
-	var passing interface {
-		error
-		Hint() string
-	}
-	if errors.As(err, &passing) {
-		return fault.Errorf(fault.Unavailable, passing.Hint(), "%v", err)
-	}
-	out := &fault.Error{Code: fault.Internal, Message: err.Error()}
-	if e != nil {
-		out.Hint = e.Hint
-	}
-	return out
+	e := fault.From(err)
+	e.Code = fault.Internal
+	return e
 }

@@ -186,7 +186,7 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusOK)
-	_ = json.NewEncoder(w).Encode(v) // fails only if the client has disconnected
+	_ = writeResponse(w, v) // fails only if the client has disconnected
 	return nil
 }
 

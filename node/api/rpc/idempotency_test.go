@@ -2,6 +2,7 @@ package rpc_test
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -11,6 +12,7 @@ import (
 	"sync"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -55,12 +57,6 @@ func (c *counting) ApplyConfig(_ context.Context, _ string, a api.ConfigApply) (
 	return api.ConfigApplied{Changes: make([]api.ConfigChange, len(a.Config.Devices))}, nil
 }
 
-// full is an error that knows what to do.
-type full struct{}
-
-func (full) Error() string { return "no room" }
-func (full) Hint() string  { return "make some" }
-
 func TestRepeatedRequest(t *testing.T) {
 	s := &counting{known: map[rpc.Request][]byte{}}
 	h := rpc.Handler(s, slog.New(slog.DiscardHandler))
@@ -94,7 +90,7 @@ func TestRepeatedRequest(t *testing.T) {
 	if status, text := post("3", strings.Repeat("x", 100<<10)); status != http.StatusBadRequest {
 		t.Errorf("a long body: %d %s", status, text)
 	}
-	s.refuses = full{}
+	s.refuses = fmt.Errorf("write: %w", fault.Errorf(fault.Unavailable, "make some", "no room"))
 	if status, text := post("4", a); status != http.StatusServiceUnavailable || !strings.Contains(text, `"hint":"make some"`) {
 		t.Errorf("refused: %d %s", status, text)
 	}

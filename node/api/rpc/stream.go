@@ -117,7 +117,7 @@ func ServeStream[T any](mux *Router, o api.Stream[T], stream func(context.Contex
 			return err
 		}
 		err := stream(r.Context(), func(v T) error {
-			b, err := json.Marshal(v)
+			b, err := marshal(v)
 			if err != nil {
 				return err
 			}

@@ -26,7 +26,7 @@ var mayImport = map[string][]string{
 	"node/cli": {
 		"bench", "node", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick", "node/cli/importer",
 		"node/cli/installer", "node/internal/clientkind", "node/internal/membership",
-		"node/internal/membership/datadir", "node/internal/monitor/health", "node/internal/problem", "vpn/agent",
+		"node/internal/membership/datadir", "node/internal/monitor/health", "node/internal/problem",
 		"vpn/agent/command",
 	},
 	"node": {
@@ -189,7 +189,7 @@ var mayImport = map[string][]string{
 		"+vpn/vpntest",
 	},
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/identity", "vpn/agent/proxy"},
-	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
+	"vpn/agent/gatemesh-connect": {"vpn/agent/command", "+vpn/agent/control"},
 	"node/api/rpc":               {"node/api"},
 	"node/internal/monitor/devices": {
 		"cluster", "cluster/placement", "mesh", "node/api", "node/internal/peers", "node/internal/session",

@@ -43,7 +43,7 @@ func (m *Manager) LockGrants() (unlock func()) {
 }
 
 // PlanEnrolKeys returns the changes that produce the wanted keys. It revokes the other keys unless merge is set.
-// The error may be a [cluster.Refusal].
+// The error may be a *fault.Error.
 func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan EnrolKeyPlan, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	if err != nil {

@@ -74,7 +74,7 @@ func (m *Manager) checkJoinPassword(ctx context.Context, who attempt, u cluster.
 	if errors.Is(err, errWrongPassword) {
 		return errWrongJoinPassword
 	}
-	if limited, ok := errors.AsType[*fault.Error](err); ok {
+	if limited, ok := errors.AsType[*fault.Error](err); ok && limited.Code == fault.TooMany {
 		return fault.Errorf(limited.Code, "wait, log in at another gateway, or use a join token: `gatemesh token create`", "%s", limited.Message)
 	}
 	return err

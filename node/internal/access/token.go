@@ -17,7 +17,7 @@ import (
 
 const maxAPITokens = 1000
 
-// CreateAPIToken implements [api.CreateAPIToken]. It may return a *cluster.NameError.
+// CreateAPIToken implements [api.CreateAPIToken]. It may return a *fault.Error.
 func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out api.MintedAPIToken, err error) {
 	if err := checkRole(t.Role, grantRoles); err != nil {
 		return out, err
@@ -154,7 +154,7 @@ const (
 	maxEnrolKeyLife = 3650 * day
 )
 
-// CreateEnrolKey stores an enrol key and returns its secret. The error may be a *cluster.NameError or a *cluster.DetailError.
+// CreateEnrolKey stores an enrol key and returns its secret. The error may be a *fault.Error or a *cluster.DetailError.
 func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out api.EnrolKey, secret string, err error) {
 	ttl, err := lifetime(k.TTL, 30*day, maxEnrolKeyLife)
 	if err != nil {
@@ -232,7 +232,7 @@ const (
 var errInvitation = fault.Errorf(fault.Unauthenticated, "ask the sender for a new invitation",
 	"the invitation was used before, was revoked, or has expired")
 
-// CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *cluster.NameError or a
+// CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *fault.Error or a
 // *cluster.DetailError.
 func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
 	ttl, err := lifetime(i.TTL, 3*day, 30*day)

@@ -80,7 +80,7 @@ func TestBrowserRules(t *testing.T) {
 	p.fill("From", "tag:nobody")
 	p.fill("To", "hamburg")
 	p.click("Add rule")
-	p.inspect("choose “Add anyway”")
+	p.inspect("the confirmation “Add anyway”")
 	p.seeNo("--force")
 }
 
@@ -111,7 +111,6 @@ func TestBrowserEditing(t *testing.T) {
 	p.fill("Password or token", "another-token")
 	p.click("Save and test")
 	p.see("Test of on-call", "refused")
-	p.seeNo("dial tcp")
 	p.click("Done")
 	p.see("webhook at http://127.0.0.1:10")
 

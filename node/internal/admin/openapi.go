@@ -15,10 +15,12 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
+const schemaPrefix = "#/components/schemas/"
+
 // describe returns the OpenAPI 3.1 document of the operations. The schemas are generated from the operations' Go types. Each
 // operation has the extension x-roles, which lists the roles that may call it. The role "anybody" means that no login is needed.
 func describe(version string) ([]byte, error) {
-	schemas := huma.NewMapRegistry("#/components/schemas/", huma.DefaultSchemaNamer)
+	schemas := huma.NewMapRegistry(schemaPrefix, huma.DefaultSchemaNamer)
 	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // a plain string, because the address may be IPv4 or IPv6
 	doc := &huma.OpenAPI{
 		OpenAPI: "3.1.0",
@@ -34,7 +36,11 @@ func describe(version string) ([]byte, error) {
 			doc.AddOperation(describeOperation(op, schemas))
 		}
 	}
-	for _, s := range schemas.Map() {
+	advice := schemas.Schema(api.AdviceField.Type, true, "")
+	for name, s := range schemas.Map() {
+		if api.IsAdvised(schemas.TypeFromRef(schemaPrefix + name)) {
+			s.Properties["advice"] = advice
+		}
 		allowZeroValues(s)
 	}
 	return json.Marshal(doc)

@@ -11,10 +11,8 @@ import (
 )
 
 // errCopy is the store's read-only reason in a copy, because no member would replicate its changes.
-var errCopy = &cluster.ReadOnlyReason{
-	Reason: "this host runs a copy of another gateway and refuses changes",
-	Advice: "make the change at another gateway; `gatemesh gateway reset` makes this host a new gateway",
-}
+var errCopy = cluster.ReadOnlyReason("make the change at another gateway; `gatemesh gateway reset` makes this host a new gateway",
+	"this host runs a copy of another gateway and refuses changes")
 
 // CopyOf reports whether members have refused this process because another process has this gateway's identity, and where that
 // process ran. A copy is silenced for as long as it runs.

@@ -43,10 +43,8 @@ const rejoinHint = "its identity is permanently blocked: to use this machine aga
 
 // errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
 // changes.
-var errEvicted = &cluster.ReadOnlyReason{
-	Reason: "this gateway was evicted from its cluster and refuses changes",
-	Advice: "make the change at another gateway",
-}
+var errEvicted = cluster.ReadOnlyReason("make the change at another gateway",
+	"this gateway was evicted from its cluster and refuses changes")
 
 // evictionWatch collects the refusals that this gateway receives from other members.
 type evictionWatch struct {

@@ -53,7 +53,7 @@ func loginRefusal(err error, code string) *mesh.RefusedError {
 	}
 	known, ok := errors.AsType[*fault.Error](err)
 	switch {
-	case !ok:
+	case !ok || known.Code == fault.Unavailable: // the state of the disk or the memory is not for a newcomer
 		return &mesh.RefusedError{Reason: "the login could not be checked", Hint: "try again in a minute; the log of that gateway says why"}
 	case known.Code == fault.NeedsCode && code == "":
 		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`"}

@@ -68,10 +68,8 @@ func (m *Manager) leave(ctx context.Context, name string) (saved string, err err
 }
 
 // errLeaving is the store's read-only reason once a reset is scheduled, because changes would be lost.
-var errLeaving = &cluster.ReadOnlyReason{
-	Reason: "this gateway is leaving its cluster and refuses changes",
-	Advice: "make the change at another gateway",
-}
+var errLeaving = cluster.ReadOnlyReason("make the change at another gateway",
+	"this gateway is leaving its cluster and refuses changes")
 
 // scheduleReset records a reset for the next start to perform, because a reset needs the store to be closed. It returns the
 // directory for the old data, which is r.Saved or, if that is empty, a generated name. The caller must then stop the gateway.

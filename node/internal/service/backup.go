@@ -26,7 +26,7 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 		Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version, Endpoints: s.sessions.Endpoints(),
 	})
 	if err != nil {
-		return storeError("backup", "", err)
+		return err
 	}
 	s.audit(ctx, "back up", "cluster")
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
@@ -180,10 +180,9 @@ func decryptBackup(ctx context.Context, file []byte, passphrase string) (*io.Sec
 
 // decryptError converts an error from [agefile.Decrypt] to an API error for the user who uploaded the file.
 func decryptError(err error) error {
-	var shortage *memory.ShortageError
 	switch {
-	case errors.As(err, &shortage):
-		return fault.Errorf(fault.Unavailable, shortage.Hint(), "the file %v", err)
+	case errors.As(err, new(*memory.ShortageError)):
+		return fault.Errorf(fault.Unavailable, fault.From(err).Hint, "the file %v", err)
 	case errors.Is(err, agefile.ErrForRecipients):
 		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):

@@ -105,11 +105,8 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	names := s.store.GatewayNames()
 	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
 	err = done(err)
-	var choice *cluster.ChoiceError
 	var exists *cluster.ExistsError
 	switch {
-	case errors.As(err, &choice):
-		return api.Conflict{}, fault.Errorf(fault.Invalid, choice.Advice, "%v", choice)
 	case errors.As(err, &exists):
 		return api.Conflict{}, fault.Errorf(fault.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
 	case errors.Is(err, cluster.ErrNotFound):

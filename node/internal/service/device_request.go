@@ -160,6 +160,9 @@ func (s *Service) checkStatelessKey(id cluster.GrantID, d cluster.KnownDevice) e
 
 // asRefusal wraps errEnrolmentRefused around an error of a write that no other gateway would do either. The subject is for the log.
 func asRefusal(err error, subject string) error {
+	if errors.Is(err, cluster.ErrBlocked) || errors.Is(err, cluster.ErrSharedKey) { // these may end, so the device tries again
+		return err
+	}
 	_, taken := errors.AsType[*cluster.ExistsError](err)
 	if refusal, ok := errors.AsType[*fault.Error](err); taken || (ok && refusal.Code != fault.Unavailable) {
 		return fmt.Errorf("%w: %s: %w", errEnrolmentRefused, subject, err)

@@ -277,15 +277,14 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats de
 	return out
 }
 
-// storeError converts a store error to a [fault.Error] with a code and a hint. The noun argument is the kind of entity, spelled
-// as on the command line, and ref is the entity's name in the request. Unrecognized errors and nil are returned unchanged.
-func storeError(noun, ref string, err error) error {
-	switch refusal, refused := errors.AsType[cluster.Refusal](err); {
+// storeError gives a store error a code and a hint. noun is the kind of entity, list the command that lists such entities, and ref the
+// entity's name in the request. Unrecognized errors and nil are returned unchanged.
+func storeError(noun, list, ref string, err error) error {
+	switch {
 	case errors.Is(err, cluster.ErrNotFound):
-		return fault.Errorf(fault.NotFound, "`gatemesh "+noun+" list` lists them", "no %s is called %.70q", noun, ref)
-	case refused:
-		code, hint := refusal.Refusal()
-		return fault.Errorf(fault.Code(code), hint, "%v", err)
+		return fault.Errorf(fault.NotFound, list+" lists them", "no %s is called %.70q", noun, ref)
+	case fault.CodeOf(err) != "":
+		return fault.From(err)
 	case errors.Is(err, cluster.ErrForged):
 		return fault.Errorf(fault.Invalid, "evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
@@ -294,10 +293,21 @@ func storeError(noun, ref string, err error) error {
 	return err
 }
 
-func deviceError(ref string, err error) error  { return storeError("device", ref, err) }
-func gatewayError(ref string, err error) error { return storeError("gateway", ref, err) }
-func networkError(ref string, err error) error { return storeError("network", ref, err) }
-func userError(ref string, err error) error    { return storeError("user", ref, err) }
+func deviceError(ref string, err error) error {
+	return storeError("device", "`gatemesh device list`", ref, err)
+}
+
+func gatewayError(ref string, err error) error {
+	return storeError("gateway", "`gatemesh gateway list`", ref, err)
+}
+
+func networkError(ref string, err error) error {
+	return storeError("network", "`gatemesh network list`", ref, err)
+}
+
+func userError(ref string, err error) error {
+	return storeError("user", "`gatemesh user list`", ref, err)
+}
 
 func addressTexts(d cluster.Device) []string {
 	texts := make([]string, len(d.Addresses))

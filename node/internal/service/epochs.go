@@ -155,7 +155,7 @@ func epochError(err error) error {
 	if errors.Is(err, cluster.ErrNotMember) {
 		return fault.Errorf(fault.Unavailable, "make the change at another gateway", "%v", err)
 	}
-	return storeError("gateway", "", err)
+	return gatewayError("", err)
 }
 
 // rotateByEpoch replaces keys of which the chain must tell: the WireGuard key, the signing key, or all.

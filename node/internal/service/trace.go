@@ -171,17 +171,19 @@ func parseDestination(text string) (host string, port cluster.Ports, err error) 
 // deviceStep says whether a device is connected, or why it is not.
 func deviceStep(d tracedDevice) api.Check {
 	has := func(problem string) bool { return slices.Contains(d.Problems, problem) }
-	run := func(command string) string { return "run `gatemesh device " + command + " " + d.Name + "`" }
 	const check = "check that it is on, that its tunnel is switched on, and that its network lets UDP pass"
 	switch {
 	case d.stored.Enrolment.Pending:
-		return traceStep(api.Fail, run("approve"), "%s awaits approval", d.Name)
+		return traceStep(api.Fail, "run `gatemesh device approve "+d.Name+"`",
+			"%s awaits approval", d.Name)
 	case !d.Enabled:
-		return traceStep(api.Fail, run("enable"), "%s is disabled", d.Name)
+		return traceStep(api.Fail, "run `gatemesh device enable "+d.Name+"`",
+			"%s is disabled", d.Name)
 	case d.Expired:
 		return traceStep(api.Fail, "run `gatemesh device set "+d.Name+" --expires 90d`", "%s has expired", d.Name)
 	case has(api.ClockWentBack):
-		return traceStep(api.Fail, run("reset-clock"), "%s is locked out, because its clock went back", d.Name)
+		return traceStep(api.Fail, "run `gatemesh device reset-clock "+d.Name+"`",
+			"%s is locked out, because its clock went back", d.Name)
 	case has(api.UsedTwice):
 		return traceStep(api.Fail, "give each machine its own file", "the key of %s is used on two machines, which disconnect each other", d.Name)
 	case has(api.FileMisread):

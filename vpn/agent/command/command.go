@@ -23,6 +23,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/fault"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
@@ -42,7 +43,7 @@ const defaultProxy = "127.0.0.1:1080"
 const keyVariable = "GATEMESH_ENROL_KEY"
 
 // New returns the `connect` command. version is the program version that the client reports to the cluster. The command's errors
-// may be of type [*UsageError] or [*agent.Error].
+// may be of type [*UsageError] or [*fault.Error].
 func New(version string) *cli.Command {
 	return withService(&cli.Command{
 		Name:      "connect",
@@ -102,7 +103,7 @@ func stateDir(c *cli.Context) (string, error) {
 	}
 	dir, err := defaultState()
 	if err != nil {
-		return "", &agent.Error{Err: errors.New("this user has no home directory"), Hint: "specify a directory with --state"}
+		return "", fault.Hintf("specify a directory with --state", "this user has no home directory")
 	}
 	return dir, nil
 }
@@ -259,21 +260,21 @@ func readSource(source string, o *agent.OpenOptions) (err error) {
 		text, err = agent.ReadFile(path, agent.MaxFileSize)
 	}
 	if failure, ok := errors.AsType[*fs.PathError](err); ok { // omit the path, which may be a pasted secret
-		return &agent.Error{Err: fmt.Errorf("cannot read the device's file or enrol key: %w", failure.Err), Hint: hint}
+		return fault.Hintf(hint, "cannot read the device's file or enrol key: %w", failure.Err)
 	} else if err != nil {
 		return err
 	}
 	if unmarked := strings.TrimPrefix(string(text), "\ufeff"); control.IsEnrolKey(unmarked) {
 		key, err := control.ParseEnrolKey(unmarked)
 		if err != nil {
-			return &agent.Error{Err: err, Hint: "copy the whole key again"}
+			return fault.Hintf("copy the whole key again", "%w", err)
 		}
 		o.Key = &key
 		return nil
 	}
 	file, err := agent.ParseFile(text)
 	if err != nil {
-		return &agent.Error{Err: fmt.Errorf("%s is neither an enrol key nor a usable device file: %w", path, err), Hint: hint}
+		return fault.Hintf(hint, "%s is neither an enrol key nor a usable device file: %w", path, err)
 	}
 	o.File = &file
 	return nil
@@ -317,17 +318,17 @@ func openNetwork(c *cli.Context, config proxy.Config, killSwitch bool, o *agent.
 		}
 		if killSwitch {
 			const hint = "restore the TUN device, or run `kill-switch remove` and start once with --proxy " + defaultProxy
-			return nil, &agent.Error{Err: fmt.Errorf("%w: %w", host.ErrNoKillSwitch, err), Hint: hint}
+			return nil, fault.Hintf(hint, "%w: %w", host.ErrNoKillSwitch, err)
 		}
 		if c.IsSet("interface") || (!errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported)) {
-			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
+			return nil, fault.Hintf("with --proxy "+defaultProxy+" the client needs no interface", "%w", err)
 		}
 		o.Log.Info("no network interface; only programs that use the proxy reach the tunnel", "reason", err)
 	}
 	config.Log = o.Log
 	p, err := proxy.New(config)
 	if err != nil {
-		return nil, &agent.Error{Err: err, Hint: "choose another port with --proxy or --forward"}
+		return nil, fault.Hintf("choose another port with --proxy or --forward", "%w", err)
 	}
 	o.Network = p
 	if p.Addr().IsValid() {

@@ -1,12 +1,12 @@
 package command
 
 import (
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/host"
 )
@@ -70,9 +70,11 @@ func openKillSwitch(c *cli.Context, dir string) error {
 	case err != nil:
 		return err
 	case s.KillSwitch == "":
-		return &agent.Error{Err: errors.New("this client has no kill switch"), Hint: "`kill-switch remove` removes the kill switch of an earlier run"}
+		return fault.Hintf("`kill-switch remove` removes the kill switch of an earlier run",
+			"this client has no kill switch")
 	case s.KillSwitch != agent.KillSwitchOpen:
-		return &agent.Error{Err: errors.New("the kill switch stays closed, because the tunnel works"), Hint: "try again when the status is `not connected`"}
+		return fault.Hintf("try again when the status is `not connected`",
+			"the kill switch stays closed, because the tunnel works")
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "The kill switch is open until a gateway answers, for %v at most.\n", limit)
 	return err
@@ -80,7 +82,7 @@ func openKillSwitch(c *cli.Context, dir string) error {
 
 func removeKillSwitch(c *cli.Context, dir string) error {
 	if s, err := agent.ReadStatus(c.Context, dir); err == nil && s.KillSwitch != "" {
-		return &agent.Error{Err: errors.New("the running client would restore the kill switch"), Hint: "stop the client first"}
+		return fault.Hintf("stop the client first", "the running client would restore the kill switch")
 	}
 	if err := host.RemoveKillSwitch(); err != nil {
 		return err

@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/sys/windows"
 
+	"gatemesh/internal/fault"
 	"gatemesh/internal/winservice"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/host"
@@ -53,7 +54,7 @@ func withService(connect *cli.Command) *cli.Command {
 			return run(c)
 		}
 		if err := service.Run(asService(c, run)); err != nil {
-			return &agent.Error{Err: fmt.Errorf("run as a service: %w", err), Hint: "use install-service in place of --service"}
+			return fault.Hintf("use install-service in place of --service", "run as a service: %w", err)
 		}
 		return nil
 	}
@@ -67,7 +68,7 @@ func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writ
 		err := run(c)
 		if err != nil {
 			details := []any{"error", err}
-			if advice, ok := errors.AsType[*agent.Error](err); ok {
+			if advice, ok := errors.AsType[*fault.Error](err); ok {
 				details = append(details, "hint", advice.Hint)
 			}
 			newLog(c).Error("the client has ended", details...)
@@ -94,18 +95,19 @@ func installService(c *cli.Context) error {
 	if err != nil {
 		return err
 	} else if dir == "" {
-		return &agent.Error{Err: errors.New("this user cannot install a service"), Hint: "run this as administrator"}
+		return fault.Hintf("run this as administrator", "this user cannot install a service")
 	}
 	if _, err := service.Running(); err == nil {
-		return &agent.Error{Err: errors.New("the service is installed already"), Hint: "run remove-service first; the device's state stays"}
+		return fault.Hintf("run remove-service first; the device's state stays",
+			"the service is installed already")
 	} else if !errors.Is(err, winservice.ErrNotInstalled) {
-		return &agent.Error{Err: err, Hint: "run this as administrator"}
+		return fault.Hintf("run this as administrator", "%w", err)
 	}
 	if err := host.CheckDriver(); err != nil && !wantsProxy(c) {
-		return &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
+		return fault.Hintf("with --proxy "+defaultProxy+" the client needs no interface", "%w", err)
 	}
 	store, err := agent.OpenStore(dir, changes)
-	if advice, ok := errors.AsType[*agent.Error](err); ok {
+	if advice, ok := errors.AsType[*fault.Error](err); ok {
 		advice.Hint = strings.Replace(advice.Hint, "add --replace", "first run the client once with --replace (without install-service)", 1)
 		advice.Hint = strings.TrimSuffix(advice.Hint, ", or name another directory with --state")
 	}
@@ -118,7 +120,7 @@ func installService(c *cli.Context) error {
 		return fmt.Errorf("copy the program: %w", err)
 	}
 	if err := service.Create(c.Context, program, serviceArguments(c, dir)...); err != nil {
-		return &agent.Error{Err: err, Hint: service.LogHint()}
+		return fault.Hintf(service.LogHint(), "%w", err)
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "The service %s has started. `status` tells whether it is connected.\n", service.Name)
 	return err
@@ -151,11 +153,11 @@ func removeService(c *cli.Context) error {
 	}
 	switch err := service.Remove(c.Context); {
 	case errors.Is(err, winservice.ErrNotInstalled):
-		return &agent.Error{Err: err, Hint: "install-service installs it"}
+		return fault.Hintf("install-service installs it", "%w", err)
 	case errors.Is(err, windows.ERROR_ACCESS_DENIED):
-		return &agent.Error{Err: err, Hint: "run this as administrator"}
+		return fault.Hintf("run this as administrator", "%w", err)
 	case err != nil:
-		return &agent.Error{Err: err, Hint: service.LogHint()}
+		return fault.Hintf(service.LogHint(), "%w", err)
 	}
 	_, err := fmt.Fprintf(c.App.Writer, "The service %s is removed. The copy of the program and the device's state stay.\n", service.Name)
 	return err

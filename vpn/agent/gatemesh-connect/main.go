@@ -15,7 +15,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/vpn/agent"
+	"gatemesh/internal/fault"
 	"gatemesh/vpn/agent/command"
 )
 
@@ -55,7 +55,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		fmt.Fprintf(stderr, "hint: see `%s --help`\n", programName)
 		return 2
 	}
-	if advice, ok := errors.AsType[*agent.Error](err); ok {
+	if advice, ok := errors.AsType[*fault.Error](err); ok {
 		fmt.Fprintf(stderr, "hint: %s\n", advice.Hint)
 	}
 	return 1

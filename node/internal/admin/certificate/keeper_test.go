@@ -139,7 +139,7 @@ func TestRenewal(t *testing.T) {
 
 func TestFullDisk(t *testing.T) {
 	g := newGateway(t)
-	full := &cluster.ReadOnlyReason{Reason: "the disk is full"}
+	full := cluster.ReadOnlyReason("", "the disk is full")
 	g.Store.SetReadOnly(full)
 	k := g.start()
 	wantProblem(t, k, "provisional")

@@ -121,7 +121,11 @@ func (d declarations) name(t reflect.Type) string {
 }
 
 func (d declarations) fields(t reflect.Type) (text string) {
-	for _, f := range reflect.VisibleFields(t) {
+	fields := reflect.VisibleFields(t)
+	if api.IsAdvised(t) {
+		fields = append(fields, api.AdviceField)
+	}
+	for _, f := range fields {
 		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
 		if f.Anonymous || !f.IsExported() || name == "-" {
 			continue

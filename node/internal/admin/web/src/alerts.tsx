@@ -8,8 +8,7 @@ import { gateways, useRead } from "./live"
 import { Receivers } from "./receivers"
 import { around, historyLink, route } from "./route"
 import type { AlertRule, AlertRuleChange, ClusterAlert, Input, Silence } from "./types"
-import { Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, State, Table } from "./ui"
-import { withoutGoErrors } from "./wording"
+import { Advice, Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, State, Table } from "./ui"
 
 const pace = { on: ["gateways", "other"], gap: 1000, every: 4000 }
 
@@ -89,7 +88,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
       ? `${moment(a.since)}, for ${duration(Date.parse(a.resolved) - Date.parse(a.since))}`
       : `Since ${moment(a.since)} (${lasting(a.since)})`,
     "rule " + a.rule,
-    cause && `follows from “${withoutGoErrors(cause.text)}”`,
+    cause && `follows from “${cause.text}”`,
     a.sent_to?.length ? "sent to " + names(a.sent_to) : !cause && "not sent",
     "ID " + a.id,
   ]
@@ -99,7 +98,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
       <div>
         <b class="named">
           {a.gateway && !a.text.includes(a.gateway) && a.gateway + ": "}
-          {withoutGoErrors(a.text)}
+          {a.text}
         </b>
         <Badge tone={a.resolved ? "idle" : tone}>{a.severity}</Badge> {a.silenced_by && <Badge>silenced</Badge>}
         {a.details?.map(line => (
@@ -109,7 +108,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
         ))}
         {!a.resolved && a.hint && (
           <p>
-            <Said text={a.hint} />
+            <Advice of={a} />
           </p>
         )}
         <small>

@@ -1,6 +1,6 @@
 // The API client and the logged-in user.
 import { signal } from "@preact/signals"
-import type { Caller, ErrorResponse, Operations, StaleField } from "./types"
+import type { Caller, ErrorResponse, Operations, Part, StaleField } from "./types"
 
 /** Who is logged in; null: nobody; undefined: not known yet. */
 export const me = signal<Caller | null | undefined>(undefined)
@@ -27,6 +27,7 @@ export class Refusal extends Error {
     readonly hint = "",
     readonly code = "invalid",
     readonly fields: StaleField[] = [],
+    readonly advice?: Part[] | null,
   ) {
     super(message)
   }
@@ -53,7 +54,7 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
     // The text of an unexpected error is a raw Go error. The gateway has logged it.
     Object.assign(p, { detail: "the gateway could not complete the request", hint: "its log has the details" })
   }
-  const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [])
+  const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [], p.advice)
   // For a write request, the same code may mean a wrong password.
   if (p.code == "unauthenticated" && !init.method && asker && asker.login == me.peek()?.login) {
     loginReason.value = refusal

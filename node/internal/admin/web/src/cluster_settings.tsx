@@ -1,6 +1,6 @@
 // The settings of the cluster.
 import { useState } from "preact/hooks"
-import { asRefusal, call, may, Refusal, urlOf } from "./api"
+import { call, may, urlOf } from "./api"
 import { Choice, confirm, expecting, Field, Lines, listOf, Tick, type Values } from "./form"
 import { capital, number, sentence } from "./format"
 import { overview, useRead } from "./live"
@@ -68,7 +68,7 @@ function entered(s: Setting, v: Values) {
 }
 
 function change(s: Setting) {
-  const { label, help, warning } = formOf(s)
+  const { help, warning } = formOf(s)
   confirm(
     "Change a setting",
     <>
@@ -82,12 +82,7 @@ function change(s: Setting) {
       submit: "Save",
       async run(v, sent) {
         const change = { [s.name]: entered(s, v) }
-        const applied = await call("changeSettings", change, expecting({ [s.name]: s.value }, sent)).catch(e => {
-          const { message, hint, code, fields } = asRefusal(e)
-          // The field shows the whole value, so the message need not repeat it before it quotes the faulty entry.
-          const brief = message.replace(/^setting "[^"]*" is "[^"]*"; (?=")/, "")
-          throw new Refusal(brief.replace(`setting "${s.name}"`, `“${label}”`), hint, code, fields)
-        })
+        const applied = await call("changeSettings", change, expecting({ [s.name]: s.value }, sent))
         return applied.warnings?.length ? `Saved the setting, but ${applied.warnings[0]}.` : "Saved the setting."
       },
     },

@@ -1,4 +1,5 @@
 // The details and actions of one device.
+import { withName } from "./advice"
 import { DeviceAccess } from "./access"
 import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
@@ -209,7 +210,7 @@ function outcome(f: Failure, d: Device) {
   const lost = { "cut off": "it is cut off", uncertain: "it may be cut off" }[f.outcome]
   const then = lost ?? (f.successor == d.gateway ? `${d.gateway} keeps it` : `${f.successor} takes over`)
   const text = `${f.down ? `${f.gateway} is down, so` : `If ${f.gateway} fails,`} ${then}: ${f.reason}`
-  return { result: lost ? "warn" : "ok", text, hint: f.hint.replaceAll("NAME", d.name) }
+  return { result: lost ? "warn" : "ok", text, ...withName(f, d.name) }
 }
 
 export function DevicePage({ id }: { id: string }) {

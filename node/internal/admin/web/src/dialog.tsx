@@ -2,8 +2,9 @@
 import { signal } from "@preact/signals"
 import type { VNode } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
+import type { Advised } from "./advice"
 import { asRefusal, takeStored } from "./api"
-import { type Children, Icon, Note, Said } from "./ui"
+import { Advice, type Children, Icon, Note, Said } from "./ui"
 
 const shown = signal<VNode | undefined>(undefined)
 let dialogs = 0
@@ -72,7 +73,7 @@ export const Done = ({ label = "Done" }: { label?: string }) => (
 
 interface Notice {
   text: string
-  more?: string
+  more: Advised
   failed?: boolean
   undo?: () => Promise<unknown>
 }
@@ -86,9 +87,9 @@ function add(n: Notice) {
 }
 
 /** Shows a success notice, with a warning if the change is not yet replicated. */
-export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: takeStored() })
+export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: { hint: takeStored() ?? "" } })
 
-export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e).hint, failed: true })
+export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e), failed: true })
 
 /** Runs an action outside a form, and shows any failure as a notice. */
 export async function attempt(action: () => Promise<unknown>, done?: string) {
@@ -109,9 +110,9 @@ export const Overlays = () => (
           <Icon name={n.failed ? "fail" : "ok"} />
           <div>
             {n.failed ? <Said text={n.text} /> : n.text}
-            {n.more && (
+            {n.more.hint && (
               <small>
-                <Said text={n.more} />
+                <Advice of={n.more} />
               </small>
             )}
           </div>

@@ -153,7 +153,7 @@ function EditServer({ was, kind }: { was: Directory; kind: Kind }) {
     setTesting(true)
     setChecks(
       await call("testDirectory", { directory: { [kind]: serverOf(kind, v) }, person: v.person }).catch(e => [
-        { name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint },
+        { name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint, advice: asRefusal(e).advice },
       ]),
     )
     setTesting(false)

@@ -23,7 +23,7 @@ import { KindField, kindOf } from "./kinds"
 import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, Enrolment, FileOptions } from "./types"
-import { Copy, Icon, Note, QR, Said, Trouble } from "./ui"
+import { Advice, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
 
 export interface MadeFile {
   enrolment: Enrolment
@@ -133,7 +133,7 @@ The file is your key. Use it on this one device, do not share it, and delete thi
 const FileNotes = ({ of }: { of: Enrolment }) =>
   of.notes?.map(n => (
     <Note tone={n.result == "ok" ? "idle" : "warn"}>
-      <Said text={n.text} /> <Said text={n.hint} />
+      <Said text={n.text} /> <Advice of={n} />
     </Note>
   ))
 

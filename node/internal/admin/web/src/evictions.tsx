@@ -4,7 +4,7 @@ import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
 import type { Eviction, Gateway, JoinedGateway } from "./types"
-import { Card, Checks, Table } from "./ui"
+import { Card, Checks, Table, type Finding } from "./ui"
 
 export const evict = (g: Gateway) =>
   confirm(
@@ -55,7 +55,12 @@ const admit = (g: JoinedGateway) =>
   )
 
 function Review({ eviction: e }: { eviction: Eviction }) {
-  const todo = (e.exposed ?? []).map(x => ({ result: x.done ? "ok" : "warn", text: "exposed: " + x.what, hint: x.remedy }))
+  const todo: Finding[] = (e.exposed ?? []).map(x => ({
+    result: x.done ? "ok" : "warn",
+    text: "exposed: " + x.what,
+    hint: x.remedy,
+    advice: x.advice,
+  }))
   const warn = (who: unknown[] | null, text: string, hint: string) => who?.length && todo.push({ result: "warn", text, hint })
   warn(
     e.files,

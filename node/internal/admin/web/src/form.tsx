@@ -1,11 +1,11 @@
 // Forms. The fields are uncontrolled, so background updates do not disturb typing.
 import type { InputHTMLAttributes } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
+import { offersForce } from "./advice"
 import { asRefusal, Refusal, takeStored } from "./api"
 import { close, Dialog, notify, notifyFailure, show } from "./dialog"
 import { capital } from "./format"
 import { type Children, Facts, Note, Trouble } from "./ui"
-import { withForceButton } from "./wording"
 
 /** The fields by name. Those that are not passwords are trimmed; a box that is not ticked is missing. */
 export type Values = Record<string, string>
@@ -66,7 +66,7 @@ export function Form(p: FormProps) {
     for (const f of error!.fields) seen.current[f.field] = f.current
     submit()
   }
-  const objected = p.force && error?.hint.includes("--force")
+  const objected = p.force && offersForce(error)
   const stale = error?.code == "stale" && error.fields.length > 0
   return (
     // An invalid field cannot show its error while it is collapsed.
@@ -76,11 +76,7 @@ export function Form(p: FormProps) {
       onSubmit={e => (e.preventDefault(), submit())}
       onInvalidCapture={e => (e.target as Element).closest("details")?.setAttribute("open", "")}>
       {p.children}
-      {stale ? (
-        <BothValues error={error} mine={valuesOf(form.current!)} />
-      ) : (
-        <Trouble error={objected ? { message: error!.message, hint: withForceButton(error!.hint, p.force!) } : error} />
-      )}
+      {stale ? <BothValues error={error} mine={valuesOf(form.current!)} /> : <Trouble error={error} force={p.force} />}
       <div class="buttons">
         {stale ? (
           <button type="button" onClick={close}>

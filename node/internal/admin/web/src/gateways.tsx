@@ -156,6 +156,7 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
               name: names(l.devices, 8, l.unnamed),
               text: l.reason,
               hint: l.hint,
+              advice: l.advice,
             }))}
           />
         </>

@@ -8,7 +8,6 @@ import { bytes, count, date, localTime } from "./format"
 import { overview, useRead } from "./live"
 import type { Check, SyncObjects, SyncPeer } from "./types"
 import { Badge, Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } from "./ui"
-import { withoutGoErrors } from "./wording"
 
 const compare = (p: SyncPeer) =>
   confirm(
@@ -43,7 +42,7 @@ async function collect(v: Values) {
               {g.files?.map(f => (
                 <small>
                   {f.name}, {bytes(f.size)}
-                  {f.problem && ": " + withoutGoErrors(f.problem)}
+                  {f.problem && ": " + f.problem}
                 </small>
               ))}
             </div>
@@ -160,7 +159,7 @@ export function Health() {
           <Facts
             of={{
               Cluster: <code>{status.cluster}</code>,
-              State: status.state + (status.reason && ": " + withoutGoErrors(status.reason)),
+              State: status.state + (status.reason && ": " + status.reason),
               "Free disk space": status.disk.free > 0 && bytes(status.disk.free),
               Certificate: status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
               Fingerprint: status.admin && <code>{status.admin.fingerprint}</code>,

@@ -11,7 +11,6 @@ import { around, go, historyLink, params } from "./route"
 import { bandsOf, deviceBands, marksOf, recordedSamples, type Sample, trimmed } from "./series"
 import type { AuditRecord, History, SessionRecord } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
-import { withoutGoErrors } from "./wording"
 
 const minute = 60_000,
   day = 24 * 60 * minute
@@ -310,7 +309,7 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
         <>
           {e.trouble && <span class="unseen">Trouble: </span>}
           {(e.kind == "firing" || e.kind == "alert resolved") && <b>{e.kind == "firing" ? "Alert" : "Alert resolved"}: </b>}
-          {withoutGoErrors(e.text)}
+          {e.text}
         </>,
       ),
     ),

@@ -6,7 +6,7 @@ import { Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
 import { OwnerSelect } from "./owner"
 import type { Link } from "./types"
-import { Copy, Copyable, Note, Said } from "./ui"
+import { Advice, Copy, Copyable, Note, Said } from "./ui"
 
 const emailText = (device: string, link: Link) => `Hello,
 
@@ -31,7 +31,7 @@ export function Invite() {
               <Said text={w.text} />
             </b>
             <p>
-              <Said text={w.hint} />
+              <Advice of={w} />
             </p>
           </Note>
         ))}

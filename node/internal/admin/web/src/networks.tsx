@@ -6,7 +6,7 @@ import { close, Menu } from "./dialog"
 import { Choice, confirm, expecting, Field, listOf, Tick, type Values } from "./form"
 import { gateways, useRead } from "./live"
 import type { Exit, Network } from "./types"
-import { Empty, Heading, Icon, Loaded, Note, Said, State, Table } from "./ui"
+import { Advice, Empty, Heading, Icon, Loaded, Note, Said, State, Table } from "./ui"
 
 const Fields = ({ network: n }: { network?: Network }) => (
   <>
@@ -114,7 +114,7 @@ function NetworkCard() {
               .flatMap(n => n.problems ?? [])
               .map(c => (
                 <Note tone={c.result == "warn" ? "warn" : "fail"}>
-                  <Said text={c.text} /> <Said text={c.hint} />
+                  <Said text={c.text} /> <Advice of={c} />
                 </Note>
               ))}
             <Table

@@ -1,4 +1,5 @@
 // The overview: the cluster's health and failover assessment.
+import { advises } from "./advice"
 import { may, urlOf } from "./api"
 import { Presences } from "./branches"
 import { showDevices } from "./device_filter"
@@ -14,6 +15,7 @@ import { around, historyLink } from "./route"
 import { bandsOf, lastDaySamples, marksOf } from "./series"
 import type { History, LoadSample, Loss, Move, Overview } from "./types"
 import {
+  Advice,
   Card,
   Checks,
   type Children,
@@ -118,7 +120,7 @@ function Assessment({ o }: { o: Overview }) {
       )}
       {o.hint && !alone && (
         <p class="hint">
-          <Said text={o.hint} />
+          <Advice of={o} />
         </p>
       )}
       {(alone || unused) && (
@@ -188,14 +190,10 @@ function Problems() {
   const findings = problems.value.map((p): Finding => {
     const finding = { ...p, code: p.name, name: p.text.includes(p.gateway) ? "" : p.gateway }
     // The page can show what these commands would, and each device's page says what to do.
-    if (p.hint.includes("`gatemesh device list`"))
+    if (advises(p, "device list"))
       return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
     if (p.name == "devices-silent" || p.name == "device-offline")
-      return {
-        ...finding,
-        hint: p.hint.split("; ")[0],
-        action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button>,
-      }
+      return { ...finding, action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button> }
     if ((p.name != "conflict" && p.name != "revocation-dropped") || !may.view()) return finding
     const action = (
       <a class="button" href="#/settings/conflicts">

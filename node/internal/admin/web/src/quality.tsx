@@ -61,6 +61,6 @@ function checksOf(p: Ping) {
       : "")
   return [
     { result: all.length == p.sent ? "ok" : "warn", text, hint: "" },
-    ...(p.finding ? [{ result: "warn", text: p.finding, hint: p.hint }] : []),
+    ...(p.finding ? [{ result: "warn", text: p.finding, hint: p.hint, advice: p.advice }] : []),
   ]
 }

@@ -1,5 +1,6 @@
 // The access rules, their defaults and expectations.
 import { useState } from "preact/hooks"
+import { offersForce } from "./advice"
 import { AccessPage } from "./access"
 import { asRefusal, call, may, urlOf } from "./api"
 import { LoginRequirements } from "./device_login"
@@ -37,12 +38,12 @@ async function toggle(r: Rule) {
     await changeRules(change)
     notify(done)
   } catch (e) {
-    const { message, hint } = asRefusal(e)
-    if (!hint.includes("--force")) return notifyFailure(e)
+    const refusal = asRefusal(e)
+    if (!offersForce(refusal)) return notifyFailure(e)
     confirm(
       "Switch this rule off?",
       <Note tone="warn">
-        <Said text={message} />
+        <Said text={refusal.message} />
       </Note>,
       { submit: "Switch off anyway", danger: true, run: () => changeRules({ ...change, force: true }).then(() => done) },
     )

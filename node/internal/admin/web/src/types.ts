@@ -223,6 +223,7 @@ export interface Check {
   result: string
   text: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface ClientSettings {
@@ -247,6 +248,7 @@ export interface ClusterAlert {
   cause?: string
   silenced_by?: string
   sent_to?: Array<string> | null
+  advice?: Array<Part> | null
 }
 
 export interface ClusterKey {
@@ -368,6 +370,7 @@ export interface ConnectionVerdict {
   protected: Array<string> | null
   text: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface Connections {
@@ -698,6 +701,7 @@ export interface Error {
   message: string
   hint?: string
   fields?: Array<StaleField> | null
+  advice?: Array<Part> | null
 }
 
 export interface ErrorResponse {
@@ -707,6 +711,7 @@ export interface ErrorResponse {
   code: string
   hint?: string
   fields?: Array<StaleField> | null
+  advice?: Array<Part> | null
 }
 
 export interface Event {
@@ -763,6 +768,7 @@ export interface Exposure {
   what: string
   remedy: string
   done: boolean
+  advice?: Array<Part> | null
 }
 
 export interface Facet {
@@ -778,6 +784,7 @@ export interface Failure {
   successor: string
   reason: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface FileCheck {
@@ -937,6 +944,7 @@ export interface GatewayProblem {
   text: string
   hint: string
   gateway: string
+  advice?: Array<Part> | null
 }
 
 export interface Group {
@@ -1087,6 +1095,7 @@ export interface LeftBehind {
   unnamed?: number
   reason: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface Line {
@@ -1109,6 +1118,7 @@ export interface LinkCode {
 export interface LinkWarning {
   text: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface LoadSample {
@@ -1553,6 +1563,7 @@ export interface Overview {
   now: LoadSample
   traffic: Array<Traffic> | null
   demo?: boolean
+  advice?: Array<Part> | null
 }
 
 export interface OwnDeviceList {
@@ -1562,6 +1573,12 @@ export interface OwnDeviceList {
   current?: string
   fresh_login?: boolean
   log_in_to_add?: boolean
+}
+
+export interface Part {
+  text: string
+  command?: Array<string> | null
+  flag?: string
 }
 
 export interface Passphrase {
@@ -1611,6 +1628,7 @@ export interface Ping {
   largest: number
   finding: string
   hint: string
+  advice?: Array<Part> | null
 }
 
 export interface Policy {

@@ -2,9 +2,10 @@
 import type { ComponentChildren } from "preact"
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { encode } from "uqr"
+import { fields, placeOf, type Advised } from "./advice"
 import { capitalWord, moment, number, relative, sentence } from "./format"
 import { goneSince, type Read } from "./live"
-import { reword } from "./wording"
+import type { Part } from "./types"
 
 export type Children = ComponentChildren
 export type Tone = "ok" | "warn" | "fail" | "idle"
@@ -52,26 +53,38 @@ export const Brand = () => (
   </span>
 )
 
-/** Shows a message from the gateway as a sentence. Commands that the page can replace are shown as links. */
-export const Said = ({ text }: { text: string }) => (
-  <>
-    {reword(sentence(text)).map(({ text, kind, href }, i) =>
-      kind == "text" ? (
-        i ? (
-          text
-        ) : (
-          capitalWord(text)
-        )
-      ) : kind == "code" ? (
-        <code>{text}</code>
-      ) : href ? (
-        <a href={href}>{text}</a>
-      ) : (
-        <b>{text}</b>
-      ),
-    )}
-  </>
-)
+/** Shows what is between backquotes as code. */
+const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <code>{piece}</code> : piece))
+
+/** Shows a message from the gateway as a sentence. */
+export const Said = ({ text }: { text: string }) => <>{withCode(sentence(text))}</>
+
+/** Shows a command as a link to the place that does the same, and a flag as its field or button, if the page has one. */
+function Action({ part: { text, command, flag }, force }: { part: Part; force?: string }) {
+  if (flag == "force" && force) return <>the confirmation “{force}”</>
+  if (flag) return fields[flag] ? <>“{fields[flag]}”</> : <code>{text}</code>
+  const place = command && placeOf(command)
+  if (!place) return <>{withCode(text)}</>
+  return (
+    <>
+      {place.href ? <a href={place.href}>{place.path}</a> : <b>{place.path}</b>}
+      {place.args && ` (${place.args})`}
+    </>
+  )
+}
+
+/** Shows a hint as a sentence. `force` is the label of the button that does what --force does. */
+export function Advice({ of: { hint, advice }, force }: { of: Advised; force?: string }) {
+  if (!advice) return <Said text={hint} />
+  return (
+    <>
+      {advice.map((part, i) => (
+        <Action part={i ? part : { ...part, text: capitalWord(part.text) }} force={force} />
+      ))}
+      {sentence(hint).slice(hint.length)}
+    </>
+  )
+}
 
 export const Badge = ({ tone = "idle", children }: { tone?: Tone; children: Children }) => (
   <span class={"badge " + tone}>{children}</span>
@@ -95,7 +108,7 @@ export const Note = ({ tone = "idle", ...p }: { tone?: Tone; alert?: boolean; ac
   </div>
 )
 
-export const Trouble = ({ error }: { error?: { message: string; hint: string } }) =>
+export const Trouble = ({ error, force }: { error?: Advised & { message: string }; force?: string }) =>
   error ? (
     <Note tone="fail" alert>
       <b>
@@ -103,16 +116,15 @@ export const Trouble = ({ error }: { error?: { message: string; hint: string } }
       </b>
       {error.hint && (
         <p>
-          <Said text={error.hint} />
+          <Advice of={error} force={force} />
         </p>
       )}
     </Note>
   ) : null
 
-export interface Finding {
+export interface Finding extends Advised {
   result: string // of an api.Check
   text: string
-  hint: string
   name?: string // of the subject
   code?: string // of a problem
   action?: Children
@@ -130,7 +142,7 @@ export const Checks = ({ checks }: { checks: Finding[] }) => (
           {c.code && <span class="soft"> [{c.code}]</span>}
           {c.hint && (
             <small>
-              <Said text={c.hint} />
+              <Advice of={c} />
             </small>
           )}
         </div>

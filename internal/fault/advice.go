@@ -1,0 +1,44 @@
+package fault
+
+import (
+	"regexp"
+	"strings"
+)
+
+// Part is a piece of a hint: an action, which is a command or a flag, or else the text between two actions.
+type Part struct {
+	// Text is the piece as the command line prints it. The texts of all parts make up the hint.
+	Text string `json:"text"`
+	// Command holds the words after "gatemesh", such as ["gateway", "remove", "gw2"]. A word in capitals is a placeholder.
+	Command []string `json:"command,omitempty"`
+	// Flag is a flag without its dashes, such as "force". It belongs to the command that has failed, or to `gatemesh up`.
+	Flag string `json:"flag,omitempty"`
+}
+
+// notation matches a span in backquotes, or a flag outside of such a span.
+var notation = regexp.MustCompile("`[^`]*`|\\B--[a-z][a-z0-9-]*")
+
+// Split returns the parts of a hint, or nil if the hint advises no action. A command of another program is text.
+func Split(hint string) []Part {
+	var parts []Part
+	done := 0
+	for _, at := range notation.FindAllStringIndex(hint, -1) {
+		action := Part{Text: hint[at[0]:at[1]]}
+		if flag, ok := strings.CutPrefix(action.Text, "--"); ok {
+			action.Flag = flag
+		} else if words, ok := strings.CutPrefix(action.Text, "`gatemesh "); ok {
+			action.Command = strings.Fields(strings.TrimSuffix(words, "`"))
+		} else {
+			continue
+		}
+		if done < at[0] {
+			parts = append(parts, Part{Text: hint[done:at[0]]})
+		}
+		parts = append(parts, action)
+		done = at[1]
+	}
+	if parts != nil && done < len(hint) {
+		parts = append(parts, Part{Text: hint[done:]})
+	}
+	return parts
+}

@@ -1,0 +1,55 @@
+package fault
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"reflect"
+	"testing"
+)
+
+func TestSplit(t *testing.T) {
+	for hint, want := range map[string][]Part{
+		"":                            nil,
+		"try again":                   nil,
+		"rename a--b":                 nil,
+		"run `firewall-cmd --reload`": nil,
+		"see `gatemesh status":        nil,
+		"--force":                     {{Text: "--force", Flag: "force"}},
+		"`ip rule`, or (--ipv4-only)": {{Text: "`ip rule`, or ("}, {Text: "--ipv4-only", Flag: "ipv4-only"}, {Text: ")"}},
+		"`gatemesh drain --undo` --join": {
+			{Text: "`gatemesh drain --undo`", Command: []string{"drain", "--undo"}}, {Text: " "}, {Text: "--join", Flag: "join"},
+		},
+	} {
+		if got := Split(hint); !reflect.DeepEqual(got, want) {
+			t.Errorf("%q: got %+v, want %+v", hint, got, want)
+		}
+	}
+}
+
+func TestWrapping(t *testing.T) {
+	full := Errorf(Unavailable, "make room", "disk is full: %w", io.ErrShortWrite)
+	for _, c := range []struct {
+		err  error
+		want Error
+	}{
+		{full, Error{Code: Unavailable, Message: "disk is full: short write", Hint: "make room"}},
+		{fmt.Errorf("save: %w", full), Error{Code: Unavailable, Message: "save: disk is full: short write", Hint: "make room"}},
+		{About("anna", full), Error{Code: Unavailable, Message: "anna: disk is full: short write", Hint: "make room"}},
+		{Hintf("restart", "%w", full), Error{Code: Unavailable, Message: "disk is full: short write", Hint: "restart"}},
+		{Hintf("restart", "%w", io.ErrShortWrite), Error{Message: "short write", Hint: "restart"}},
+		{io.ErrShortWrite, Error{Message: "short write"}},
+	} {
+		got := From(c.err)
+		if got == full || !errors.Is(got, io.ErrShortWrite) {
+			t.Errorf("%v: want a new error that wraps the cause", c.err)
+		}
+		got.cause = nil
+		if !reflect.DeepEqual(*got, c.want) {
+			t.Errorf("got %#v, want %#v", *got, c.want)
+		}
+	}
+	if err := About("anna", nil); err != nil {
+		t.Errorf("about no error: %v", err)
+	}
+}

@@ -1,0 +1,156 @@
+package cli
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/internal/fault"
+)
+
+// foreignFlags are flags of other programs, or of other systems, that hints name outside backquotes.
+var foreignFlags = []string{
+	"cap-add", "sysctl", // docker run
+	"service", // connect, on Windows
+}
+
+// Every action that a text in the program's source advises is a command or a flag of the command line.
+func TestAdvisedActionsExist(t *testing.T) {
+	app := newApp(io.Discard, io.Discard)
+	root := &cli.Command{Subcommands: app.Commands, Flags: app.Flags}
+	flags := slices.Concat(flagsBelow(root), foreignFlags, []string{"help"})
+	commands := 0
+	for place, text := range sourceTexts(t, "../..") {
+		// A hint is one line. The importer knows the flags of firewalls.
+		ownFlags := !strings.Contains(text, "\n") && filepath.Base(filepath.Dir(place.Filename)) != "importer"
+		for _, part := range fault.Split(text) {
+			if ownFlags && part.Flag != "" && !slices.Contains(flags, part.Flag) {
+				t.Errorf("%s: no command has the flag %s", place, part.Text)
+			}
+			if part.Command == nil {
+				continue
+			}
+			commands++
+			if word := unknownWord(root, part.Command); word != "" {
+				t.Errorf("%s: %s has the unknown word %q", place, part.Text, word)
+			}
+		}
+	}
+	if commands == 0 {
+		t.Error("found no advised command")
+	}
+}
+
+// The page links only commands that exist.
+func TestLinkedCommandsExist(t *testing.T) {
+	source, err := os.ReadFile("../internal/admin/web/src/advice.ts")
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows := regexp.MustCompile(`(?m)^  \["([a-z -]+)", `).FindAllStringSubmatch(string(source), -1)
+	if len(rows) == 0 {
+		t.Fatal("found no table of commands")
+	}
+	root := &cli.Command{Subcommands: newApp(io.Discard, io.Discard).Commands}
+	for _, row := range rows {
+		if word := unknownWord(root, strings.Fields(row[1])); word != "" {
+			t.Errorf("%q has the unknown word %q", row[1], word)
+		}
+	}
+}
+
+// unknownWord returns the first word that is neither a subcommand, nor a flag of the command, nor an argument; "" if there is none.
+func unknownWord(root *cli.Command, words []string) string {
+	c := root
+	for _, word := range words {
+		if flag, ok := strings.CutPrefix(strings.TrimSuffix(word, "%s"), "--"); ok {
+			if flag != "help" && !slices.Contains(flagsOf(c), flag) && !slices.Contains(flagsOf(root), flag) {
+				return word
+			}
+		} else if sub := c.Command(word); sub != nil {
+			c = sub
+		} else if c.Action == nil {
+			return word
+		}
+	}
+	return ""
+}
+
+func flagsOf(c *cli.Command) (names []string) {
+	for _, f := range c.Flags {
+		names = append(names, f.Names()...)
+	}
+	return names
+}
+
+func flagsBelow(c *cli.Command) []string {
+	names := flagsOf(c)
+	for _, sub := range c.Subcommands {
+		names = append(names, flagsBelow(sub)...)
+	}
+	return names
+}
+
+// notAdvising matches the directories whose texts are not advice: tests, their helpers, and what passes flags to other programs.
+var notAdvising = regexp.MustCompile(`test$|^(testdata|testenv|installer|packaging)$|^\.\w`)
+
+// sourceTexts returns the string expressions of several words in the Go files below dir, by their position.
+func sourceTexts(t *testing.T, dir string) map[token.Position]string {
+	texts := map[token.Position]string{}
+	files := token.NewFileSet()
+	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if d.IsDir() && path != dir {
+			if _, noModule := os.Stat(filepath.Join(path, "go.mod")); noModule == nil || notAdvising.MatchString(d.Name()) {
+				return filepath.SkipDir
+			}
+		}
+		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return nil
+		}
+		file, err := parser.ParseFile(files, path, nil, parser.SkipObjectResolution)
+		if err != nil {
+			return err
+		}
+		ast.Inspect(file, func(n ast.Node) bool {
+			text := textOf(n)
+			if !strings.Contains(text, " ") {
+				return true
+			}
+			texts[files.Position(n.Pos())] = text
+			return false
+		})
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return texts
+}
+
+// textOf returns the value of a string literal or of a concatenation. Any other operand becomes "%s".
+func textOf(n ast.Node) string {
+	switch n := n.(type) {
+	case *ast.BasicLit:
+		text, _ := strconv.Unquote(n.Value) // empty for a number
+		return text
+	case *ast.BinaryExpr:
+		if n.Op == token.ADD {
+			return textOf(n.X) + textOf(n.Y)
+		}
+	}
+	return "%s"
+}
