@@ -43,7 +43,7 @@ type droppedRecord struct {
 	Ref     []byte        `cbor:"2,keyasint,omitempty"`
 	Cells   []droppedCell `cbor:"3,keyasint,omitempty"`
 	Revokes bool          `cbor:"4,keyasint,omitempty"` // the class of the record
-	Final   bool          `cbor:"5,keyasint,omitempty"` // the author itself has dropped the write, and will not send it again
+	Final   bool          `cbor:"5,keyasint,omitempty"` // nobody will send the write again: its author has dropped it, or it is purged
 	Omitted bool          `cbor:"6,keyasint,omitempty"` // the values were too large to keep
 
 	// By is the replica that had no room, in a record without cells. Dismissing the record must not hide what other members drop later.
@@ -116,7 +116,7 @@ func decodeDropped(id []byte, e *entity) (d droppedRecord, ok bool) {
 func isKeptAside(r ref, c *cell) bool {
 	switch k := kindOf(r); k.name {
 	case kindAdmission:
-		return isRemoval(c) && len(r.ID()) == len(gateway.ID{})
+		return (isRemoval(c) || c.Field == fieldLeft) && len(r.ID()) == len(gateway.ID{})
 	case kindKey:
 		key, gone, _ := decodeSharedKey(r.ID(), &entity{Cells: []cell{*c}})
 		return isDeletion(*c) || (gone && key.Kind == WireGuardKey) // pruneKeys replaces a retirement by a deletion
@@ -154,8 +154,24 @@ func keepDropped(t *crdt.Tx, drop crdt.Drop) error {
 			all[i].Omitted = l.Omitted
 		}
 		return putDropped(t, drop.Renewal.ID, all)
+	case kindForgotten:
+		return putDropped(t, drop.Renewal.ID, forgottenRecords(drop.Renewal, decodeForgotten(drop.Was).gateways))
+	case kindAdmission:
+		if id := drop.Ref.ID(); drop.Was.Generation() > 0 && len(id) == len(gateway.ID{}) {
+			return putDropped(t, drop.Renewal.ID, forgottenRecords(drop.Renewal, []gateway.ID{gateway.ID(id)}))
+		}
 	}
 	return putDropped(t, drop.Renewal.ID, droppedRecords(drop))
+}
+
+// forgottenRecords returns the record of a removal for each forgotten gateway that a renewal lists as a member. The cells of the
+// departure are deleted, so the removal has no author.
+func forgottenRecords(renewal *epoch.Epoch, forgotten []gateway.ID) (all []droppedRecord) {
+	removal := cell{Field: fieldRemoved + gateway.ID{}.String()}
+	for _, n := range filter(forgotten, renewal.Lists) {
+		all = append(all, recordOf(crdt.Drop{Renewal: renewal, Ref: admissionRef(n), Was: &entity{}}, []cell{removal}, true))
+	}
+	return all
 }
 
 // droppedRecords returns the records for the dropped cells of one entity, the revocations first.
@@ -167,7 +183,7 @@ func droppedRecords(drop crdt.Drop) (all []droppedRecord) {
 			all = append(all, recordOf(drop, cells, false))
 		}
 	}
-	for _, cells := range byTransaction(drop.Own) {
+	for _, cells := range byTransaction(slices.Concat(drop.Own, drop.Purged)) {
 		all = append(all, recordOf(drop, cells, true))
 	}
 	all = filter(all, func(d droppedRecord) bool {

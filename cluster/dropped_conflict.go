@@ -107,7 +107,7 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 	case c.Field == existence:
 		return false
 	case kind == kindAdmission:
-		return len(e.Cells) > 0 && !hasRemoval(e)
+		return e.Get(fieldAdmission) != nil && !hasRemoval(e) && e.Get(fieldLeft) == nil
 	case kind == kindKey:
 		return now == nil || now.Rank == 0
 	case kind == kindUser && c.Field == fieldPassword: // it lacks the mark of the renewal that has dropped it

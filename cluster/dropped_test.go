@@ -106,6 +106,63 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 	}
 }
 
+// The gateway that replaces the keys has been away for so long that the others have purged the tombstones which it lacks.
+func TestPurgedDeletionsAreListed(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 3)
+	away, a, author := c.all[0], c.all[1], c.all[2]
+	for i, name := range []string{"removed", "untagged", "unchanged"} {
+		add(t, a, name, testKey(i))
+		check(t, a.ChangeTags(ctx, []Key{testKey(i)}, []string{"ops"}, nil))
+	}
+	c.equal()
+	c.remove(author, 0)
+	check(t, author.ChangeTags(ctx, []Key{testKey(1)}, nil, []string{"ops"}))
+	converge(t, a, author)
+	c.round(a, author)
+	c.clock.move(2 * DefaultMaxAbsence)
+	c.round(a, author)
+	c.want("purged without the absent member", 0, 0, 0)
+	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	converge(t, away, a)
+	if got := droppedList(away); got != "device removed removed!, device untagged tags: remove ops!" {
+		t.Fatalf("listed: %s", got)
+	}
+	resolveAll(t, away, true)
+	if got := deviceStates(away); got != "unchanged untagged" || must(away.Device(testKey(1))).Tags != "" {
+		t.Errorf("devices: %s", got)
+	}
+}
+
+// A dropped departure is listed, whatever is left of it.
+func TestDroppedDeparturesAreListed(t *testing.T) {
+	ctx := t.Context()
+	for name, depart := range map[string]func(c *crew, by, gone *Store){
+		"left": func(_ *crew, by, gone *Store) {
+			check(t, gone.Leave(ctx))
+			converge(t, by, gone)
+		},
+		"forgotten": func(c *crew, by, gone *Store) {
+			by.departedLimits = departedLimits{batch: 1}
+			check(t, errors.Join(by.RemoveGateway(ctx, gone.node), by.ForgetDeparted(ctx)))
+			c.clock.move(2 * DefaultMaxAbsence)
+			c.round(by)
+			c.want("purged without the absent member", 0, 0, 0)
+		},
+	} {
+		c := newCrew(t, 3)
+		away, a, gone := c.all[0], c.all[1], c.all[2]
+		depart(c, a, gone)
+		check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
+		converge(t, away, a)
+		if all := must(away.Conflicts()); len(all) != 1 || all[0].Revokes != (name == "forgotten") {
+			t.Fatalf("%s: listed: %s", name, droppedList(away))
+		}
+		if resolveAll(t, away, true); !away.Departed(gone.node) {
+			t.Errorf("%s: the gateway is a member again", name)
+		}
+	}
+}
+
 // Each kind of revocation is critical, and applying it has the effect that it had.
 func TestDroppedRevocationsOfEachKind(t *testing.T) {
 	ctx, k := t.Context(), testKey(0)

@@ -46,6 +46,9 @@ func isNoForgottenList(id []byte, c *cell) bool {
 	return c.Field != fieldForgotten || c.Generation > 0 || len(c.Value) > longest || !bytes.Equal(id, forgottenID(c.Value))
 }
 
+// departedLimits holds keptDeparted and forgottenBatch. The simulator lowers both.
+type departedLimits struct{ kept, batch int }
+
 // deletedGeneration deletes an entity that was never created explicitly, such as the records of a gateway.
 const deletedGeneration = 2
 
@@ -149,7 +152,7 @@ func (s *Store) ForgetDeparted(ctx context.Context) error {
 			if pin, err = crdt.ReadRenewalState(txn); err != nil {
 				return err
 			}
-			plan, err = v.planForgetting(txn, s.node, s.Now())
+			plan, err = v.planForgetting(txn, s.node, s.Now(), s.departedLimits)
 			return err
 		})
 		if err != nil {
@@ -217,8 +220,10 @@ func (t *tx) deleteFinally(all []ref) error {
 	return nil
 }
 
-func (v *membership) planForgetting(txn snapshot, self gateway.ID, now time.Time) (plan forgetting, err error) {
-	if plan.lists, err = v.dueToForget(txn); err != nil {
+func (v *membership) planForgetting(
+	txn snapshot, self gateway.ID, now time.Time, limits departedLimits,
+) (plan forgetting, err error) {
+	if plan.lists, err = v.dueToForget(txn, limits); err != nil {
 		return plan, err
 	}
 	sponsors, err := v.neededSponsors(txn, self)
@@ -249,9 +254,9 @@ func (v *membership) planForgetting(txn snapshot, self gateway.ID, now time.Time
 	return plan, err
 }
 
-// dueToForget returns the departed gateways beyond the last keptDeparted, as far as they fill whole lists. It adds those whose
+// dueToForget returns the departed gateways beyond those that are kept, as far as they fill whole lists. It adds those whose
 // admissions a modified member has deleted without listing them, because a purge would leave no trace of their departure.
-func (v *membership) dueToForget(s source) (lists []forgottenList, err error) {
+func (v *membership) dueToForget(s source, limits departedLimits) (lists []forgottenList, err error) {
 	type departure struct {
 		node gateway.ID
 		at   time.Time
@@ -277,8 +282,8 @@ func (v *membership) dueToForget(s source) (lists []forgottenList, err error) {
 		return nil, err
 	}
 	slices.SortFunc(all, func(a, b departure) int { return cmp.Or(a.at.Compare(b.at), a.node.Compare(b.node)) })
-	due := all[:max(len(all)-keptDeparted, 0)/forgottenBatch*forgottenBatch]
-	for some := range slices.Chunk(slices.Concat(due, deleted), forgottenBatch) {
+	due := all[:max(len(all)-limits.kept, 0)/limits.batch*limits.batch]
+	for some := range slices.Chunk(slices.Concat(due, deleted), limits.batch) {
 		l := forgottenList{until: some[len(some)-1].at}
 		for _, d := range some {
 			l.gateways = append(l.gateways, d.node)

@@ -14,13 +14,17 @@ import (
 type annals struct {
 	authors []crdt.ReplicaID
 	by      map[crdt.ReplicaID]*authored
-	deaths  []death
+	deaths  []*death // that may not be purged yet
 }
 
 // death is the deletion of a generation or the removal of an element, and which disks ever had it.
 type death struct {
 	crdt.PlacedCell
 	had map[*testGateway]bool
+
+	// Only with churn; see ends.
+	seen  crdt.Vector // of the writer
+	least crdt.Vector // what all disks covered that have been without the tombstone; nil: none has
 }
 
 // authored is what one replica wrote.
@@ -58,7 +62,7 @@ func (g *testGateway) covers(r *crdt.PlacedCell) bool {
 		return true
 	}
 	c := e.Get(r.Cell.Field)
-	return (c != nil && c.Compare(&r.Cell) >= 0) || (r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation)) || g.removed(r.Ref, &r.Cell)
+	return (c != nil && c.Compare(&r.Cell) >= 0) || (!r.Cell.IsLasting() && g.buried(r.Ref, r.Cell.Generation)) || g.removed(r.Ref, &r.Cell)
 }
 
 // acknowledge checks that an edit is on its writer's disk, and remembers it.
@@ -96,7 +100,12 @@ func (w *world) examine(g *testGateway) {
 	}
 	w.known(g)
 	w.bury()
+	if w.churn {
+		w.notePurges(g)
+		w.stayDeparted(g)
+	}
 	w.vector(g)
+	w.stayDeleted(g, g)
 	for i := range w.acked {
 		if a := &w.acked[i]; a.by == g && !a.away && !g.covers(&a.PlacedCell) {
 			w.fail("gateway %d was told that it %s, and has it no more", g.i, a.what)
@@ -107,7 +116,8 @@ func (w *world) examine(g *testGateway) {
 		if !d.entity.Alive() && g.buried(r, g.lives[r]) {
 			continue // edits or earlier deletions of a purged entity
 		}
-		if life < g.lives[r] {
+		// stayDeleted has checked a life that follows a purge.
+		if life < g.lives[r] && !g.buried(r, g.lives[r]) {
 			w.fail("gateway %d: life %d of %q after %d", g.i, life, r, g.lives[r])
 		}
 		g.lives[r] = life
@@ -162,8 +172,9 @@ func (w *world) known(g *testGateway) {
 		}
 		by.dots[k] = &dotRecord{c.Raw}
 		by.cells[seq] = append(by.cells[seq], crdt.PlacedCell{Ref: r, Cell: *c})
-		if (field == "" && c.Generation%2 == 0) || c.IsRemoval() {
-			w.journal.deaths = append(w.journal.deaths, death{crdt.PlacedCell{Ref: r, Cell: *c}, map[*testGateway]bool{}})
+		if isDeath(c) {
+			d := &death{PlacedCell: p, had: map[*testGateway]bool{}, seen: g.heads()}
+			w.journal.deaths = append(w.journal.deaths, d)
 		}
 		by.head = max(by.head, seq)
 	}
@@ -205,14 +216,10 @@ func (w *world) equal() {
 				w.fail("after quiet, gateway %d lacks what %d was told: it %s", g.i, a.by.i, a.what)
 			}
 		}
-	}
-	for r, d := range left[0].cells {
-		if d.entity.Alive() && slices.ContainsFunc(left, func(g *testGateway) bool { return g.buried(r, d.entity.Generation()) }) {
-			w.fail("%q came back", r)
-		}
-		for _, c := range d.entity.Cells {
-			if c.IsAddition() && slices.ContainsFunc(left, func(g *testGateway) bool { return g.removed(r, &c) }) {
-				w.fail("the element %q of %q came back", c.Value, r)
+		w.stayDeleted(left[0], g)
+		for n := range g.departed {
+			if !left[0].store.Departed(n) {
+				w.fail("after quiet, gateway %s is no longer departed", n)
 			}
 		}
 	}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -40,6 +41,10 @@ type testGateway struct {
 	calm    bool             // did not crash or set its clock
 	cells   map[ref]*decoded // entities of the disk
 	rnd     *rand.Rand       // of incarnations
+
+	// Only with churn:
+	vector   crdt.Vector         // as of the last check of this disk
+	departed map[gateway.ID]bool // the gateways that this disk has shown as departed
 }
 
 // decoded is an entity and its encoding.
@@ -109,6 +114,7 @@ func (g *testGateway) start() {
 	s, err := Open(Config{Node: g.node, Identity: testSigner(g.i), Now: g.now, Monotonic: g.w.now, Log: quiet, Random: g})
 	g.w.check(err)
 	hooks(s).SetPartSize(g.w.weather.part)
+	s.departedLimits = cmp.Or(g.w.limits, s.departedLimits)
 	if len(g.disk) > 0 {
 		group := crdt.Overlay{}
 		for k, v := range g.disk {
@@ -248,7 +254,7 @@ func (g *testGateway) later() {
 // replace gives the gateway another disk.
 func (g *testGateway) replace(m image) {
 	g.halt()
-	g.lives = map[ref]uint64{}
+	g.lives, g.vector, g.departed = map[ref]uint64{}, nil, map[gateway.ID]bool{}
 	g.take(m)
 	g.w.excuse()
 	g.w.examine(g)
@@ -257,28 +263,34 @@ func (g *testGateway) replace(m image) {
 // farthest is how far the clock of a gateway with a wrong date may be ahead at its first start.
 const farthest = 400 * 24 * time.Hour
 
+// newGateway starts a further gateway with an empty disk.
+func (w *world) newGateway() *testGateway {
+	skew := pick(
+		w, 0, 0, 0, 0, w.upTo(20*time.Millisecond), -w.upTo(5*time.Second), w.upTo(time.Hour), -w.upTo(time.Hour),
+	)
+	if w.rnd.IntN(40) == 0 {
+		skew = farthest
+	}
+	if w.weather.even {
+		skew = 0
+	}
+	i := len(w.all)
+	g := &testGateway{
+		w: w, i: i, node: memberNode(i), saved: []image{{}}, calm: true,
+		heard: map[int][]byte{}, asking: map[int]bool{}, lives: map[ref]uint64{}, departed: map[gateway.ID]bool{},
+	}
+	g.skew.Store(int64(skew))
+	g.rnd = rand.New(rand.NewPCG(w.seed, uint64(2+i)))
+	w.all = append(w.all, g)
+	w.note("gateway %d is %v ahead", i, skew)
+	g.start()
+	return g
+}
+
 // begin starts all gateways, as one cluster.
 func (w *world) begin() {
-	for i := range w.weather.gateways {
-		skew := pick(
-			w, 0, 0, 0, 0, w.upTo(20*time.Millisecond), -w.upTo(5*time.Second), w.upTo(time.Hour), -w.upTo(time.Hour),
-		)
-		if w.rnd.IntN(40) == 0 {
-			skew = farthest
-		}
-		if w.weather.even {
-			skew = 0
-		}
-		g := &testGateway{
-			w: w, i: i, node: gateway.IDOf(testSigner(i).Public().(ed25519.PublicKey)),
-			heard: map[int][]byte{}, asking: map[int]bool{}, lives: map[ref]uint64{}, calm: true,
-		}
-		g.skew.Store(int64(skew))
-		g.rnd = rand.New(rand.NewPCG(w.seed, uint64(2+i)))
-		w.all = append(w.all, g)
-		g.saved = append(g.saved, image{})
-		w.note("gateway %d is %v ahead", i, skew)
-		g.start()
+	for range w.weather.gateways {
+		w.newGateway()
 	}
 	ctx := context.Background()
 	for _, g := range w.all {
@@ -326,7 +338,6 @@ func (w *world) restore(g *testGateway) {
 		return
 	}
 	w.note("gateway %d gets an older copy of %d", g.i, of.i)
-	w.setBack++
 	g.copied = of != g
 	g.replace(pick(w, of.saved...))
 	if w.chance(0.3) {

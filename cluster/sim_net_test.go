@@ -94,8 +94,8 @@ func (w *world) deliver(from, to *testGateway, part []byte, what string) {
 	})
 	w.note("%d takes %s of %d, behind %v", to.i, what, from.i, behind)
 	// Like package mesh, a gateway asks once for many parts. Otherwise the requests for a base, which has many parts, would multiply.
-	// Histories without epochs keep the random numbers that TestSimulatorPast depends on.
-	if lives && behind && (w.crime == nil || !to.asking[from.i]) {
+	// Histories without epochs and churn keep the random numbers that TestSimulatorPast depends on.
+	if lives && behind && ((w.crime == nil && !w.churn) || !to.asking[from.i]) {
 		to.asking[from.i] = true
 		w.after(w.upTo(2*time.Second), func() {
 			delete(to.asking, from.i)
@@ -104,8 +104,16 @@ func (w *world) deliver(from, to *testGateway, part []byte, what string) {
 	}
 }
 
-// pull transfers a complete delta at once.
+// pull transfers a complete delta at once. If that shows the need for a full sync, the gateway asks the same peer again, as package
+// mesh does. In a fixed order of peers it could otherwise get each full sync from a peer that has missed the purge, too.
 func (w *world) pull(g, from *testGateway) {
+	w.pullOnce(g, from)
+	if requested, _ := hooks(g.store).WantsFullSync(); requested && w.churn {
+		w.pullOnce(g, from)
+	}
+}
+
+func (w *world) pullOnce(g, from *testGateway) {
 	for part, err := range from.store.Delta(g.store.Digest()) {
 		w.check(err)
 		_, err = g.store.Merge(part)
@@ -129,15 +137,33 @@ func (w *world) quiet() {
 			w.equal()
 			return
 		}
-		if n >= 8 && w.setBack > 1 {
+		if n >= 8 && w.churn && w.difference(w.followsFromPurge) == "" {
 			w.repair()
 		}
 	}
-	w.fail("the replicas do not become equal")
+	w.fail("the replicas do not become equal: %s", w.difference(nil))
 }
 
-// repair removes by buckets the differences that two rolled back disks may leave, since each may have done a full sync
-// from the other.
+// difference describes a cell that one gateway has and another lacks, or returns "". It skips the entities for which the function
+// excused, which may be nil, returns true.
+func (w *world) difference(excused func(*testGateway, ref) bool) string {
+	for _, g := range w.living() {
+		for _, o := range w.living() {
+			for _, r := range sortedKeys(g.cells) {
+				for _, c := range g.entity(r).Cells {
+					x := o.entity(r).Get(c.Field)
+					if (x == nil || x.Compare(&c) < 0) && (excused == nil || !excused(g, r)) {
+						return fmt.Sprintf("%d has and %d lacks %q of %q, generation %d, rank %d, seq %d of %s",
+							g.i, o.i, c.Field, r, c.Generation, c.Rank, c.Seq, name(c.Stamp.Replica))
+					}
+				}
+			}
+		}
+	}
+	return ""
+}
+
+// repair removes by buckets the differences between gateways with equal vectors.
 func (w *world) repair() {
 	left := w.living()
 	for _, g := range left[1:] {

@@ -5,15 +5,18 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
-// TestSimulatorRenewals lets any gateway replace all keys during splits, as with --force, while gateways leave for good and
-// administrators apply and dismiss dropped writes. An acknowledged write that has reached a gateway that stays must be in effect in the
-// end, or must have been listed. That includes removals, so nothing that was removed returns unlisted.
+// TestSimulatorRenewals lets any founder replace all keys during splits, as with --force. A split may last for months. Gateways join,
+// depart and are forgotten, and administrators apply and dismiss dropped writes. An acknowledged write that has reached a gateway that
+// stays must be in effect in the end, or must have been listed. That includes removals and departures, so nothing that was removed
+// returns unlisted.
 func TestSimulatorRenewals(t *testing.T) { runSeeds(t, 4, (*world).renewals) }
 
 // custody records which cells the gateways that stay have ever had.
@@ -21,20 +24,37 @@ type custody struct {
 	staying  []*testGateway
 	held     map[ref]map[uint64]cell // by Cell.Hash
 	resolved []crdt.PlacedCell       // the cells of the dropped writes that an administrator has applied or dismissed
+	deaths   map[uint64]*death       // of all gateways, by Cell.Hash; a vector may cover a tombstone that never arrives
+	departed map[gateway.ID]bool
+	bases    []crdt.Vector // of the gateways that have replaced the keys
 }
 
 func (w *world) renewals() {
+	for i := range w.weather.devices - 1 { // for the sides of a split to remove
+		w.check(second(w.all[0].store.AddDevice(context.Background(), fmt.Sprint("d", i), testKey(i))))
+	}
+	w.all[0].look()
 	w.busy(8, nil)
 	w.quiet()
 	w.acked = nil // they are everywhere
-	w.custody = &custody{staying: w.all[:max(min(2, len(w.all)-1), len(w.all)/2)], held: map[ref]map[uint64]cell{}}
+	w.custody = &custody{
+		staying: w.all[:max(min(2, len(w.all)-1), len(w.all)/2)],
+		held:    map[ref]map[uint64]cell{}, deaths: map[uint64]*death{}, departed: map[gateway.ID]bool{},
+	}
+	w.churn = true
+	w.forgetEarly()
 	for _, g := range w.all {
 		w.custody.examine(g)
 	}
 	w.watch()
 	for range 1 + w.rnd.IntN(3) {
 		w.split(nil)
-		w.busy(20, func() { pick(w, w.spread, w.spread, w.spread, w.resolveDropped)(pick(w, w.living()...)) })
+		w.busy(20, func() {
+			pick(w, w.spread, w.spread, w.spread, w.resolveDropped, pick(w, w.join, w.depart, w.removeDead))(pick(w, w.living()...))
+		})
+		if w.chance(0.5) {
+			w.months(nil)
+		}
 		for range 1 + w.rnd.IntN(3) {
 			pick(w, w.renew, w.renew, w.depart, w.depart)(pick(w, w.living()...))
 		}
@@ -71,16 +91,20 @@ func (c *custody) restart(w *world) *testGateway {
 // spread lets the gateways on one side take all that a gateway has.
 func (w *world) spread(from *testGateway) {
 	for _, g := range w.living() {
-		if w.linked(g, from) {
+		if w.linked(g, from) && !g.full {
 			w.pull(g, from)
 		}
 	}
 }
 
+// isFounder reports whether every renewal lists the gateway while it lives. The others ignore an epoch of a suspended gateway.
+func (g *testGateway) isFounder() bool { return g.i < g.w.weather.gateways }
+
 func (w *world) renew(g *testGateway) {
-	if g.store == nil {
+	if g.store == nil || !g.isFounder() {
 		return
 	}
+	w.custody.bases = append(w.custody.bases, g.heads())
 	var err error
 	g.risky(func() { err = g.store.BeginEpoch(context.Background(), EpochRequest{Renew: true}) })
 	w.note("gateway %d replaces all keys: %v", g.i, err)
@@ -89,17 +113,11 @@ func (w *world) renew(g *testGateway) {
 	}
 }
 
-// depart stops a gateway for good, mostly after it has passed its changes on.
+// depart stops a gateway for good, unless it is one of those that stay.
 func (w *world) depart(g *testGateway) {
-	if slices.Contains(w.custody.staying, g) {
-		return
+	if !slices.Contains(w.custody.staying, g) {
+		w.leave(g)
 	}
-	if w.chance(0.8) {
-		w.spread(g)
-	}
-	w.note("gateway %d leaves", g.i)
-	g.halt()
-	g.dead = true
 }
 
 func (w *world) resolveDropped(g *testGateway) {
@@ -178,7 +196,7 @@ func (w *world) reunite() bool {
 		switch {
 		case n < 2:
 		case slices.ContainsFunc(left, awaits):
-			i := slices.IndexFunc(left, func(g *testGateway) bool { return !must(crdt.ReadEpochs(g.disk)).Partial() })
+			i := slices.IndexFunc(left, func(g *testGateway) bool { return g.isFounder() && !must(crdt.ReadEpochs(g.disk)).Partial() })
 			if i < 0 {
 				return false
 			}
@@ -192,22 +210,42 @@ func (w *world) reunite() bool {
 			w.repair()
 		}
 	}
-	w.fail("the members do not become equal")
+	w.fail("the members do not become equal: %s", w.difference(nil))
 	return false
 }
 
 func (c *custody) examine(g *testGateway) {
-	if !slices.Contains(c.staying, g) {
-		return
-	}
+	stays := slices.Contains(c.staying, g)
 	for r, d := range g.cells {
-		if c.held[r] == nil {
-			c.held[r] = map[uint64]cell{}
-		}
 		for _, x := range d.entity.Cells {
-			c.held[r][x.Hash(r)] = x
+			hash := x.Hash(r)
+			if isDeath(&x) && c.deaths[hash] == nil {
+				c.deaths[hash] = &death{PlacedCell: crdt.PlacedCell{Ref: r, Cell: x}, had: map[*testGateway]bool{}, seen: g.heads()}
+				g.w.gone[r] = append(g.w.gone[r], c.deaths[hash])
+			}
+			if stays {
+				c.hold(r, hash, x)
+			}
 		}
 	}
+	g.w.notePurges(g)
+	for hash, d := range c.deaths {
+		if d.had[g] = d.had[g] || g.knows(&d.Cell); d.had[g] && stays {
+			c.hold(d.Ref, hash, d.Cell)
+		}
+	}
+	for _, o := range g.w.all {
+		if stays && g.store != nil && g.store.Departed(o.node) {
+			c.departed[o.node] = true
+		}
+	}
+}
+
+func (c *custody) hold(r ref, hash uint64, x cell) {
+	if c.held[r] == nil {
+		c.held[r] = map[uint64]cell{}
+	}
+	c.held[r][hash] = x
 }
 
 // judge checks each acknowledged cell that a staying gateway has had. The cell, or a cell that has replaced it, must be in effect at the
@@ -221,20 +259,38 @@ func (c *custody) judge(g *testGateway) {
 			}
 		}
 	}
+	for _, o := range g.w.all {
+		isListed := slices.ContainsFunc(listed, func(l crdt.PlacedCell) bool { return l.Ref == admissionRef(o.node) })
+		if _, member := g.store.Admitted(o.node); member && c.departed[o.node] && !isListed {
+			g.w.fail("the departed gateway %d is a member again, unlisted", o.i)
+		}
+	}
 	for _, a := range g.w.acked {
 		_, held := c.held[a.Ref][a.Cell.Hash(a.Ref)]
 		accounted := !held
 		for _, x := range c.held[a.Ref] {
 			isListed := func(l crdt.PlacedCell) bool {
-				return l.Ref == a.Ref && l.Cell.Field == x.Field && l.Cell.Stamp == x.Stamp && l.Cell.Seq == x.Seq
+				purged := l.Cell.Seq == 0 && isDeath(&x) // the record cannot name the write
+				return l.Ref == a.Ref && l.Cell.Field == x.Field && (purged || (l.Cell.Stamp == x.Stamp && l.Cell.Seq == x.Seq))
 			}
-			accounted = accounted || (replaces(&x, &a.Cell) && (inEffect(g.entity(a.Ref), &x) || slices.ContainsFunc(listed, isListed)))
+			accounted = accounted || (replaces(&x, &a.Cell) && (c.inEffect(g, a.Ref, &x) || slices.ContainsFunc(listed, isListed)))
 		}
 		if !accounted {
 			g.w.fail("gateway %d was told that it %s, which is lost silently: %q, seq %d of %s",
 				a.by.i, a.what, a.Cell.Field, a.Cell.Seq, name(a.Cell.Stamp.Replica))
 		}
 	}
+}
+
+// inEffect is like the function inEffect, but allows for the additions that a purged tombstone cannot end: see death.ends, and those
+// that a base lacked and that an author who has missed the tombstone supplies again. SECURITY.md states both limits.
+func (c *custody) inEffect(g *testGateway, r ref, x *cell) bool {
+	d, now := c.deaths[x.Hash(r)], g.entity(r).Get(x.Field)
+	if is := inEffect(g.entity(r), x); is || d == nil || d.least == nil || now == nil {
+		return is
+	}
+	missed := slices.ContainsFunc(g.w.all, func(o *testGateway) bool { return o.node == now.Stamp.Replica.Node() && !d.had[o] })
+	return !d.ends(now) || (missed && slices.ContainsFunc(c.bases, func(v crdt.Vector) bool { return !v.Has(now) }))
 }
 
 // replaces reports whether x is the cell c, or wins over c in a merge.

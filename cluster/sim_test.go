@@ -106,9 +106,8 @@ type world struct {
 	soon events
 	said int // events so far
 
-	setBack int // disks that were rolled back
-	last    []string
-	sum     interface {
+	last []string
+	sum  interface {
 		Write([]byte) (int, error)
 		Sum64() uint64
 	}
@@ -116,12 +115,14 @@ type world struct {
 
 	over    bool // no gateway is lost any more
 	weather weather
+	limits  departedLimits // zero: the product's
 	all     []*testGateway
 	journal annals
 	crime   *crime   // nil unless a gateway is evicted
 	custody *custody // nil unless the story is world.renewals
+	churn   bool     // gateways come and go, and members exclude those that are absent
 	acked   []acknowledged
-	gone    map[ref][]crdt.PlacedCell // tombstones that were on all disks at some time
+	gone    map[ref][]*death // tombstones that may be purged; see bury
 }
 
 // weather is the parameters of a history.
@@ -142,7 +143,7 @@ type weather struct {
 func newWorld(seed uint64) *world {
 	w := &world{seed: seed, rnd: rand.New(rand.NewPCG(seed, 1)), sum: fnv.New64a()}
 	w.journal.init()
-	w.gone = map[ref][]crdt.PlacedCell{}
+	w.gone = map[ref][]*death{}
 	w.weather = weather{
 		gateways: 2 + w.rnd.IntN(5), steps: 40 + w.rnd.IntN(60), devices: 2 + w.rnd.IntN(6),
 		loss: w.rnd.Float64() * 0.3, double: w.rnd.Float64() * 0.3, tear: w.rnd.Float64() * 0.4,
@@ -214,7 +215,7 @@ func (w *world) history() {
 	for range 1 + w.rnd.IntN(3) {
 		for range w.weather.steps {
 			w.wait(w.gap())
-			w.act()
+			w.act(actions, w.all)
 		}
 		w.quiet()
 	}
@@ -272,11 +273,13 @@ func (w *world) wait(d time.Duration) {
 	w.at.Store(int64(end))
 }
 
-// actions are the random events, with their weights.
-var actions = []struct {
+// action is a random event, with its weight.
+type action struct {
 	often int
 	do    func(*world, *testGateway)
-}{
+}
+
+var actions = []action{
 	{60, (*world).edit},
 	{35, (*world).ask},
 	{6, (*world).crash},
@@ -292,7 +295,8 @@ var actions = []struct {
 	{1, (*world).die},
 }
 
-func (w *world) act() {
+// act lets one of the actions happen to one of the gateways.
+func (w *world) act(actions []action, gateways []*testGateway) {
 	sum := 0
 	for _, a := range actions {
 		sum += a.often
@@ -300,7 +304,7 @@ func (w *world) act() {
 	n := w.rnd.IntN(sum)
 	for _, a := range actions {
 		if n -= a.often; n < 0 {
-			a.do(w, pick(w, w.all...))
+			a.do(w, pick(w, gateways...))
 			return
 		}
 	}

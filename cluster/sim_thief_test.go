@@ -160,6 +160,7 @@ func (w *world) theft(offline bool) {
 	}
 	w.acked = nil // they are everywhere
 	c := w.watch()
+	w.forgetEarly()
 	w.busy(4, nil)
 	if offline && stolen.store != nil && w.chance(0.5) { // members that are away miss this epoch, too
 		var err error
@@ -184,7 +185,12 @@ func (w *world) theft(offline bool) {
 	w.evict(by, stolen)
 	c.thief = &testGateway{w: w, i: stolen.i, node: stolen.node, rnd: rand.New(rand.NewPCG(w.seed, 99))}
 	defer c.thief.halt()
-	w.busy(30, func() { c.act(w, offline) })
+	w.busy(30, func() {
+		c.act(w, offline)
+		if w.chance(0.3) { // also the members whose removals the thief has forged
+			w.forget(pick(w, w.living()...))
+		}
+	})
 	w.over = true
 	w.wait(time.Minute)
 	w.recover(by, offline)
@@ -497,7 +503,7 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 		if now := g.entity(a.Ref).Get(a.Cell.Field); now != nil && !now.InSet() && now.Field != "" && bytes.Equal(now.Value, a.Cell.Value) {
 			continue // an equal value is no conflict
 		}
-		purged := a.Cell.Generation > 0 && a.Cell.Generation <= c.deleted[a.Ref]
+		purged := !a.Cell.IsLasting() && c.deleted[a.Ref] > 0 && a.Cell.Generation <= c.deleted[a.Ref]
 		if rank, ok := c.removed[string(a.Ref)+a.Cell.Field]; ok && rank >= a.Cell.Rank && g.entity(a.Ref).Get(a.Cell.Field) == nil {
 			purged = true // together with its removal
 		}

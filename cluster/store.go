@@ -148,6 +148,7 @@ type Store struct {
 	config         atomic.Pointer[configSnapshot]
 	branches       branchIndex
 	ruleIndex      ruleIndex
+	departedLimits departedLimits
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
@@ -167,6 +168,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
 	s.Writer = Writer{store: s}
 	s.identity = cfg.Identity
+	s.departedLimits = departedLimits{keptDeparted, forgottenBatch}
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}

@@ -125,6 +125,7 @@ type replacement struct {
 	// renewals were concurrent.
 	onlyOurs, onlyTheirs []*epoch.Epoch
 	displaced            map[Ref][]Cell
+	lacksPurged          bool // the base does not cover a cell that this replica has purged
 
 	kept    Vector // this gateway's own writes that remain
 	dropped int    // cells of other gateways that the base does not cover
@@ -206,6 +207,7 @@ func (x *replacement) survey() (refs []Ref, err error) {
 		heads, err := ReadHeads(txn)
 		for a, h := range heads {
 			x.ours[a] = h.Seq
+			x.lacksPurged = x.lacksPurged || h.Purged > x.theirs[a]
 		}
 		x.displaced = map[Ref][]Cell{}
 		return errors.Join(err, EachEntity(txn, nil, func(r Ref, e *Entity) error {
@@ -282,6 +284,7 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 		return err
 	}
 	drop := Drop{Renewal: x.onlyTheirs[0], Ref: r, Was: e.Clone(), Own: lost}
+	drop.Purged = x.purgedTombstones(e, slices.Concat(taken, own))
 	if drop.Others, err = x.dropOthers(t, r, e, slices.Concat(taken, stay, own)); err != nil {
 		return err
 	}
@@ -298,7 +301,7 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 		}
 	}
 	err = t.listConflicts()
-	if err == nil && len(drop.Others)+len(drop.Own) > 0 {
+	if err == nil && len(drop.Others)+len(drop.Own)+len(drop.Purged) > 0 {
 		err = t.schema.Dropped(t, drop)
 	}
 	if t.seq > 0 {
@@ -314,6 +317,33 @@ type Drop struct {
 	Was     *Entity // the entity before the renewal
 	Others  []Cell  // the cells that came from other replicas, and that the base does not cover
 	Own     []Cell  // this gateway's writes that it may not supply again
+	Purged  []Cell  // stand-ins, without stamp and seq, for the purged tombstones that the base lacks; a deletion comes first
+}
+
+// purgedTombstones returns a tombstone for each creation and addition that the entity e is about to get, although this replica has
+// covered it and has nothing that supersedes it. The creation or addition was undone, then, and the tombstone has been purged.
+func (x *replacement) purgedTombstones(e *Entity, incoming []Cell) (tombstones []Cell) {
+	if !x.lacksPurged {
+		return nil
+	}
+	after := Entity{}
+	for _, c := range incoming {
+		after.Merge(c)
+	}
+	for _, c := range after.Cells {
+		isCreation := c.Field == "" && c.Generation%2 == 1
+		if !(isCreation || c.IsAddition()) || !x.ours.Has(&c) {
+			continue
+		}
+		switch wins, _ := e.Clone().Merge(c); {
+		case !wins:
+		case isCreation:
+			tombstones = append(tombstones, Cell{Generation: c.Generation + 1})
+		default:
+			tombstones = append(tombstones, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value})
+		}
+	}
+	return tombstones
 }
 
 func containsCell(cells []Cell, c *Cell) bool {

@@ -120,23 +120,41 @@ var mutations = []mutation{
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
 		{"cluster/crdt/summary.go", "r.Cells > 0 && r.Last > covered", "r.Cells > 0 && r.Seq > covered"},
 	}),
-	foundBySimulator("purges not announced", []sourceEdit{
-		{"cluster/crdt/fullsync.go", "		if g.Cell.Seq <= h.Seq {\n", "		if false {\n"},
-	}),
-	foundBySimulator("collection by time", []sourceEdit{
-		{"cluster/crdt/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},
-		{"cluster/crdt/gc.go", "			if len(cells) == 0 {\n", "			if m.cells[0].Stamp.Time+uint64(time.Minute.Milliseconds())<<16 < WallTime(s.clock.now()) {\ncells = m.cells\n}\nif len(cells) == 0 {\n"},
-	}),
 	foundBySimulator("seq reused after a rollback", []sourceEdit{
 		{"cluster/crdt/store.go", "	s.newIncarnation()\n", "	same := NewReplicaID(s.node, 1)\n	s.replica.Store(&same)\n"},
+	}),
+
+	// A purge that comes too early costs only a full sync. The mistakes that bring deleted data back are in that sync.
+	foundByStory("TestSimulatorChurn", "purges not announced", []sourceEdit{
+		{"cluster/crdt/fullsync.go", "			h.Purged = max(h.Purged, g.Cell.Seq)\n", ""},
+	}),
+	foundByStory("TestSimulatorChurn", "purges not passed on", []sourceEdit{
+		{"cluster/crdt/merge.go", "h.Seq, h.Purged = p.to[a], max(h.Purged, p.purged[a])", "h.Seq = p.to[a]"},
+	}),
+	foundByStory("TestSimulatorChurn", "full sync drops late writes", []sourceEdit{
+		{"cluster/crdt/fullsync.go", "!ok && last.to.Has(&c) {", "!ok {"},
+	}),
+	foundByStory("TestSimulatorChurn", "forgotten gateways not kept out", []sourceEdit{
+		{"cluster/membership.go", "removed || v.evicted[n] != nil || v.isForgotten(n) {", "removed || v.evicted[n] != nil {"},
+	}),
+	foundByStory("TestSimulatorRenewals", "purged deletions not listed", []sourceEdit{
+		{"cluster/crdt/base.go", "	if !x.lacksPurged {\n", "	if true {\n"},
+	}),
+	foundByStory("TestSimulatorRenewals", "forgotten gateways not listed", []sourceEdit{
+		{"cluster/dropped.go", "range filter(forgotten, renewal.Lists) {", "range forgotten[:0] {"},
 	}),
 }
 
 // foundBySimulator returns a mutation that the simulator of the replication must find within 10,000 seeds.
 func foundBySimulator(name string, edits []sourceEdit) mutation {
+	return foundByStory("TestSimulator", name, edits)
+}
+
+// foundByStory is like foundBySimulator for one of the simulator's other stories.
+func foundByStory(test, name string, edits []sourceEdit) mutation {
 	return mutation{
 		name: name, edits: edits,
-		pkg: "./cluster", test: "TestSimulator", flags: []string{"-cluster.seeds=10000"}, failure: `seed \d+: .*`,
+		pkg: "./cluster", test: test, flags: []string{"-cluster.seeds=10000"}, failure: `seed \d+: .*`,
 	}
 }
 
