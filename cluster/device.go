@@ -432,7 +432,7 @@ func (t *tx) reindex(r ref) error {
 	if err := t.reindexName(id, was, is); err != nil {
 		return err
 	}
-	if err := t.reindexAddresses(id, addressesOf(was), addressesOf(is)); err != nil {
+	if err := t.reindexAddresses(id, was, is); err != nil {
 		return err
 	}
 	switch missing := missesAddress(is); {
@@ -464,8 +464,10 @@ func (t *tx) reindexName(id DeviceID, was, is *entity) error {
 
 // reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices that
 // share an affected address as changed, since the owner of the address may have changed.
-func (t *tx) reindexAddresses(id DeviceID, was, is []netip.Addr) error {
-	if slices.Equal(was, is) {
+func (t *tx) reindexAddresses(id DeviceID, before, after *entity) error {
+	was, is := addressesOf(before), addressesOf(after)
+	restamped := func(a netip.Addr) bool { return claimOf(before, a).Stamp != claimOf(after, a).Stamp } // the oldest claim wins
+	if slices.Equal(was, is) && !slices.ContainsFunc(is, restamped) {
 		return nil
 	}
 	for _, a := range slices.Concat(was, is) {

@@ -134,3 +134,23 @@ func TestClockResetFromAFastClock(t *testing.T) {
 	}
 	soundTable(t, a)
 }
+
+// A device that claims a contested address again loses the address to the other device, also in the table.
+func TestTableFollowsRenewedClaim(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b, third := c.all[0], c.all[1], c.all[2]
+	add(t, a, "first", testKey(0))
+	add(t, b, "second", testKey(1))
+	address := addr("10.0.0.200")
+	for _, x := range []struct {
+		at     *Store
+		device int
+	}{{a, 0}, {b, 1}, {a, 0}} {
+		c.clock.move(time.Second)
+		check(t, x.at.submit(t.Context(), func(t *tx) error {
+			return t.Put(deviceRef(testKey(x.device)), familyOf(address), address.AsSlice())
+		}))
+		pull(t, storeState{third}, storeState{x.at})
+		soundTable(t, third)
+	}
+}
