@@ -317,9 +317,12 @@ func TestPurgeDuringInterruptedJoin(t *testing.T) {
 	c.gone(0)
 }
 
-var agedGateway = flag.String("cluster.age", "", "the data directory of a stopped, single gateway, for TestAgeGateway")
+var (
+	agedGateway  = flag.String("cluster.age", "", "the data directory of a stopped, single gateway, for TestAgeGateway")
+	agedDeparted = flag.Int("cluster.departed", 10_000, "how many departed gateways TestAgeGateway adds")
+)
 
-// TestAgeGateway adds 10,000 departed gateways and 1,000 epochs to the store of a real gateway, for measurements. It leaves no audit records.
+// TestAgeGateway adds departed gateways and 1,000 epochs to the store of a real gateway, for measurements. It leaves no audit records.
 func TestAgeGateway(t *testing.T) {
 	if *agedGateway == "" {
 		t.Skip("needs -cluster.age")
@@ -331,10 +334,10 @@ func TestAgeGateway(t *testing.T) {
 	s := open(t, Config{Dir: filepath.Join(*agedGateway, "store"), Node: node})
 	p := &pool{t: t, store: s, move: func(time.Duration) {}}
 	for range 250 {
-		p.replace(40)
+		p.replace(*agedDeparted / 250)
 		addEpochs(t, s, 4)
+		p.tidy()
 	}
-	p.tidy()
 	p.tidy()
 }
 

@@ -127,7 +127,8 @@ func (s *Store) maintain(ctx context.Context) error {
 	if err := s.schema.Maintain(ctx, now); err != nil {
 		return err
 	}
-	if s.purgeDue {
+	// A read that overtakes a commit makes the schema load its state from Badger, so the purge waits for the end of that commit.
+	if g := s.pipeline.committing; s.purgeDue && (g == nil || len(g.changes) == 0) {
 		if err := s.purgeTombstones(); err != nil {
 			return fmt.Errorf("purge tombstones: %w", err)
 		}
