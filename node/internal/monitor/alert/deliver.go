@@ -98,6 +98,9 @@ func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *ala
 		tasks.Go(func() {
 			var err error
 			for _, msg := range all {
+				if r.Name != history {
+					m.addTakeovers(msg.Alerts)
+				}
 				if failure := m.send(ctx, r, msg); err == nil {
 					err = failure
 				}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -319,16 +320,29 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 			texts = append(texts, o.Raised.Text)
 		}
 	}
-	for _, move := range m.cfg.Moves(m.settings.members) {
-		if e.Key.Rule == ruleDown && move.Cause == api.MoveFailover && move.From == a.Gateway && move.Time.After(a.Since.Add(-time.Second)) {
-			a.Details = []string{fmt.Sprintf("devices that other gateways have taken over from %s: %d", a.Gateway, move.Devices)}
-			break
-		}
-	}
 	slices.Sort(texts)
 	texts = slices.Compact(texts)
 	a.Details = append(a.Details, texts[:min(len(texts), maxDetails)]...)
 	return a
+}
+
+// addTakeovers adds to the details of firing alerts about dead gateways how many devices were taken over. It reads the history from
+// disk, so the caller must not hold m.mu.
+func (m *Manager) addTakeovers(alerts []api.ClusterAlert) {
+	moves := sync.OnceValue(func() []api.Move { return m.cfg.Moves(m.current().members) })
+	for i := range alerts {
+		a := &alerts[i]
+		if a.Rule != ruleDown || a.Resolved != nil {
+			continue
+		}
+		for _, move := range moves() {
+			if move.Cause == api.MoveFailover && move.From == a.Gateway && move.Time.After(a.Since.Add(-time.Second)) {
+				text := fmt.Sprintf("devices that other gateways have taken over from %s: %d", a.Gateway, move.Devices)
+				a.Details = slices.Insert(a.Details, 0, text)
+				break
+			}
+		}
+	}
 }
 
 // A gateway is outnumbered if the peers that it has lost at once outnumber the peers that it can still reach. Such a gateway cannot

@@ -186,6 +186,12 @@ func (m *Manager) Stats() Stats {
 // List implements [api.ListAlerts].
 func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 	m.current() // reads the settings again if they have changed
+	all := m.list(q)
+	m.addTakeovers(all)
+	return all, nil
+}
+
+func (m *Manager) list(q api.AlertQuery) []api.ClusterAlert {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	all := []api.ClusterAlert{}
@@ -211,5 +217,5 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 		return -slices.Index(api.Severities, a.Severity)
 	}
 	slices.SortStableFunc(all, func(a, b api.ClusterAlert) int { return place(a) - place(b) })
-	return all, nil
+	return all
 }
