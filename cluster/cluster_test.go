@@ -73,7 +73,7 @@ func testSigner(i int) ed25519.PrivateKey {
 // identities has the keys of the first members.
 var identities = sync.OnceValue(func() map[gateway.ID]ed25519.PrivateKey {
 	all := map[gateway.ID]ed25519.PrivateKey{}
-	for i := range 12 {
+	for i := range 17 {
 		all[memberNode(i)] = testSigner(i)
 	}
 	return all

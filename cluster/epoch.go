@@ -328,9 +328,14 @@ func explainEpoch(err error, signed bool) error {
 	return err
 }
 
-// signatures signs a proposal with the signing keys that this gateway holds.
+// signatures signs a proposal with the signing keys that this gateway holds. Concurrent renewals may have more keys than an epoch has
+// room for, so those that list the issuer, and therefore agree anyway, get no signature.
 func (v *membership) signatures(proposal *epoch.Proposal) (all []epoch.Signature) {
-	for _, a := range v.Chain.SigningEpochs() {
+	signing := v.Chain.SigningEpochs()
+	for _, a := range signing {
+		if len(signing) > 1 && a.Lists(proposal.IssuerID()) {
+			continue
+		}
 		if secret, ok := v.SecretOf(a); ok && !a.Offline {
 			all = append(all, proposal.Sign(secret.SigningKey()))
 		}

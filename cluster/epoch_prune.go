@@ -119,6 +119,17 @@ func (t *tx) pruneKeys(v *membership) error {
 	return nil
 }
 
+// MayHavePruned reports whether so many keys of a kind were replaced that Former may lack the oldest.
+func (r *Keyring) MayHavePruned(kind KeyKind) bool {
+	n := 0
+	for _, former := range r.Former {
+		if former == kind {
+			n++
+		}
+	}
+	return n >= keptFormerKeys
+}
+
 // wasRetired reports whether a WireGuard key was once the cluster's, and is no longer valid.
 func (r *Keyring) wasRetired(secret Key, chain epoch.Chain) bool {
 	id := KeyIDOf(WireGuardKey, secret)

@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/epoch"
+	"gatemesh/internal/testenv"
 )
 
 // tell gives a replica the chain of another, as a hello does.
@@ -381,4 +382,40 @@ func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
 	if v, _ := a.Setting("x"); string(v) != "ours" || must(a.Device(k)).Enabled {
 		t.Errorf("the setting is %q, and the device %v", v, deviceStates(a))
 	}
+}
+
+// The thief has issued many concurrent epochs before its eviction.
+func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
+	c := newCrew(t, 3)
+	thief, a, b := c.all[0], c.all[1], c.all[2] // the first epoch lists the thief, whose epochs therefore need no signature
+	chain := a.Epochs().Chain
+	var siblings []byte
+	for i := range byte(100) {
+		p := chain.Draft(epoch.Proposal{Issuer: epoch.KeyOf(thief.identity), WireGuard: epoch.Key{1, i}}, epoch.Secret{})
+		siblings = append(siblings, epoch.Issue(p, epoch.Metadata{}, thief.identity).Record()...)
+	}
+	check(t, a.Learn(thief.node, siblings))
+	if heads := len(a.Epochs().Chain.Heads()); heads != 100 {
+		t.Fatalf("%d heads", heads)
+	}
+	check(t, a.Evict(t.Context(), thief.node))
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{0: false}, a, b)
+}
+
+// More signing keys are in force than an epoch has room for signatures.
+func TestEvictionAfterManyConcurrentRenewals(t *testing.T) {
+	testenv.SkipUnlessLong(t, "needs 17 replicas")
+	c := newCrew(t, epoch.MaxSignatures+1)
+	a := c.all[0]
+	for _, s := range c.all {
+		check(t, s.BeginEpoch(t.Context(), EpochRequest{Renew: true}))
+	}
+	for _, s := range c.all[1:] {
+		converge(t, a, s)
+	}
+	if n := len(a.Epochs().Entered); n != len(c.all) {
+		t.Fatalf("%d renewals are entered", n)
+	}
+	check(t, a.Evict(t.Context(), memberNode(1)))
 }

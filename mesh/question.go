@@ -63,10 +63,15 @@ func (m *Mesh) takeHelloData(w *wire, data []byte) {
 	})
 }
 
-func (w *wire) ask(q []byte) ([]byte, error) {
+// allow renews the bytes that an unauthenticated connection may read. Only questionTime limits the number of questions.
+func (w *wire) allow(n int64) {
 	if s, ok := w.raw.(*unauthenticatedConn); ok {
-		s.limit(helloBytes + MaxHelloAnswer)
+		s.limit(n)
 	}
+}
+
+func (w *wire) ask(q []byte) ([]byte, error) {
+	w.allow(helloBytes + MaxHelloAnswer)
 	if err := w.write(handshakeTimeout, encode(kindQuestion, question{q})); err != nil {
 		return nil, fmt.Errorf("send question: %w", err)
 	}
@@ -94,6 +99,7 @@ func (m *Mesh) readDecision(w *wire, sent time.Time) (k kind, body []byte, rtt t
 		if err := w.write(handshakeTimeout, encode(kindReply, question{m.cfg.AnswerHello(body)})); err != nil {
 			return 0, nil, 0, fmt.Errorf("send answer: %w", err)
 		}
+		w.allow(helloBytes)
 		k, body, err = w.read(helloLimit, handshakeTimeout)
 	}
 	return k, body, rtt, err

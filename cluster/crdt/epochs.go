@@ -328,9 +328,9 @@ func offer(txn Snapshot, ours, theirs epochSummary) (first *wireEpochs, cells bo
 	case theirs.Chain == nil && e.partial:
 		return nil, false, fmt.Errorf("%w: this gateway is entering a new epoch", ErrOtherEpoch)
 	case theirs.Chain == nil, awaited && !e.partial:
-		return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator, epoch.MaxSize), Secrets: e.secrets}, true, nil
+		return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator), Secrets: e.secrets}, true, nil
 	case bytes.Equal(ours.Chain, theirs.Chain):
 		return nil, false, nil
 	}
-	return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator, epoch.MaxSize)}, sameEpoch, nil
+	return &wireEpochs{Chain: e.Chain.Missing(theirs.Locator)}, sameEpoch, nil
 }

@@ -2,7 +2,6 @@ package epoch
 
 import (
 	"cmp"
-	"crypto/ed25519"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -15,7 +14,7 @@ import (
 // Limits of a chain. They stop a thief or a runaway script; a renewal a day reaches them after decades.
 const (
 	MaxEpochs = 20_000
-	// MaxSize limits the encoding, in bytes. An epoch takes about 300 bytes, and a renewal 100 more, and 17 for each member.
+	// MaxSize limits the encoding, in bytes. An epoch takes about 330 bytes, and a renewal 100 more, and 17 for each member.
 	MaxSize = 16 << 20
 )
 
@@ -280,7 +279,7 @@ func (c Chain) Announces(k Key) bool {
 // keys. A signing epoch whose key the gateways hold also agrees to any issuer that it lists: that issuer is entitled to the key, but may
 // have been cut off before the key arrived.
 func (e *Epoch) agreesTo(next *Epoch) bool {
-	return (!e.Offline && e.Lists(next.IssuerID())) || next.signedBy(e.Signers)
+	return next.signedBy(e.Signers) || (!e.Offline && e.Lists(next.IssuerID()))
 }
 
 // Ignored is an epoch that is valid on its own branch, but that another branch refuses. The gateways that accepted it are split off.
@@ -324,11 +323,11 @@ func (c Chain) merge(received []*Epoch) (merged Chain, ignored []Ignored, err er
 		if _, ok := m.both.at[e.ID]; ok {
 			continue
 		}
-		ancestors, agreed, err := m.verify(e)
+		ancestors, err := m.verify(e)
 		if err != nil {
 			return c, nil, err
 		}
-		refusal := m.refusal(e, ancestors, agreed)
+		refusal := m.refusal(e, ancestors)
 		if n := m.add(e, ancestors); refusal == nil {
 			accepted = accepted.union(n.past)
 		} else {
@@ -360,17 +359,17 @@ func (m *merger) add(e *Epoch, ancestors set) vertex {
 	return m.both.add(e, ancestors)
 }
 
-// verify returns an error unless the issuer has signed e, and the ancestors of e authorize it: none of them evicts the issuer, and each
-// of their signing epochs agrees. It returns the ancestors and those signing epochs.
-func (m *merger) verify(e *Epoch) (ancestors set, agreed []*Epoch, err error) {
+// verify returns an error unless the signatures of e are valid, and the ancestors of e authorize it: none of them evicts the issuer, and each
+// of their signing epochs agrees. It returns the ancestors.
+func (m *merger) verify(e *Epoch) (ancestors set, err error) {
 	if !e.valid() || len(e.signatures) > MaxSignatures {
-		return set{}, nil, ErrMalformed
+		return set{}, ErrMalformed
 	}
 	if ancestors, err = m.both.ancestors(e); err != nil {
-		return set{}, nil, err
+		return set{}, err
 	}
-	if !ed25519.Verify(e.Issuer[:], e.issuedMessage(), e.issued[:]) {
-		return set{}, nil, ErrUnsigned
+	if !e.verifySignatures() {
+		return set{}, ErrUnsigned
 	}
 	issuer := e.IssuerID()
 	evicting := m.evicting[issuer]
@@ -378,26 +377,28 @@ func (m *merger) verify(e *Epoch) (ancestors set, agreed []*Epoch, err error) {
 		evicting = m.both.where(func(o *Epoch) bool { return slices.Contains(o.Evicts, issuer) })
 	}
 	if slices.ContainsFunc(evicting, ancestors.has) {
-		return set{}, nil, ErrIssuerEvicted
+		return set{}, ErrIssuerEvicted
 	}
-	agreed = m.both.latest(m.both.signing, ancestors)
-	if slices.ContainsFunc(agreed, func(a *Epoch) bool { return !a.agreesTo(e) }) {
-		return set{}, nil, ErrUnsigned
+	if !m.agree(ancestors, e) {
+		return set{}, ErrUnsigned
 	}
-	return ancestors, agreed, nil
+	return ancestors, nil
 }
 
-// refusal returns nil if the chain together with the ancestors of e authorizes e. The other arguments are the results of verify.
-func (m *merger) refusal(e *Epoch, ancestors set, agreed []*Epoch) error {
+// refusal returns nil if the chain together with the ancestors of e authorizes e.
+func (m *merger) refusal(e *Epoch, ancestors set) error {
 	if m.chain.Eviction(e.IssuerID()) != nil {
 		return ErrIssuerEvicted
 	}
-	for _, a := range m.both.latest(m.both.signing, ancestors.union(below(len(m.chain.all)))) {
-		if !slices.Contains(agreed, a) && !a.agreesTo(e) {
-			return ErrUnsigned
-		}
+	if !m.agree(ancestors.union(below(len(m.chain.all))), e) {
+		return ErrUnsigned
 	}
 	return nil
+}
+
+// agree reports whether all signing epochs of a set agree to an epoch.
+func (m *merger) agree(within set, e *Epoch) bool {
+	return !slices.ContainsFunc(m.both.latest(m.both.signing, within), func(a *Epoch) bool { return !a.agreesTo(e) })
 }
 
 // Draft completes the proposal of the next epoch: the parents and, in a renewal under a key that the gateways hold, the next such key.

@@ -215,7 +215,7 @@ func TestEveryByteIsSigned(t *testing.T) {
 	start, key := first()
 	locked := takeOffline(start, 0, key, offline)
 	c := evict(locked, 0, 1, offline)
-	b := c.Missing(locked.Locator(), MaxSize)
+	b := c.Missing(locked.Locator())
 	for i := range b {
 		b[i] ^= 1
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
@@ -228,6 +228,42 @@ func TestEveryByteIsSigned(t *testing.T) {
 	}
 }
 
+// Only the issuer can change the signatures of an epoch, and only to valid signatures.
+func TestSignaturesAreSigned(t *testing.T) {
+	start, key := first()
+	genuine := next(start, 0, renewal(start, 0, 1), key)
+	for name, signatures := range map[string][]Signature{"added": {genuine.Sign(key), genuine.Sign(thiefs)}, "removed": nil} {
+		changed := *genuine
+		changed.signatures = signatures
+		changed.setEncoding(changed.Encode())
+		if _, _, err := start.Merge(changed.Record()); !errors.Is(err, ErrUnsigned) {
+			t.Errorf("a signature is %s: %v", name, err)
+		}
+	}
+	locked := takeOffline(start, 0, key, offline)
+	p := next(locked, 1, renewal(locked, 1, 0)).Proposal
+	forged, named := p.Sign(thiefs), KeyOf(offline)
+	copy(forged[:], named[:])
+	if _, err := locked.Append(Issue(p, Metadata{}, identity(1), forged)); !errors.Is(err, ErrUnsigned) {
+		t.Errorf("a signature names another key: %v", err)
+	}
+}
+
+func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
+	start, _ := first()
+	var siblings []*Epoch
+	for i := range 100 {
+		siblings = append(siblings, next(start, 1, Proposal{WireGuard: Key{1, byte(i)}}))
+	}
+	c, _, err := start.Merge(encode(siblings))
+	if err != nil || len(c.Heads()) != len(siblings) {
+		t.Fatalf("%d heads, %v", len(c.Heads()), err)
+	}
+	if got := union(start, evict(c, 0, 1)); got.Eviction(node(1)) == nil || len(got.Heads()) != 1 {
+		t.Errorf("%d heads", len(got.Heads()))
+	}
+}
+
 func FuzzMerge(f *testing.F) {
 	start, key := first()
 	locked := takeOffline(start, 0, key, offline)
@@ -235,7 +271,8 @@ func FuzzMerge(f *testing.F) {
 	f.Add(locked.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		loaded, _ := Load(b)
-		_, _ = loaded.Disputed(), locked.Missing(b, MaxSize)
+		_, _, _ = loaded.Disputed(), locked.Missing(b), locked.Page(b, 100)
+		_ = locked.Fetch(len(b)+1, func([]byte) ([]byte, error) { return b, nil }, func([]byte) (Chain, error) { return locked, nil })
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
 			t.Error("an epoch is taken without the offline key")
 		}

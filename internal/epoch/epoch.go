@@ -13,6 +13,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 
 	"github.com/fxamacker/cbor/v2"
@@ -22,10 +23,11 @@ import (
 
 // Limits of an epoch.
 const (
-	maxParents    = 64
+	maxParents    = MaxEpochs // an eviction names all heads, however many a thief has made
 	maxMembers    = 8192
 	MaxSigners    = 4
 	MaxSignatures = 16
+	maxRecord     = 1 << 20 // bytes; the other limits imply it
 )
 
 // ErrMalformed says that bytes are not an epoch or a chain.
@@ -49,8 +51,18 @@ type Key [32]byte
 // KeyOf returns the public half of a signing key.
 func KeyOf(private ed25519.PrivateKey) Key { return Key(private.Public().(ed25519.PublicKey)) }
 
-// Signature is an Ed25519 signature.
-type Signature [ed25519.SignatureSize]byte
+// Signature is a signing key's public half, followed by its Ed25519 signature. Because it names its key, it is verified only once,
+// however many keys are in force. So the number of verifications is proportional to the bytes received.
+type Signature [ed25519.PublicKeySize + ed25519.SignatureSize]byte
+
+func (s Signature) key() Key { return Key(s[:ed25519.PublicKeySize]) }
+
+func (s Signature) verify(message []byte) bool {
+	return ed25519.Verify(s[:ed25519.PublicKeySize], message, s[ed25519.PublicKeySize:])
+}
+
+// issuerSignature is an Ed25519 signature by [Proposal.Issuer].
+type issuerSignature [ed25519.SignatureSize]byte
 
 // Secret is known to the gateways that have entered a renewal, and to no gateway that the renewal excludes.
 type Secret [32]byte
@@ -128,7 +140,8 @@ func (t *Proposal) message() []byte {
 
 // Sign returns the signature of a signing key.
 func (t *Proposal) Sign(key ed25519.PrivateKey) Signature {
-	return Signature(ed25519.Sign(key, t.message()))
+	public := KeyOf(key)
+	return Signature(slices.Concat(public[:], ed25519.Sign(key, t.message())))
 }
 
 // Metadata is what the issuer adds at the moment at which the epoch begins. Only the issuer signs the metadata.
@@ -146,10 +159,10 @@ type Epoch struct {
 	Proposal
 	Metadata
 
-	signatures []Signature // of signing keys
-	issued     Signature   // of the issuer, over the ID and the metadata
-	encoded    []byte      // the wireEpoch
-	checksum   Hash        // of encoded
+	signatures []Signature     // of signing keys
+	issued     issuerSignature // over the ID, the metadata and the signatures
+	encoded    []byte          // the wireEpoch
+	checksum   Hash            // of encoded
 }
 
 // wireEpoch is an epoch in CBOR. Several epochs form a CBOR sequence (RFC 8742).
@@ -158,14 +171,14 @@ type wireEpoch struct {
 	Proposal   []byte
 	Metadata   Metadata
 	Signatures []Signature
-	Issued     Signature
+	Issued     issuerSignature
 }
 
 // Issue signs an epoch as its issuer. [Chain.Append] checks the result.
 func Issue(t Proposal, f Metadata, identity ed25519.PrivateKey, signatures ...Signature) *Epoch {
 	e := &Epoch{Proposal: t, Metadata: f, signatures: signatures}
 	e.ID = e.hash()
-	e.issued = Signature(ed25519.Sign(identity, e.issuedMessage()))
+	e.issued = issuerSignature(ed25519.Sign(identity, e.issuedMessage()))
 	e.setEncoding(e.Encode())
 	return e
 }
@@ -173,15 +186,22 @@ func Issue(t Proposal, f Metadata, identity ed25519.PrivateKey, signatures ...Si
 func (e *Epoch) hash() ID { return sha256.Sum256(e.message()) }
 
 func (e *Epoch) issuedMessage() []byte {
-	return slices.Concat([]byte("gatemesh epoch issuer v1\x00"), e.ID[:], must(encoder.Marshal(e.Metadata)))
+	added := must(encoder.Marshal([]any{e.Metadata, e.signatures}))
+	return slices.Concat([]byte("gatemesh epoch issuer v1\x00"), e.ID[:], added)
 }
 
-// signedBy reports whether one of the keys has signed the proposal.
-func (e *Epoch) signedBy(keys []Key) bool {
+// verifySignatures reports whether the issuer's signature and all other signatures are valid.
+func (e *Epoch) verifySignatures() bool {
+	if !ed25519.Verify(e.Issuer[:], e.issuedMessage(), e.issued[:]) {
+		return false
+	}
 	message := e.message()
-	return slices.ContainsFunc(keys, func(k Key) bool {
-		return slices.ContainsFunc(e.signatures, func(s Signature) bool { return ed25519.Verify(k[:], message, s[:]) })
-	})
+	return !slices.ContainsFunc(e.signatures, func(s Signature) bool { return !s.verify(message) })
+}
+
+// signedBy reports whether one of the keys has signed the proposal. It relies on verifySignatures.
+func (e *Epoch) signedBy(keys []Key) bool {
+	return slices.ContainsFunc(e.signatures, func(s Signature) bool { return slices.Contains(keys, s.key()) })
 }
 
 // Record returns the encoding of the whole epoch, for [LoadFrom]. The caller must not modify it.
@@ -194,25 +214,36 @@ func (e *Epoch) setEncoding(proposal []byte) {
 }
 
 // decode reads epochs, but verifies no signature.
-func decode(b []byte) (all []*Epoch, err error) {
-	if len(b) > MaxSize {
-		return nil, fmt.Errorf("%w: %d bytes", ErrMalformed, len(b))
+func decode(b []byte) ([]*Epoch, error) {
+	all, rest, err := decodePrefix(b)
+	if err == nil && len(rest) > 0 {
+		return nil, fmt.Errorf("%w: %w", ErrMalformed, io.ErrUnexpectedEOF)
 	}
-	for len(b) > 0 {
+	return all, err
+}
+
+// decodePrefix is like decode, but the last epoch may be incomplete. The result rest is the beginning of that epoch.
+func decodePrefix(b []byte) (all []*Epoch, rest []byte, err error) {
+	if len(b) > MaxSize {
+		return nil, nil, fmt.Errorf("%w: %d bytes", ErrMalformed, len(b))
+	}
+	for ; len(b) > 0; b = rest {
 		var w wireEpoch
-		if b, err = decoder.UnmarshalFirst(b, &w); err != nil {
-			return nil, fmt.Errorf("%w: %w", ErrMalformed, err)
+		if rest, err = decoder.UnmarshalFirst(b, &w); errors.Is(err, io.ErrUnexpectedEOF) && len(b) < maxRecord {
+			return all, b, nil
+		} else if err != nil {
+			return nil, nil, fmt.Errorf("%w: %w", ErrMalformed, err)
 		}
 		t, err := DecodeProposal(w.Proposal)
 		if err != nil || len(w.Signatures) > MaxSignatures || len(all) == MaxEpochs {
-			return nil, ErrMalformed
+			return nil, nil, ErrMalformed
 		}
 		e := &Epoch{Proposal: t, Metadata: w.Metadata, signatures: w.Signatures, issued: w.Issued}
 		e.ID = e.hash()
 		e.setEncoding(w.Proposal)
 		all = append(all, e)
 	}
-	return all, nil
+	return all, nil, nil
 }
 
 func encode(all []*Epoch) (b []byte) {
@@ -227,7 +258,7 @@ var (
 	encoder = must(cbor.CoreDetEncOptions().EncMode())
 	decoder = must(cbor.DecOptions{
 		DupMapKey: cbor.DupMapKeyEnforcedAPF, IndefLength: cbor.IndefLengthForbidden, TagsMd: cbor.TagsForbidden,
-		MaxNestedLevels: 4, MaxArrayElements: maxMembers, MaxMapPairs: 16,
+		MaxNestedLevels: 4, MaxArrayElements: maxParents, MaxMapPairs: 16,
 	}.DecMode())
 )
 

@@ -23,19 +23,23 @@ func grow(c Chain, i, n int) Chain {
 	return c
 }
 
-// catchUp merges what a chain lacks, in pages, until a page adds nothing. It also returns the bytes of all pages.
+// catchUp merges what a chain lacks, in pages. It also returns the bytes of all pages.
 func catchUp(t *testing.T, c, from Chain, page int) (_ Chain, size int) {
-	for {
-		b := from.Missing(c.Locator(), page)
-		merged, _, err := c.Merge(b)
-		if size += len(b); err != nil || len(b) > page {
-			t.Fatalf("a page of %d bytes: %v", len(b), err)
+	ask := func(request []byte) ([]byte, error) {
+		b := from.Page(request, page)
+		if size += len(b); len(b) > page {
+			t.Fatalf("a page of %d bytes", len(b))
 		}
-		if merged.Hash() == c.Hash() {
-			return c, size
-		}
-		c = merged
+		return b, nil
 	}
+	err := c.Fetch(page, ask, func(b []byte) (_ Chain, err error) {
+		c, _, err = c.Merge(b)
+		return c, err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c, size
 }
 
 func TestLongChain(t *testing.T) {
@@ -56,17 +60,17 @@ func TestLongChain(t *testing.T) {
 	if got, size := catchUp(t, start, long, 16<<10); got.Hash() != long.Hash() || size != len(encoded)-len(start.Encode()) {
 		t.Errorf("from the first epoch: %d epochs in %d bytes", len(got.All()), size)
 	}
-	if b := long.Missing(long.ShortLocator(), MaxSize); len(b) > 0 || len(long.ShortLocator()) > 48 {
+	if b := long.Missing(long.ShortLocator()); len(b) > 0 || len(long.ShortLocator()) > 6*locatorEntry {
 		t.Errorf("an equal chain gets %d bytes for a locator of %d", len(b), len(long.ShortLocator()))
 	}
 	branch := grow(older, 3, 20)
 	for _, l := range []Locator{branch.ShortLocator(), branch.Locator()} {
-		b := long.Missing(l, MaxSize)
+		b := long.Missing(l)
 		if got, _, err := branch.Merge(b); err != nil || len(got.All()) != len(long.All())+20 || len(b) > len(encoded)/5 {
 			t.Errorf("a receiver with a branch: %d epochs in %d bytes, %v", len(got.All()), len(b), err)
 		}
 	}
-	if _, _, err := start.Merge(long.Missing(older.Locator(), MaxSize)); !errors.Is(err, ErrMissingParent) {
+	if _, _, err := start.Merge(long.Missing(older.Locator())); !errors.Is(err, ErrMissingParent) {
 		t.Errorf("after a gap: %v", err)
 	}
 	if got := union(long, evict(start, 5, 0)); got.Hash() != long.Hash() {
@@ -83,6 +87,39 @@ func TestIgnoredEpochAtTheEndOfAPage(t *testing.T) {
 		if got, _ := catchUp(t, honest, settled, page); got.Hash() != settled.Hash() {
 			t.Errorf("pages of %d bytes: %d of %d epochs", page, len(got.All()), len(settled.All()))
 		}
+	}
+}
+
+// A thief has added epochs at the receiver, whose locator therefore skips several pages of common epochs. Each epoch exceeds a page.
+func TestFetchPassesKnownEpochs(t *testing.T) {
+	start, _ := first()
+	common := grow(start, 0, 20)
+	captured, honest := grow(common, 1, 100), evict(common, 0, 1)
+	const page = 100
+	news := len(honest.Missing(common.Locator()))
+	if got, size := catchUp(t, captured, honest, page); got.Eviction(node(1)) == nil || size < news+2*page {
+		t.Errorf("%d epochs after %d bytes, of which %d are new", len(got.All()), size, news)
+	}
+}
+
+func TestLargestEpochSpansPages(t *testing.T) {
+	start, key := first()
+	p := next(start, 0, renewal(start, 0, 1)).Proposal
+	p.Parents, p.Evicts = slices.Repeat(p.Parents, maxParents), slices.Repeat(p.Evicts, maxMembers)
+	p.Members, p.Signers = slices.Repeat(p.Members[:1], maxMembers), slices.Repeat(p.Signers, MaxSigners)
+	e := Issue(p, Metadata{}, identity(0), slices.Repeat([]Signature{p.Sign(key)}, MaxSignatures)...)
+	if got, _ := catchUp(t, start, must(start.Append(e)), 64<<10); got.Find(e.ID) == nil || len(e.Record()) > maxRecord {
+		t.Errorf("an epoch of %d bytes", len(e.Record()))
+	}
+}
+
+func TestLocatorNeedsALongPrefix(t *testing.T) {
+	start, _ := first()
+	c := evict(start, 0, 1)
+	similar := c.Locator()
+	similar[20] ^= 1
+	if len(c.Missing(similar)) == 0 {
+		t.Error("an ID with the same first 20 bytes is taken for the head")
 	}
 }
 

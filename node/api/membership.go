@@ -288,7 +288,7 @@ var (
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
 	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature is of the
 	// bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until the members or epochs change,
-	// or the gateway restarts.
+	// or the gateway restarts. Send the public key and the signature as one string of 192 hex digits.
 	DraftEpoch = op[EpochChange, EpochDraft]("POST /v1/epochs/draft", admins, "Draft an epoch for an offline signing key")
 	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard keys. It
 	// returns the retired keys.

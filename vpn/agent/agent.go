@@ -110,6 +110,8 @@ type Agent struct {
 	password passwordGuard // of the HTTP proxy
 	client   atomic.Pointer[control.Client]
 
+	downloads downloads // of the chain, from device ports
+
 	preferredAddrs atomic.Pointer[[]netip.AddrPort] // of the preferred endpoint, looked up once for each connection
 
 	woke           signal // the device woke from sleep

@@ -175,12 +175,7 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceAnswer, erro
 	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
 		return answer, err
 	}
-	a.save(func(s *State) {
-		if err = s.receiveAnswer(answer, under); err == nil && answer.Admitted {
-			s.LastConnected = time.Time{} // no gateway remembers a later handshake
-		}
-	})
-	if err != nil {
+	if err := a.saveAnswer(answer, under); err != nil {
 		return control.DeviceAnswer{}, err
 	}
 	if now := a.store.State(); answer.State == control.DeviceActive && !now.configured() {
@@ -196,18 +191,28 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceAnswer, erro
 	return answer, nil
 }
 
-// receiveAnswer verifies and accepts an answer about an existing device. The port was authenticated by a pin that the client has learned
-// under the given cluster key. On error s is unchanged.
-func (s *State) receiveAnswer(answer control.DeviceAnswer, under key) (err error) {
-	if answer.State == control.DeviceActive {
-		if answer.Config, err = s.verify(answer.Config); err != nil {
-			return fmt.Errorf("refuse the configuration: %w", err)
-		}
+// saveAnswer verifies and saves an answer about an existing device. The port was authenticated by a pin that the client has learned
+// under the given cluster key.
+func (a *Agent) saveAnswer(answer control.DeviceAnswer, under key) (err error) {
+	if answer.State != control.DeviceActive {
+		a.save(func(s *State) { err = s.receiveAnswer(answer, under) })
+		return err
 	}
+	return a.saveConfig(answer.Config, func(s *State, verified control.Config) error {
+		answer.Config = verified
+		return s.receiveAnswer(answer, under)
+	})
+}
+
+// receiveAnswer accepts an answer whose configuration is verified. On error s is unchanged.
+func (s *State) receiveAnswer(answer control.DeviceAnswer, under key) error {
 	next := *s
 	next.accept(answer, under)
 	if err := next.validate(); err != nil { // the next start would reject this state
 		return fmt.Errorf("the gateway's configuration: %w", err)
+	}
+	if answer.Admitted {
+		next.LastConnected = time.Time{} // no gateway remembers a later handshake
 	}
 	*s = next
 	return nil
@@ -234,7 +239,12 @@ func (a *Agent) openPort(ctx context.Context, address string) portConnection {
 		}
 	}
 	old := a.openPinnedPort(ctx, address)
-	if !errors.Is(old.err, errOtherServer) || a.askForKeys(ctx, address) != nil {
+	if !errors.Is(old.err, errOtherServer) {
+		return old
+	}
+	if err := a.askForKeys(ctx, address); isIncomplete(err) {
+		return portConnection{err: err}
+	} else if err != nil {
 		return old
 	}
 	c := a.openPinnedPort(ctx, address)
@@ -288,7 +298,7 @@ func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.De
 		case <-next:
 		case c := <-connections:
 			ended++
-			switch answer, err := a.ask(ctx, c); {
+			switch answer, err := a.ask(ctx, c, addresses[c.index]); {
 			case errors.As(err, new(identityError)):
 				return answer, key{}, err
 			case err != nil:
@@ -305,7 +315,7 @@ func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.De
 	if refusal.State == "" {
 		return refusal, key{}, mostInformative(failures)
 	}
-	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) }); i >= 0 {
+	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) || isIncomplete(err) }); i >= 0 {
 		return refusal, key{}, failures[i]
 	}
 	return refusal, key{}, nil
@@ -319,7 +329,7 @@ var (
 	errUnreachable = errors.New("check that the network lets TCP through; gateways close the port while the cluster has no enrol key")
 )
 
-func (a *Agent) ask(ctx context.Context, c portConnection) (control.DeviceAnswer, error) {
+func (a *Agent) ask(ctx context.Context, c portConnection, address string) (control.DeviceAnswer, error) {
 	if c.err != nil {
 		return control.DeviceAnswer{}, c.err
 	}
@@ -328,7 +338,14 @@ func (a *Agent) ask(ctx context.Context, c portConnection) (control.DeviceAnswer
 		return control.DeviceAnswer{}, err
 	}
 	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
-	answer, err := control.AskDevice(c.conn, r, a.store.State().Config.Epochs)
+	var answer control.DeviceAnswer
+	err = a.downloads.resume(address, a.store.State().Config.Epochs, func(have []byte) (err error) {
+		answer, err = control.AskDevice(c.conn, r, have)
+		return err
+	})
+	if isIncomplete(err) {
+		return control.DeviceAnswer{}, err
+	}
 	if _, known := rejections[answer.State]; err != nil || (!known && answer.State != control.DeviceActive) {
 		return control.DeviceAnswer{}, errPortBusy
 	}

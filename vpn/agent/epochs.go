@@ -78,6 +78,40 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 	return c, nil
 }
 
+// saveVerified calls verify on a copy of the state, and then saves a change. Verifying a chain may take seconds, so the state is not
+// locked meanwhile. If the client's chain or cluster key has changed by then, saveVerified begins again.
+func (a *Agent) saveVerified(verify, change func(*State) error) error {
+	for {
+		before := a.store.State()
+		err := verify(&before)
+		if err != nil {
+			return err
+		}
+		var unchanged bool
+		a.save(func(s *State) {
+			unchanged = s.Config.ClusterKey == before.Config.ClusterKey && bytes.Equal(s.Config.Epochs, before.Config.Epochs)
+			if unchanged {
+				err = change(s)
+			}
+		})
+		if unchanged {
+			return err
+		}
+	}
+}
+
+// saveConfig verifies a configuration, and saves the change that receive makes with the result.
+func (a *Agent) saveConfig(c control.Config, receive func(s *State, verified control.Config) error) error {
+	var verified control.Config
+	verify := func(s *State) (err error) {
+		if verified, err = s.verify(c); err != nil {
+			return fmt.Errorf("refuse the configuration: %w", err)
+		}
+		return nil
+	}
+	return a.saveVerified(verify, func(s *State) error { return receive(s, verified) })
+}
+
 // isExposed reports whether a chain has replaced a WireGuard key because a thief may have it: the chain announces another key, and has a
 // renewal that is newer than k.
 func isExposed(k key, encoded []byte) bool {
@@ -107,12 +141,8 @@ func safestKeys(chain epoch.Chain) []epoch.Key {
 	return safe
 }
 
-// receive verifies and follows a configuration that has come through the tunnel under the given cluster key. On error s is unchanged.
+// receive follows a verified configuration that has come through the tunnel under the given cluster key. On error s is unchanged.
 func (s *State) receive(c control.Config, under key) error {
-	c, err := s.verify(c)
-	if err != nil {
-		return fmt.Errorf("refuse the configuration: %w", err)
-	}
 	next := *s
 	if isExposed(under, c.Epochs) {
 		next.followChain(c)
@@ -247,33 +277,42 @@ func (s *State) knownEpoch() (epoch.ID, bool) {
 	return epoch.ID{}, false
 }
 
-// receiveKeys verifies and takes the answer to a key request from the device port at an address. On error s is unchanged.
-func (s *State) receiveKeys(keys control.Keys, address string) error {
-	next := *s
-	next.Enrolment.Used = s.used()
-	if len(s.Config.Epochs) == 0 { // begin with the chain as it was when the enrol key was created
-		var heads []epoch.ID
-		for _, id := range s.Enrolment.Key.Epochs {
-			heads = append(heads, id)
-		}
-		theirs, _ := loadChain(keys.Epochs) // a malformed chain lacks the heads
-		pinned, ok := theirs.Until(heads)
-		if !ok {
-			return errOldEpoch
-		}
-		next.Config.Epochs, next.Config.ClusterKey = pinned.Encode(), cmp.Or(s.Config.ClusterKey, s.Enrolment.Key.WireGuard)
+// verifyKeys is like verify for the answer to a key request from the device port at an address.
+func (s *State) verifyKeys(keys control.Keys, address string) (control.Config, error) {
+	c := control.Config{ClusterKey: keys.ClusterKey, Epochs: keys.Epochs, Gateways: []control.Gateway{{Endpoint: address}}}
+	if len(s.Config.Epochs) > 0 {
+		return s.verify(c)
 	}
-	c, err := next.verify(control.Config{ClusterKey: keys.ClusterKey, Epochs: keys.Epochs, Gateways: []control.Gateway{{Endpoint: address}}})
-	if err != nil {
-		return err
+	var heads []epoch.ID // begin with the chain as it was when the enrol key was created
+	for _, id := range s.Enrolment.Key.Epochs {
+		heads = append(heads, id)
 	}
-	next.followChainAtPort(c)
-	if !isExposed(keys.ClusterKey, c.Epochs) {
-		next.Config.ClusterKey = keys.ClusterKey
-		next.Ports.setKey(keys.ClusterKey, keys.Pin) // unlike the pin in a configuration, this pin is proved
+	theirs, _ := loadChain(keys.Epochs) // a malformed chain lacks the heads
+	pinned, ok := theirs.Until(heads)
+	if !ok {
+		return c, errOldEpoch
 	}
-	*s = next
-	return nil
+	first := State{Config: control.Config{Epochs: pinned.Encode(), ClusterKey: s.firstKey()}}
+	if _, _, err := (epoch.Chain{}).Merge(first.Config.Epochs); err != nil { // the IDs cover neither signatures nor metadata
+		return c, fmt.Errorf("an epoch of the gateway: %w", err)
+	}
+	return first.verify(c)
+}
+
+// firstKey returns the cluster key with which a client without a chain begins.
+func (s *State) firstKey() key { return cmp.Or(s.Config.ClusterKey, s.Enrolment.Key.WireGuard) }
+
+// receiveKeys takes the answer to a key request, given the result of verifyKeys.
+func (s *State) receiveKeys(keys control.Keys, verified control.Config) {
+	s.Enrolment.Used = s.used()
+	if len(s.Config.Epochs) == 0 {
+		s.Config.ClusterKey = s.firstKey()
+	}
+	s.followChainAtPort(verified)
+	if !isExposed(keys.ClusterKey, verified.Epochs) {
+		s.Config.ClusterKey = keys.ClusterKey
+		s.Ports.setKey(keys.ClusterKey, keys.Pin) // unlike the pin in a configuration, this pin is proved
+	}
 }
 
 // askForKeys sends a key request to the device port at an address, and saves the answer.
@@ -290,11 +329,28 @@ func (a *Agent) askForKeys(ctx context.Context, address string) error {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	_ = conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
-	keys, err := control.AskKeys(conn.(*tls.Conn), known, state.Config.Epochs)
-	if err == nil {
-		a.save(func(s *State) { err = s.receiveKeys(keys, address) })
+	var keys control.Keys
+	err = a.downloads.resume(address, a.store.State().Config.Epochs, func(have []byte) (err error) {
+		keys, err = control.AskKeys(conn.(*tls.Conn), known, have)
+		return err
+	})
+	if err != nil {
+		return err
 	}
-	return err
+	return a.saveKeys(keys, address)
+}
+
+// saveKeys verifies and saves the answer to a key request from the device port at an address.
+func (a *Agent) saveKeys(keys control.Keys, address string) error {
+	var verified control.Config
+	verify := func(s *State) (err error) {
+		verified, err = s.verifyKeys(keys, address)
+		return err
+	}
+	return a.saveVerified(verify, func(s *State) error {
+		s.receiveKeys(keys, verified)
+		return nil
+	})
 }
 
 // epochBackoff is the pause between two questions for new epochs. Each costs a TLS handshake with every known gateway.

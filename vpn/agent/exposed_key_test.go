@@ -3,6 +3,7 @@ package agent
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"slices"
 	"testing"
@@ -40,6 +41,51 @@ func configOf(sender byte, k key, chain []byte) control.Config {
 	}
 }
 
+// withAgent calls save with an agent that has the state s, and copies the resulting state back.
+func withAgent(t *testing.T, s *State, save func(*Agent) error) error {
+	a := &Agent{log: slog.New(slog.DiscardHandler), store: &Store{dir: t.TempDir(), state: *s}}
+	err := save(a)
+	*s = a.store.State()
+	return err
+}
+
+func viaTunnel(t *testing.T, s *State, c control.Config, under key) error {
+	return withAgent(t, s, func(a *Agent) error {
+		return a.saveConfig(c, func(s *State, verified control.Config) error { return s.receive(verified, under) })
+	})
+}
+
+func viaPort(t *testing.T, s *State, c control.Config, under key) error {
+	answer := control.DeviceAnswer{State: control.DeviceActive, Config: c}
+	return withAgent(t, s, func(a *Agent) error { return a.saveAnswer(answer, under) })
+}
+
+func viaKeyRequest(t *testing.T, s *State, keys control.Keys) error {
+	return withAgent(t, s, func(a *Agent) error { return a.saveKeys(keys, "192.0.2.66:1") })
+}
+
+// The client learns of a renewal while it verifies the configuration of a thief.
+func TestVerificationLeavesTheStateUnlocked(t *testing.T) {
+	first, rotated, renewed := chainsOfATheft(t)
+	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
+	s.follow(configOf(1, key{1}, first))
+	err := withAgent(t, &s, func(a *Agent) error {
+		verify := func(s *State) error {
+			if !a.store.mu.TryLock() {
+				t.Fatal("the state is locked")
+			}
+			a.store.state.Config.Epochs = renewed
+			a.store.mu.Unlock()
+			_, err := s.verify(configOf(66, key{2}, rotated))
+			return err
+		}
+		return a.saveVerified(verify, func(*State) error { return nil })
+	})
+	if !errors.Is(err, errOldEpoch) {
+		t.Errorf("saved against an outdated chain: %v", err)
+	}
+}
+
 // Whoever has an old key can send the cluster's genuine chain with a configuration of their own.
 func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 	const member, thief = 1, 66
@@ -47,9 +93,9 @@ func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 	connected := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
 	connected.follow(configOf(member, key{1}, first))
 	for name, deliver := range map[string]func(*State, control.Config) error{
-		"tunnel": func(s *State, c control.Config) error { return s.receive(c, key{1}) },
+		"tunnel": func(s *State, c control.Config) error { return viaTunnel(t, s, c, key{1}) },
 		"device port": func(s *State, c control.Config) error {
-			return s.receiveAnswer(control.DeviceAnswer{State: control.DeviceActive, Config: c}, key{1})
+			return viaPort(t, s, c, key{1})
 		},
 	} {
 		for _, named := range []key{{1}, {3}} {
@@ -64,7 +110,7 @@ func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 			if tried, _ := s.plan(0); tried != (key{3}) {
 				t.Errorf("%s: tries key %d first", name, tried[0])
 			}
-			if err := s.receive(configOf(2, key{3}, renewed), key{3}); err != nil || s.Config.Pin != (control.Pin{2}) || len(s.Ports.Addresses) != 1 {
+			if err := viaTunnel(t, &s, configOf(2, key{3}, renewed), key{3}); err != nil || s.Config.Pin != (control.Pin{2}) || len(s.Ports.Addresses) != 1 {
 				t.Errorf("%s: under the new key: %+v, %v", name, s, err)
 			}
 		}
@@ -81,12 +127,12 @@ func TestLateAnswerUnderAnOldPin(t *testing.T) {
 	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{1}, first))
 	asked := s.Ports.Key
-	if err := s.receive(configOf(2, key{3}, renewed), key{3}); err != nil {
+	if err := viaTunnel(t, &s, configOf(2, key{3}, renewed), key{3}); err != nil {
 		t.Fatal(err)
 	}
 	s.WorkingKey = key{3}
 	want := s.Config.DNS[0]
-	err := s.receiveAnswer(control.DeviceAnswer{State: control.DeviceActive, Config: configOf(66, key{3}, renewed)}, asked)
+	err := viaPort(t, &s, configOf(66, key{3}, renewed), asked)
 	if err != nil || s.Config.DNS[0] != want {
 		t.Errorf("follows the thief: %+v, %v", s.Config, err)
 	}
@@ -133,7 +179,7 @@ func TestNewKeyHidesNoKnownPorts(t *testing.T) {
 	first, rotated, _ := chainsOfATheft(t)
 	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{1}, first))
-	if err := s.receive(configOf(66, key{2}, rotated), key{1}); err != nil || !slices.Contains(s.Ports.all(), "192.0.2.1:1") {
+	if err := viaTunnel(t, &s, configOf(66, key{2}, rotated), key{1}); err != nil || !slices.Contains(s.Ports.all(), "192.0.2.1:1") {
 		t.Errorf("%+v, %v", s.Ports, err)
 	}
 }
@@ -152,7 +198,7 @@ func TestKeyFromBesideAnEvictionIsExposed(t *testing.T) {
 	}
 	s := State{PrivateKey: key{9}, WorkingKey: key{2}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{2}, rotated))
-	if err := s.receive(configOf(66, key{2}, chain.Encode()), key{2}); err != nil || s.Config.ClusterKey != (key{3}) || s.Config.DNS[0].As4()[3] != 1 {
+	if err := viaTunnel(t, &s, configOf(66, key{2}, chain.Encode()), key{2}); err != nil || s.Config.ClusterKey != (key{3}) || s.Config.DNS[0].As4()[3] != 1 {
 		t.Errorf("follows the thief: %+v, %v", s.Config, err)
 	}
 }
@@ -167,6 +213,8 @@ func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	altered := slices.Clone(rotated)
+	altered[len(first)-1] ^= 1
 	for name, c := range map[string]struct {
 		created, answered []byte
 		had, named        key
@@ -174,6 +222,7 @@ func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
 	}{
 		"a rotation":                    {first, rotated, key{1}, key{2}, true},
 		"a rotation and a renewal":      {first, renewed, key{1}, key{3}, true},
+		"an altered signature":          {first, altered, key{1}, key{2}, false},
 		"an unsigned key":               {first, rotated, key{1}, key{7}, false},
 		"a replaced key":                {first, renewed, key{1}, key{2}, false},
 		"the exposed key of the image":  {first, renewed, key{1}, key{1}, false},
@@ -183,7 +232,7 @@ func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
 	} {
 		chain, _ := epoch.Load(c.created)
 		s := State{Enrolment: enrolment{Key: control.EnrolKey{WireGuard: c.had, Epochs: [][32]byte{chain.Heads()[0]}}}}
-		err := s.receiveKeys(control.Keys{Epochs: c.answered, ClusterKey: c.named, Pin: control.Pin{66}}, "192.0.2.66:1")
+		err := viaKeyRequest(t, &s, control.Keys{Epochs: c.answered, ClusterKey: c.named, Pin: control.Pin{66}})
 		if pin, _ := s.portPin(); (pin == control.Pin{66}) != c.trusted {
 			t.Errorf("%s: pin %d, %v", name, pin[0], err)
 		}
@@ -201,7 +250,7 @@ func FuzzReceiveKeys(f *testing.F) {
 		if configured {
 			s.follow(configOf(1, key{1}, first))
 		}
-		if s.receiveKeys(control.Keys{Epochs: epochs, ClusterKey: key{7}, Pin: control.Pin{66}}, "192.0.2.66:1") == nil {
+		if viaKeyRequest(t, &s, control.Keys{Epochs: epochs, ClusterKey: key{7}, Pin: control.Pin{66}}) == nil {
 			t.Error("trusts an unsigned key")
 		}
 	})

@@ -79,12 +79,14 @@ func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	}
 	var before, after State
 	addr, under, gateway := a.tunnel.clusterPeer().endpoint, a.tunnel.clusterKey(), a.connection().pong.Gateway
-	a.save(func(s *State) {
+	err = a.saveConfig(config, func(s *State, verified control.Config) error {
 		before = *s
-		if err = s.receive(config, under); err == nil {
-			s.use(addr, gateway)
+		if err := s.receive(verified, under); err != nil {
+			return err
 		}
+		s.use(addr, gateway)
 		after = *s
+		return nil
 	})
 	if err != nil {
 		return err

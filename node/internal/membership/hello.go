@@ -3,6 +3,7 @@ package membership
 import (
 	"bytes"
 
+	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 )
@@ -23,27 +24,25 @@ func (m *Manager) HelloData() []byte {
 
 // OnHelloData implements [mesh.Config.OnHelloData].
 func (m *Manager) OnHelloData(from gateway.ID, theirs []byte, ask mesh.Ask) {
-	for {
-		chain := m.store.Epochs().Chain
-		hash := chain.Hash()
-		if chain.IsZero() || bytes.Equal(hash[:], theirs) {
-			return
-		}
-		page, err := ask(chain.Locator())
-		if err != nil {
-			return // the mesh reports the failed connection
-		}
-		if err := m.store.Learn(from, page); err != nil {
-			m.unauthenticated.Warn("cannot take the epochs of another gateway", "err", err)
-			return
-		}
-		if m.store.Epochs().Chain.Hash() == hash {
-			return
-		}
+	chain := m.store.Epochs().Chain
+	if hash := chain.Hash(); chain.IsZero() || bytes.Equal(hash[:], theirs) {
+		return
+	}
+	var lost error // of the connection, which the mesh reports
+	page := func(request []byte) (b []byte, _ error) {
+		b, lost = ask(request)
+		return b, lost
+	}
+	learn := func(epochs []byte) (epoch.Chain, error) {
+		err := m.store.Learn(from, epochs)
+		return m.store.Epochs().Chain, err
+	}
+	if err := chain.Fetch(mesh.MaxHelloAnswer, page, learn); err != nil && lost == nil {
+		m.unauthenticated.Warn("cannot take the epochs of another gateway", "err", err)
 	}
 }
 
 // AnswerHello implements [mesh.Config.AnswerHello].
-func (m *Manager) AnswerHello(locator []byte) []byte {
-	return m.store.Epochs().Chain.Missing(locator, mesh.MaxHelloAnswer)
+func (m *Manager) AnswerHello(request []byte) []byte {
+	return m.store.Epochs().Chain.Page(request, mesh.MaxHelloAnswer)
 }

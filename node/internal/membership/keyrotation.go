@@ -65,7 +65,13 @@ func (m *Manager) checkKeyFlag() error {
 	if slices.ContainsFunc(r.Keys, func(k cluster.SharedKey) bool { return k.ID == id }) {
 		return nil
 	}
-	if _, was := r.Former[id]; was {
+	_, was := r.Former[id]
+	if !was && r.MayHavePruned(cluster.JoinKey) {
+		m.log.Warn("--key is ignored: it is older than the keys that this cluster remembers, or belongs to another cluster",
+			"hint", "`gatemesh key show` prints the current one")
+		return nil
+	}
+	if was {
 		m.log.Warn("--key is an old key of this cluster; gateways cannot join with it",
 			"hint", "`gatemesh key show` prints the current one")
 		return nil

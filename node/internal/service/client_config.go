@@ -50,7 +50,7 @@ type clientChain struct {
 	checksum epoch.Hash
 	encoded  []byte
 	id       control.ChainID
-	epochIDs [][32]byte
+	epochIDs control.EpochIndex
 }
 
 // clientChainOf encodes a chain, unless the last call was for the same chain. The result must not be modified.
@@ -58,10 +58,10 @@ func (s *Service) clientChainOf(chain epoch.Chain) *clientChain {
 	if last := s.clientChain.Load(); last != nil && last.checksum == chain.Checksum() {
 		return last
 	}
-	c := &clientChain{checksum: chain.Checksum(), encoded: chain.Encode()}
+	c := &clientChain{checksum: chain.Checksum(), encoded: chain.Encode(), epochIDs: control.EpochIndex{}}
 	c.id = control.ChainIDOf(c.encoded)
 	for _, e := range chain.All() {
-		c.epochIDs = append(c.epochIDs, e.ID)
+		c.epochIDs.Add(e.ID)
 	}
 	s.clientChain.Store(c)
 	return c

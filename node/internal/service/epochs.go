@@ -73,7 +73,7 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 		err = errors.Join(err, decodeHex(r.Nonce[:], nonce))
 	}
 	if err != nil {
-		return r, fault.Errorf(fault.Invalid, "use Ed25519 keys and signatures in hex, and the nonce of the draft",
+		return r, fault.Errorf(fault.Invalid, "use Ed25519 keys in hex, each signature with its public key in front, and the nonce of the draft",
 			"a signing key, a signature or the nonce is malformed")
 	}
 	if c.Evict != "" {

@@ -5,8 +5,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
+	"gatemesh/node"
 	"gatemesh/node/nodetest"
 )
 
@@ -40,5 +42,28 @@ func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
 			return st.Chain.Hash() == chain.Hash() && len(st.Awaited) == 0
 		})
 		w.WaitReady(time.Minute, a, b)
+	})
+}
+
+// The unit file of a single gateway still has a key that the cluster no longer remembers.
+func TestGatewayStartsWithAPrunedKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 45)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		a.AddEpochs(t, 1, 1)
+		old, id := nodetest.ClusterKey(t, a), nodetest.IDOf(a)
+		a.AddEpochs(t, 20, 1)
+		if _, known := a.Store().Keyring().Former[cluster.KeyIDOf(cluster.JoinKey, old)]; known {
+			t.Fatal("the key is not pruned")
+		}
+		a.Stop()
+		a.Start(func(cfg *node.Config) { cfg.Key = &old })
+		w.WaitReady(10*time.Second, a)
+		if nodetest.IDOf(a) != id {
+			t.Error("the gateway has left its cluster")
+		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
+	"net/http"
 	"slices"
 
 	"gatemesh/internal/epoch"
@@ -13,6 +14,9 @@ import (
 // the client gets the bytes that it lacks. A new epoch appends to the encoding of a chain. If the client's chain is no prefix of the
 // gateway's, as after concurrent epochs, the client gets the whole chain. Either way the caller sees the gateway's whole chain or an
 // error, and must verify that chain.
+//
+// At the device port, the bytes follow the CBOR of the answer. So all connections send from the same copy of the chain, and a client
+// can continue after an answer that was cut short.
 
 // ChainID identifies an encoded chain. The zero ChainID is that of the empty chain.
 type ChainID struct {
@@ -31,24 +35,49 @@ func ChainIDOf(chain []byte) ChainID {
 
 var errOtherChain = errors.New("the gateway's epochs do not match their checksum")
 
-// suffix returns the end of a chain with this ID that a client with another chain lacks.
-func (id ChainID) suffix(chain []byte, theirs ChainID) []byte {
-	if theirs == id {
-		return nil
-	}
-	if theirs.Size < uint32(len(chain)) && ChainIDOf(chain[:theirs.Size]) == theirs {
-		return chain[theirs.Size:]
-	}
-	return chain
+// IncompleteChainError says that an answer of a device port has ended within the chain.
+type IncompleteChainError struct {
+	// Prefix is the beginning of the gateway's chain, unverified. A request that names it as the client's chain gets the rest.
+	Prefix []byte
 }
 
-// complete returns the chain with this ID, given its end and a chain that begins like it. The result may alias have.
-func (id ChainID) complete(have, suffix []byte) ([]byte, error) {
-	start := int64(id.Size) - int64(len(suffix))
-	if id.Size > epoch.MaxSize || start < 0 || start > int64(len(have)) {
+func (*IncompleteChainError) Error() string {
+	return "the download of the cluster's epochs was interrupted; the next attempt continues it"
+}
+
+// portAnswer is the body of an answer of the device port.
+type portAnswer struct {
+	message []byte // CBOR
+	suffix  []byte // the end of the chain; shared between answers
+}
+
+func (a portAnswer) write(w http.ResponseWriter) {
+	w.Header().Set("Content-Type", "application/octet-stream")
+	_, _ = w.Write(a.message) // fails only if the client has disconnected
+	_, _ = w.Write(a.suffix)
+}
+
+// sharedWith returns the number of bytes of a chain with this ID that a client with another chain need not get.
+func (id ChainID) sharedWith(chain []byte, theirs ChainID) uint32 {
+	if theirs == id {
+		return uint32(len(chain))
+	}
+	if theirs.Size < uint32(len(chain)) && ChainIDOf(chain[:theirs.Size]) == theirs {
+		return theirs.Size
+	}
+	return 0
+}
+
+// complete returns the chain with this ID, given a chain with the same first bytes, their number, and the bytes that follow. The result
+// may alias have. The error is an *IncompleteChainError if bytes are missing.
+func (id ChainID) complete(have []byte, shared uint32, suffix []byte) ([]byte, error) {
+	if id.Size > epoch.MaxSize || int64(shared) > int64(len(have)) {
 		return nil, errOtherChain
 	}
-	chain := append(slices.Clip(have[:start]), suffix...)
+	chain := append(slices.Clip(have[:shared]), suffix...)
+	if len(chain) < int(id.Size) {
+		return nil, &IncompleteChainError{chain}
+	}
 	if ChainIDOf(chain) != id {
 		return nil, errOtherChain
 	}

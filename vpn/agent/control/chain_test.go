@@ -3,11 +3,18 @@ package control
 import (
 	"bytes"
 	"context"
+	"errors"
+	"io"
 	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 )
+
+func (a portAnswer) bytes() []byte { return slices.Concat(a.message, a.suffix) }
 
 func configWithChain(size int) Config {
 	c := exampleConfig(1)
@@ -35,7 +42,8 @@ func TestClientGetsOnlyWhatItLacks(t *testing.T) {
 		if err != nil || !bytes.Equal(got.Epochs, config.Epochs) || len(s.requests) > c.tunnel/chunkSize+3 {
 			t.Errorf("%s, in the tunnel: %d bytes in %d requests, %v", name, len(got.Epochs), len(s.requests), err)
 		}
-		b, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainIDOf(c.have))
+		body, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainIDOf(c.have))
+		b := body.bytes()
 		answer, err := parseDeviceAnswer(b, c.have)
 		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) || len(b) > c.port+1000 {
 			t.Errorf("%s, at the device port: %d bytes in %d, %v", name, len(answer.Config.Epochs), len(b), err)
@@ -63,6 +71,40 @@ func TestFetchContinuesALongChain(t *testing.T) {
 	})
 }
 
+// Each connection ends after a tenth of the chain.
+func TestDevicePortContinuesALongChain(t *testing.T) {
+	const size = 100_000
+	config := configWithChain(size)
+	have := []byte("another branch")
+	for range 12 {
+		body, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainIDOf(have))
+		recorder := httptest.NewRecorder()
+		body.write(recorder)
+		var sent bytes.Buffer
+		response := http.Response{
+			StatusCode: http.StatusOK, ProtoMajor: 1, ProtoMinor: 1, ContentLength: -1,
+			TransferEncoding: []string{"chunked"}, Body: io.NopCloser(recorder.Body),
+		}
+		if err := response.Write(&sent); err != nil {
+			t.Fatal(err)
+		}
+		conn := struct {
+			io.Reader
+			io.Writer
+		}{io.LimitReader(&sent, size/10), io.Discard}
+		answer, err := AskDevice(conn, DeviceRequest{}, have)
+		if incomplete, ok := errors.AsType[*IncompleteChainError](err); ok {
+			have = incomplete.Prefix
+			continue
+		}
+		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) {
+			t.Errorf("%d bytes, %v", len(answer.Config.Epochs), err)
+		}
+		return
+	}
+	t.Errorf("only %d bytes have arrived", len(have))
+}
+
 func TestChainMustMatchItsID(t *testing.T) {
 	config := configWithChain(1000)
 	config.Epochs = config.Epochs[:900]
@@ -70,7 +112,7 @@ func TestChainMustMatchItsID(t *testing.T) {
 		t.Error("taken in the tunnel")
 	}
 	b, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainID{})
-	if _, err := parseDeviceAnswer(b, config.Epochs); err == nil {
+	if _, err := parseDeviceAnswer(b.bytes(), config.Epochs); err == nil {
 		t.Error("taken at the device port")
 	}
 }

@@ -140,24 +140,27 @@ type DeviceAnswer struct {
 type wireAnswer struct {
 	DeviceAnswer
 	Encoded []byte `cbor:"4,keyasint,omitempty"`
-	Suffix  []byte `cbor:"6,keyasint,omitempty"` // the end of Config.Epochs that the client lacks
+	Shared  uint32 `cbor:"6,keyasint,omitempty"` // the bytes of Config.Epochs that the client has; the rest follows the CBOR
 }
 
-func (a DeviceAnswer) encode(theirs ChainID) ([]byte, error) {
+func (a DeviceAnswer) encode(theirs ChainID) (body portAnswer, err error) {
 	w := wireAnswer{DeviceAnswer: a}
 	if a.State == DeviceActive {
 		config, err := Encode(a.Config)
 		if err != nil {
-			return nil, err
+			return body, err
 		}
-		w.Encoded, w.Suffix = config.data, a.Config.Chain.suffix(a.Config.Epochs, theirs)
+		w.Encoded, w.Shared = config.data, a.Config.Chain.sharedWith(a.Config.Epochs, theirs)
+		body.suffix = a.Config.Epochs[w.Shared:]
 	}
-	return cbor.Marshal(w)
+	body.message, err = cbor.Marshal(w)
+	return body, err
 }
 
-func parseDeviceAnswer(b, epochs []byte) (_ DeviceAnswer, err error) {
+func parseDeviceAnswer(b, epochs []byte) (DeviceAnswer, error) {
 	var w wireAnswer
-	if decoder.Unmarshal(b, &w) != nil || !isText(string(w.State), maxReportField) || !isText(w.Name, maxName) {
+	suffix, err := decoder.UnmarshalFirst(b, &w)
+	if err != nil || !isText(string(w.State), maxReportField) || !isText(w.Name, maxName) {
 		return DeviceAnswer{}, errors.New("the answer is malformed")
 	}
 	if w.State != DeviceActive {
@@ -166,7 +169,7 @@ func parseDeviceAnswer(b, epochs []byte) (_ DeviceAnswer, err error) {
 	if w.Config, err = (Encoded{version: versionOf(w.Encoded), data: w.Encoded}).decode(); err != nil {
 		return w.DeviceAnswer, err
 	}
-	w.Config.Epochs, err = w.Config.Chain.complete(epochs, w.Suffix)
+	w.Config.Epochs, err = w.Config.Chain.complete(epochs, w.Shared, suffix)
 	return w.DeviceAnswer, err
 }
 
@@ -195,12 +198,12 @@ func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest
 			http.Error(w, "malformed request", http.StatusBadRequest)
 			return
 		}
-		body, err := answer(r.Context(), r.RemoteAddr, request).encode(request.Chain)
+		response, err := answer(r.Context(), r.RemoteAddr, request).encode(request.Chain)
 		if err != nil { // e.g. the device has no address yet
 			http.Error(w, "the device has no valid configuration", http.StatusServiceUnavailable)
 			return
 		}
-		writeAnswer(w, body)
+		response.write(w)
 	})
 }
 
@@ -219,13 +222,9 @@ func readRequest(w http.ResponseWriter, r *http.Request) (body []byte, binding [
 	return body, binding, true
 }
 
-func writeAnswer(w http.ResponseWriter, body []byte) {
-	w.Header().Set("Content-Type", "application/cbor")
-	_, _ = w.Write(body) // fails only if the client has disconnected
-}
-
 // AskDevice sends a request on a connection to a device port and returns the response. The connection cannot be reused. The parameter
-// epochs is the client's chain, whose bytes the gateway need not send; the result may alias it.
+// epochs is the client's chain, whose bytes the gateway need not send; the result may alias it. The error may be an
+// *IncompleteChainError.
 func AskDevice(conn io.ReadWriter, r DeviceRequest, epochs []byte) (DeviceAnswer, error) {
 	r.Chain = ChainIDOf(epochs)
 	if r.Enrol != nil { // truncate the report's fields
@@ -233,36 +232,34 @@ func AskDevice(conn io.ReadWriter, r DeviceRequest, epochs []byte) (DeviceAnswer
 		enrol.Report, _ = parseReport(enrol.Report.encode())
 		r.Enrol = &enrol
 	}
-	body, err := exchange(conn, devicePath, r)
-	if err != nil {
-		return DeviceAnswer{}, err
-	}
-	return parseDeviceAnswer(body, epochs)
+	return exchange(conn, devicePath, r, func(body []byte) (DeviceAnswer, error) { return parseDeviceAnswer(body, epochs) })
 }
 
-// exchange posts a message, and returns the body of the answer.
-func exchange(conn io.ReadWriter, path string, message any) ([]byte, error) {
+// exchange posts a message, and returns the parsed answer. If the connection ends early, parse gets the bytes that have arrived.
+func exchange[T any](conn io.ReadWriter, path string, message any, parse func([]byte) (T, error)) (none T, _ error) {
 	body, _ := cbor.Marshal(message) // the types of requests cannot fail
 	request, err := http.NewRequest(http.MethodPost, "https://gatemesh"+path, bytes.NewReader(body))
 	if err != nil {
-		return nil, err
+		return none, err
 	}
 	request.Close = true
 	if err := request.Write(conn); err != nil {
-		return nil, fmt.Errorf("send the request: %w", err)
+		return none, fmt.Errorf("send the request: %w", err)
 	}
 	response, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, maxDeviceAnswer)), request)
 	if err != nil {
-		return nil, fmt.Errorf("read the answer: %w", err)
+		return none, fmt.Errorf("read the answer: %w", err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("the answer has the HTTP status %d", response.StatusCode)
+		return none, fmt.Errorf("the answer has the HTTP status %d", response.StatusCode)
 	}
-	if body, err = io.ReadAll(response.Body); err != nil {
-		return nil, fmt.Errorf("read the answer: %w", err)
+	body, readErr := io.ReadAll(response.Body)
+	answer, err := parse(body)
+	if _, incomplete := errors.AsType[*IncompleteChainError](err); err != nil && !incomplete && readErr != nil {
+		return none, fmt.Errorf("read the answer: %w", readErr)
 	}
-	return body, nil
+	return answer, err
 }
 
 const (

@@ -38,7 +38,7 @@ func FuzzDeviceMessages(f *testing.F) {
 	request, _ := cbor.Marshal(DeviceRequest{Proof: Proof([32]byte{}, [32]byte{1}), Enrol: &EnrolRequest{Secret: "s", PresharedKey: [32]byte{1}}})
 	answer, _ := DeviceAnswer{State: DevicePending, Name: "kiosk"}.encode(ChainID{})
 	f.Add(request)
-	f.Add(answer)
+	f.Add(answer.bytes())
 	f.Add([]byte(sampleKey.Text()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && (r.Enrol.PresharedKey == [32]byte{} || !isText(r.Enrol.Report.Hostname, maxReportField)) {
@@ -50,7 +50,7 @@ func FuzzDeviceMessages(f *testing.F) {
 		if r, ok := parseDeviceRequest(b); ok && r.Enrol != nil && r.Enrol.Identity != nil && r.provesIdentity([32]byte{}) {
 			t.Errorf("accepted %+v", r.Enrol.Identity)
 		}
-		if _, ok := (KeySource{EpochIDs: [][32]byte{{1}}}).answer(b, [32]byte{}); ok {
+		if _, ok := (KeySource{EpochIDs: EpochIndex{{}: {1}}}).answer(b, [32]byte{}); ok {
 			t.Error("answered a stranger")
 		}
 		if k, err := parseKeys(b, [32]byte{}, nil); err == nil {
@@ -106,10 +106,17 @@ func TestIdentityIsBoundToRequestAndConnection(t *testing.T) {
 
 func TestKeyRequest(t *testing.T) {
 	private, ephemeral, epoch, binding := [32]byte{1: 1}, [32]byte{1: 2}, [32]byte{3}, [32]byte{4}
-	source := KeySource{Keys{[]byte("chain"), ChainIDOf([]byte("chain")), publicKeyOf(private), Pin{5}}, private, [][32]byte{{9}, epoch}}
+	source := KeySource{Keys{[]byte("chain"), ChainIDOf([]byte("chain")), publicKeyOf(private), Pin{5}}, private, EpochIndex{}}
+	source.EpochIDs.Add([32]byte{9})
+	source.EpochIDs.Add(epoch)
+	hint := hintOf(epoch)
 	ask := func(s KeySource, proof [32]byte) ([]byte, bool) {
-		request, _ := cbor.Marshal(keysRequest{publicKeyOf(ephemeral), proof, ChainID{}})
-		return s.answer(request, binding)
+		request, _ := cbor.Marshal(keysRequest{publicKeyOf(ephemeral), proof, ChainID{}, hint})
+		body, ok := s.answer(request, binding)
+		if ok && &body.suffix[0] != &s.Epochs[0] {
+			t.Error("the answer has its own copy of the chain")
+		}
+		return body.bytes(), ok
 	}
 	answer, _ := ask(source, epochProof(epoch, binding))
 	if keys, err := parseKeys(answer, ephemeral, nil); err != nil || !reflect.DeepEqual(keys, source.Keys) {
@@ -120,13 +127,20 @@ func TestKeyRequest(t *testing.T) {
 			t.Errorf("%s gets the chain", name)
 		}
 	}
+	hint = hintOf([32]byte{8})
+	for _, id := range [][32]byte{{}, {8}, epoch} {
+		if _, ok := ask(source, epochProof(id, binding)); ok {
+			t.Errorf("an unknown hint is answered with a proof of %x", id)
+		}
+	}
+	hint = hintOf(epoch)
 	var forged keysAnswer
-	_ = cbor.Unmarshal(answer, &forged)
+	suffix, _ := decoder.UnmarshalFirst(answer, &forged)
 	forged.Pin[0]++
 	otherPin, _ := cbor.Marshal(forged)
 	source.Private[1]++
 	otherKey, _ := ask(source, epochProof(epoch, binding))
-	for _, answer := range [][]byte{otherPin, otherKey} {
+	for _, answer := range [][]byte{append(otherPin, suffix...), otherKey} {
 		if keys, err := parseKeys(answer, ephemeral, nil); err == nil {
 			t.Errorf("accepted %+v", keys)
 		}

@@ -32,21 +32,36 @@ type Keys struct {
 }
 
 type keysRequest struct {
-	Ephemeral [32]byte `cbor:"1,keyasint"`          // an X25519 public key
-	Proof     [32]byte `cbor:"2,keyasint"`          // see epochProof
-	Chain     ChainID  `cbor:"3,keyasint,omitzero"` // of the client's chain
+	Ephemeral [32]byte  `cbor:"1,keyasint"`          // an X25519 public key
+	Proof     [32]byte  `cbor:"2,keyasint"`          // see epochProof
+	Chain     ChainID   `cbor:"3,keyasint,omitzero"` // of the client's chain
+	Epoch     epochHint `cbor:"4,keyasint"`          // the epoch of Proof
 }
 
 type keysAnswer struct {
 	Keys
 	Proof  [32]byte `cbor:"4,keyasint"`           // see Keys.proof
-	Suffix []byte   `cbor:"6,keyasint,omitempty"` // the end of Epochs that the client lacks
+	Shared uint32   `cbor:"6,keyasint,omitempty"` // the bytes of Epochs that the client has; the rest follows the CBOR
 }
 
 // epochProof proves that the sender knows the ID of an epoch. The chain names the cluster's gateways, so strangers do not get it.
 func epochProof(epoch, binding [32]byte) [32]byte {
 	return authenticate(epoch[:], "gatemesh key request v1", binding[:])
 }
+
+// epochHint names an epoch without disclosing its ID. With it, a gateway checks one proof instead of one for each epoch.
+type epochHint [16]byte
+
+func hintOf(epoch [32]byte) epochHint {
+	sum := authenticate(epoch[:], "gatemesh epoch hint v1")
+	return epochHint(sum[:])
+}
+
+// EpochIndex finds the ID of the epoch that a key request names.
+type EpochIndex map[epochHint][32]byte
+
+// Add adds the ID of an epoch.
+func (x EpochIndex) Add(epoch [32]byte) { x[hintOf(epoch)] = epoch }
 
 // proof proves that the holder of the private WireGuard key has named the pin. One argument is that key or its public half, and the
 // other belongs to the client's ephemeral key.
@@ -59,7 +74,7 @@ func (k Keys) proof(privateKey, publicKey [32]byte) ([32]byte, bool) {
 type KeySource struct {
 	Keys
 	Private  [32]byte   // the private half of ClusterKey
-	EpochIDs [][32]byte // of all epochs in the chain
+	EpochIDs EpochIndex // of all epochs in the chain
 }
 
 // KeysHandler returns the handler for key requests. It calls source for each request.
@@ -74,31 +89,33 @@ func KeysHandler(source func() (KeySource, error)) http.Handler {
 			http.Error(w, "the gateway has no keys yet", http.StatusServiceUnavailable)
 			return
 		}
-		if body, ok = s.answer(body, binding); !ok {
+		response, ok := s.answer(body, binding)
+		if !ok {
 			http.Error(w, "the request is not from a device of this cluster", http.StatusForbidden)
 			return
 		}
-		writeAnswer(w, body)
+		response.write(w)
 	})
 }
 
-func (s KeySource) answer(request []byte, binding [32]byte) (answer []byte, ok bool) {
+func (s KeySource) answer(request []byte, binding [32]byte) (portAnswer, bool) {
 	var r keysRequest
-	isProven := func(id [32]byte) bool {
-		want := epochProof(id, binding)
-		return hmac.Equal(want[:], r.Proof[:])
+	if decoder.Unmarshal(request, &r) != nil {
+		return portAnswer{}, false
 	}
-	if decoder.Unmarshal(request, &r) != nil || !slices.ContainsFunc(s.EpochIDs, isProven) {
-		return nil, false
+	id, known := s.EpochIDs[r.Epoch]
+	if want := epochProof(id, binding); !known || !hmac.Equal(want[:], r.Proof[:]) {
+		return portAnswer{}, false
 	}
 	proof, ok := s.proof(s.Private, r.Ephemeral)
-	answer, _ = cbor.Marshal(keysAnswer{s.Keys, proof, s.Chain.suffix(s.Epochs, r.Chain)}) // these types cannot fail
-	return answer, ok
+	shared := s.Chain.sharedWith(s.Epochs, r.Chain)
+	message, _ := cbor.Marshal(keysAnswer{s.Keys, proof, shared}) // these types cannot fail
+	return portAnswer{message, s.Epochs[shared:]}, ok
 }
 
 // AskKeys sends a key request on a connection whose handshake is complete. The connection cannot be reused. The argument epoch is the
 // ID of any epoch of the cluster. AskKeys checks that the pin comes from a holder of the returned ClusterKey. The caller must check
-// that the chain vouches for that key. The parameter epochs is as for AskDevice.
+// that the chain vouches for that key. The parameter epochs and the error are as for AskDevice.
 func AskKeys(conn *tls.Conn, epoch [32]byte, epochs []byte) (Keys, error) {
 	binding, err := Binding(conn.ConnectionState())
 	if err != nil {
@@ -106,22 +123,20 @@ func AskKeys(conn *tls.Conn, epoch [32]byte, epochs []byte) (Keys, error) {
 	}
 	var ephemeral [32]byte
 	_, _ = rand.Read(ephemeral[:]) // never fails
-	body, err := exchange(conn, keysPath, keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding), ChainIDOf(epochs)})
-	if err != nil {
-		return Keys{}, err
-	}
-	return parseKeys(body, ephemeral, epochs)
+	request := keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding), ChainIDOf(epochs), hintOf(epoch)}
+	return exchange(conn, keysPath, request, func(body []byte) (Keys, error) { return parseKeys(body, ephemeral, epochs) })
 }
 
-func parseKeys(b []byte, ephemeral [32]byte, epochs []byte) (_ Keys, err error) {
+func parseKeys(b []byte, ephemeral [32]byte, epochs []byte) (Keys, error) {
 	var a keysAnswer
-	if decoder.Unmarshal(b, &a) != nil {
+	suffix, err := decoder.UnmarshalFirst(b, &a)
+	if err != nil {
 		return Keys{}, errors.New("the answer is malformed")
 	}
 	if want, ok := a.proof(ephemeral, a.ClusterKey); !ok || !hmac.Equal(want[:], a.Proof[:]) {
 		return Keys{}, errors.New("the server lacks the WireGuard key that it names")
 	}
-	a.Epochs, err = a.Chain.complete(epochs, a.Suffix)
+	a.Epochs, err = a.Chain.complete(epochs, a.Shared, suffix)
 	return a.Keys, err
 }
 
