@@ -22,7 +22,8 @@ vet() (
 	dir=$(mktemp -d)
 	trap 'rm -rf "$dir"' EXIT
 	GOOS='' GOARCH='' go build -tags lint -buildvcs=false -o "$dir/vet" ./internal/vet
-	go vet -vettool="$dir/vet" "$@"
+	# The toolchain's vet lacks scannererr. Our tests read the output of child processes until they are killed.
+	go vet -vettool="$dir/vet" -scannererr=false "$@"
 )
 
 # install_packages installs the Debian packages that the tests use. On other systems, install them by hand.
